@@ -405,6 +405,6 @@ pub fn skip(reason: &str) {
 /// Reports that a test is skipped, and why, bypassing the test harness's output capture.
 pub fn report_skipped(reason: &str) {
     let mut stderr = io::stderr().lock();
-    let line = format!("SKIPPED: {reason}; see README, test prerequisites\n");
+    let line = format!("SKIPPED: {reason}; tests/setup installs what the tests need\n");
     let _best_effort = io::Write::write_all(&mut stderr, line.as_bytes());
 }

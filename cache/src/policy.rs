@@ -108,6 +108,13 @@ pub struct IncomingBlock<'a> {
     pub facts: BlockInfo,
 }
 
+impl IncomingBlock<'_> {
+    /// Returns the block's size, depth and cost.
+    pub const fn info(&self) -> &BlockInfo {
+        &self.facts
+    }
+}
+
 /// An eviction policy over blocks.
 ///
 /// Each block is admitted once, then touched, suspended and resumed any number of times, and finally forgotten or evicted once. The

@@ -271,7 +271,7 @@ impl Node {
     fn store(&mut self, incoming: &IncomingBlock<'_>) {
         let parent = incoming.parent.map(|id| *self.forest.key(id));
         match self.forest.insert(incoming.key, parent.as_ref()) {
-            Inserted::New(id) => self.policy.admit(&self.forest, id, &incoming.facts),
+            Inserted::New(id) => self.policy.admit(&self.forest, id, incoming.info()),
             // The block was orphaned and unreachable; now it has a parent again.
             Inserted::Known(id) => self.policy.touch(&self.forest, id),
         }

@@ -207,12 +207,14 @@ fn without_scheme(text: &str) -> Result<String, Infallible> {
 #[command(after_help = "\
 Examples:
   ultrakv start
-  ultrakv start --nodes 3                                           a temporary cluster on this machine
   ultrakv start --config kv.yaml --env-file production.env
   ultrakv start --http 127.0.0.1:0 --admin 127.0.0.1:0 --announce /run/ultrakv.json
-  ultrakv start --services                                          with the six business services on 8000 to 8005
-  ultrakv start --certs node-1 --data data --address 10.0.0.1:7802 --found                 the first node of a cluster
-  ultrakv start --certs node-2 --data data --address 10.0.0.2:7802 --join 10.0.0.1:7802    each further node
+  ultrakv start --nodes 3     a temporary cluster on this machine
+  ultrakv start --services    with the six business services on 8000 to 8005
+
+The first node of a cluster, and each further one:
+  ultrakv start --certs node-1 --data data --address 10.0.0.1:7802 --found
+  ultrakv start --certs node-2 --data data --address 10.0.0.2:7802 --join 10.0.0.1:7802
 
 On SIGTERM or Ctrl-C the node reports not ready and hands its slots to other members
 (limits.drain_timeout). It keeps serving for at least limits.shutdown_delay, then

@@ -90,7 +90,7 @@ fn program(name: &str, probe: &[&str]) -> Option<String> {
     );
     let _best_effort = writeln!(
         std::io::stderr().lock(),
-        "SKIPPED: {reason}; see README, test prerequisites"
+        "SKIPPED: {reason}; tests/setup installs what the tests need"
     );
     None
 }

@@ -567,7 +567,7 @@ impl Policy for Adaptive {
     }
 
     fn admits(&mut self, _forest: &Forest, incoming: &IncomingBlock<'_>, victim: BlockId) -> bool {
-        let is_root = incoming.facts.depth == 0 && !incoming.is_orphan;
+        let is_root = incoming.info().depth == 0 && !incoming.is_orphan;
         if is_root && self.records[victim.0].position == QUEUED {
             return true; // LRU admits every block.
         }
@@ -578,7 +578,7 @@ impl Policy for Adaptive {
                 history.hit(self.request);
                 history
             }
-            None => History::new(self.request, incoming.facts.depth, turn),
+            None => History::new(self.request, incoming.info().depth, turn),
         };
         history.raise_turn_to(turn);
         if history.children() == 0 {
@@ -586,7 +586,7 @@ impl Policy for Adaptive {
         }
         let least = self.score_of(victim.0, &self.records[victim.0]);
         let is_admitted = !incoming.is_orphan
-            && self.score(&history, history.weigh(incoming.facts.value())) >= least;
+            && self.score(&history, history.weigh(incoming.info().value())) >= least;
         if !is_admitted {
             if let Some(old) = self.ghosts.get(hash).copied() {
                 self.curves.record_use(old.class(), self.age(&old));

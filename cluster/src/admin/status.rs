@@ -140,7 +140,7 @@ pub struct Failover {
 impl Failover {
     const TOO_FEW_NODES: Self = Self {
         promised: false,
-        detail: "not guaranteed with fewer than three nodes: one node of two is not a majority",
+        detail: "not guaranteed with fewer than three nodes, because losing one leaves no majority",
     };
     const SINGLE_COPY: Self = Self {
         promised: false,

@@ -67,7 +67,7 @@ impl Tasks {
         let opened = self.open(service, &task, deadline).await;
         // After any other error, a runner may be working on the task that already had this id.
         if matches!(opened, Err(TaskError::Full)) {
-            let stored = self.card(service, id, deadline).await?;
+            let stored = self.read_record(service, id, deadline).await?;
             // A task that has ended needs no room in the index, and its record must stay.
             if stored.status.has_ended() {
                 self.inner
@@ -140,11 +140,24 @@ impl Tasks {
         Ok(task)
     }
 
+    /// The earlier name of [`Self::read_record`].
+    ///
+    /// # Errors
+    /// As that method.
+    pub async fn card(
+        &self,
+        service: &str,
+        id: TaskId,
+        deadline: Deadline,
+    ) -> Result<TaskRecord, TaskError> {
+        self.read_record(service, id, deadline).await
+    }
+
     /// Reads a task's record.
     ///
     /// # Errors
     /// [`TaskError::Missing`], or if the entry store is unavailable.
-    pub async fn card(
+    pub async fn read_record(
         &self,
         service: &str,
         id: TaskId,
@@ -247,7 +260,7 @@ impl Tasks {
         id: TaskId,
         deadline: Deadline,
     ) -> Result<TaskRecord, TaskError> {
-        let task = self.card(service, id, deadline).await?;
+        let task = self.read_record(service, id, deadline).await?;
         self.forget(service, &[id], deadline).await?;
         self.erase(service, &task, deadline).await;
         Ok(task)
@@ -263,7 +276,7 @@ impl Tasks {
         id: TaskId,
         deadline: Deadline,
     ) -> Result<TaskRecord, TaskError> {
-        let task = self.card(service, id, deadline).await?;
+        let task = self.read_record(service, id, deadline).await?;
         if !self.work(&task.kind).is_some_and(|work| work.can_rest()) {
             return Err(TaskError::Unpausable);
         }
@@ -290,7 +303,7 @@ impl Tasks {
         id: TaskId,
         deadline: Deadline,
     ) -> Result<TaskRecord, TaskError> {
-        let task = self.card(service, id, deadline).await?;
+        let task = self.read_record(service, id, deadline).await?;
         match task.status {
             Status::Paused => {}
             status if status.has_ended() => return Err(TaskError::Over),

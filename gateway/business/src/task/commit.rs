@@ -132,7 +132,7 @@ impl Tasks {
         ];
         metrics::counter!(ENDED, &labels).increment(1);
         for id in evicted {
-            if let Ok(record) = self.card(service, id, deadline).await {
+            if let Ok(record) = self.read_record(service, id, deadline).await {
                 self.erase(service, &record, deadline).await;
             }
         }

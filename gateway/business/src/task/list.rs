@@ -85,7 +85,9 @@ impl Tasks {
         let total = ids.len();
         let page = ids.iter().rev().skip(filter.skip);
         let page: Vec<TaskId> = page.take(filter.limit.min(PAGE_MAX)).copied().collect();
-        let read = page.iter().map(|id| self.card(service, *id, deadline));
+        let read = page
+            .iter()
+            .map(|id| self.read_record(service, *id, deadline));
         let (mut tasks, mut lost) = (Vec::with_capacity(page.len()), Vec::new());
         for (id, task) in page.iter().zip(join_all(read).await) {
             match task {
@@ -121,7 +123,7 @@ impl Tasks {
         let open = open.await?.unwrap_or_default();
         let rows = open.open().filter(|row| row.kind == kind);
         let read: Vec<_> = rows
-            .map(|row| self.card(service, row.id, deadline))
+            .map(|row| self.read_record(service, row.id, deadline))
             .collect();
         let tasks = join_all(read).await.into_iter();
         // One may have been deleted at this moment.

@@ -157,7 +157,7 @@ impl Fixture {
     }
 
     async fn record(&self, id: TaskId) -> TaskRecord {
-        let record = self.right.card(SERVICE, id, self.deadline()).await;
+        let record = self.right.read_record(SERVICE, id, self.deadline()).await;
         record.expect("it is there")
     }
 
@@ -227,7 +227,10 @@ async fn a_task_is_done_once_and_its_file_is_whole() {
         .delete(SERVICE, id, fixture.deadline())
         .await
         .expect("deleted");
-    let gone = fixture.left.card(SERVICE, id, fixture.deadline()).await;
+    let gone = fixture
+        .left
+        .read_record(SERVICE, id, fixture.deadline())
+        .await;
     assert_eq!(gone.expect_err("it is gone"), TaskError::Missing);
     assert_eq!(fixture.controlled.began.load(Ordering::SeqCst), 1);
 }

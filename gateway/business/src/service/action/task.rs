@@ -106,7 +106,7 @@ async fn perform(
     let status_names = &parameters.words;
     let result = match parameters.r#do {
         Operation::Read => {
-            let record = tasks.card(service, id()?, deadline).await?;
+            let record = tasks.read_record(service, id()?, deadline).await?;
             let mut result = view::task(&record, status_names, call.language);
             if parameters.content
                 && let Some(result) = result.as_object_mut()
@@ -134,7 +134,7 @@ async fn perform(
             result
         }
         Operation::Download => {
-            let record = tasks.card(service, id()?, deadline).await?;
+            let record = tasks.read_record(service, id()?, deadline).await?;
             let file = record.files.last().ok_or(TaskError::FileMissing)?;
             let bytes = tasks.file(service, file, deadline).await?;
             let warnings = stored_warnings(&record.result, call.language);

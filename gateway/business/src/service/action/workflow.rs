@@ -148,7 +148,7 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
         }
         Operation::Status => {
             let record = match stored.last_run {
-                Some(run) => Some(tasks.card(service, run, deadline).await?),
+                Some(run) => Some(tasks.read_record(service, run, deadline).await?),
                 None => None,
             };
             let mut result = workflow_json(call, &stored, record.as_ref());

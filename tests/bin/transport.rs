@@ -1,6 +1,6 @@
 //! Benchmarks the transports between two nodes on this machine against plain sockets.
 //!
-//! `ultrakv-lanes small` sends many small requests over QUIC and raw TCP; `ultrakv-lanes bulk` fetches blocks over the bulk
+//! `ultrakv-transport small` sends many small requests over QUIC and raw TCP; `ultrakv-transport bulk` fetches blocks over the bulk
 //! transport, raw TCP and raw TLS. The raw baselines have no frames, checksums or deadlines, and use the same number of
 //! connections and the same TLS library. Each output line is a JSON object, which `tests/show/transport-speed` evaluates.
 
@@ -56,7 +56,7 @@ fn main() -> Result<(), Failed> {
         match what.as_str() {
             "small" => small().await,
             "bulk" => bulk().await,
-            _ => Err("ultrakv-lanes small | bulk".into()),
+            _ => Err("ultrakv-transport small | bulk".into()),
         }
     })
 }
