@@ -42,6 +42,8 @@ def enter(binary):
     with contextlib.suppress(OSError):
         if subprocess.run([*apart, *up], stderr=subprocess.DEVNULL).returncode == 0:
             os.execvpe(apart[0], [*apart, sys.executable, *sys.argv, "--binary", str(binary)], {**os.environ, ALONE: "yes"})
+    if os.environ.get("CI"):
+        raise SystemExit("cannot create a network namespace; unshare and ip are needed")
     print("SKIPPED: names that stand for this machine, a private or a cloud's address; this machine gives no network of one's own")
 
 
