@@ -1,6 +1,8 @@
 //! Resolves Hugging Face model names as `transformers`, vLLM and SGLang do: from their shared cache, or by downloading into it.
 //!
 //! The engine decides which files are needed and whether it supports the model. This module does not parse weights.
+//!
+//! The crate `hf-hub` is not used, because its current version depends on `hf-xet`, which would lengthen every build.
 
 mod cache;
 mod environment;

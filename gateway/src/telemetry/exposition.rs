@@ -1,4 +1,5 @@
-//! A writer for the Prometheus text format.
+//! A writer for the Prometheus text format, for the statistics that are read at each scrape. The exporter of `metrics` cannot write
+//! them all: it takes no histogram that is already in buckets, and no family with both buckets and quantiles.
 //!
 //! # Source
 //! Prometheus documentation, *Exposition formats*, text format 0.0.4: one HELP and one TYPE line before a family's samples, and
