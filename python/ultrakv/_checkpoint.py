@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import math
+import os
 import threading
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time_ns
 from typing import Any
 
 from xxhash import xxh3_128  # type: ignore[import-not-found, unused-ignore]
+
+from ._file_digests import Status, file_digests, status_of
+from ._file_digests import digest_of as digest_of
 
 _SETTINGS = ("config.json", "params.json", "adapter_*", "*.index.json", "*quant*.json", "*processor_config.json", "*.py")
 _OTHER_WEIGHTS = ("*.bin", "*.pt", "*.pth", "*.gguf")
@@ -19,13 +22,12 @@ _OTHER_WEIGHTS = ("*.bin", "*.pt", "*.pth", "*.gguf")
 _SAFETENSORS_FORMATS = {"auto", "hf", "safetensors", "fastsafetensors", "instanttensor", "mistral", "runai_streamer", "bitsandbytes"}
 _SAFETENSORS_FORMATS |= {"sharded_state", "runai_streamer_sharded", "layered"}
 _OTHER_FORMATS = {"pt", "npcache", "gguf"}
-_READ_BYTES = 8 << 20
+_SETTINGS_SUFFIXES = (".json", ".py")
+# With a revision, settings files up to this size are read whole. Of other files, evenly spaced pieces are read: 1/64 of a small one.
+_SETTINGS_BYTES_MAX = 1 << 20
+_PIECES, _PIECE_BYTES_MAX, _SAMPLE_RATIO = 16, 4096, 64
 # Callers wait for a digest only this long after hashing began, which is enough for an adapter or a small model.
 WAIT_SECONDS = 2.0
-
-
-def digest_of(value: Any) -> str:
-    return hashlib.sha256(json.dumps(value, default=str).encode()).hexdigest()
 
 
 def without_origin(config: str) -> Any:
@@ -34,10 +36,18 @@ def without_origin(config: str) -> Any:
     return json.loads(config, object_hook=lambda settings: {name: value for name, value in settings.items() if name not in origin})
 
 
-def _status(path: Path) -> tuple[int, ...]:
-    """The file's attributes, which change whenever it does. Unlike the modification time, the change time cannot be set back."""
-    status = path.stat()
-    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+def _sample(path: Path, status: Status) -> str:
+    """A digest of the file's size and of a fixed sample of its bytes."""
+    with path.open("rb", buffering=0) as file:
+        size = os.fstat(file.fileno()).st_size
+        if path.suffix in _SETTINGS_SUFFIXES and size <= _SETTINGS_BYTES_MAX:
+            sample = file.readall()
+        else:
+            length = min(math.ceil(size / (_PIECES * _SAMPLE_RATIO)), _PIECE_BYTES_MAX)
+            sample = b"".join(os.pread(file.fileno(), length, (size - length) * piece // (_PIECES - 1)) for piece in range(_PIECES))
+    if status_of(path) != status:
+        raise ValueError(f"{path} changed while it was read")
+    return f"{size} {xxh3_128(sample).hexdigest()}"
 
 
 def _files(path: Path, load_format: str) -> list[Path]:
@@ -75,13 +85,14 @@ def _download(name: str, revision: str | None, cache_dir: str | None, loaded_ns:
 
 
 class Checkpoint:
-    """The files of a model or an adapter as they are now. Every byte is hashed, on a background thread.
+    """The files of a model or an adapter as they are now. They are hashed on a background thread.
 
     Args:
         name: A path, or a model on Hugging Face with its `revision` and `cache_dir`.
         logger: Gets a warning if the weights cannot be identified.
         loaded_ns: When the engine began to read the files, if it has. Local files that changed later are not what it read.
-        fallback: The user's name for the weights, for when the files do not identify them.
+        fallback: The user's name for the weights. With it, the files are only sampled, and need not identify the weights.
+        must_hash: Every byte is hashed even with a `fallback`, because that is no promise about these files.
     """
 
     def __init__(
@@ -94,19 +105,21 @@ class Checkpoint:
         cache_dir: str | None = None,
         loaded_ns: float = math.inf,
         fallback: str | None = None,
+        must_hash: bool = False,
     ) -> None:
         self._name, self._logger, self._load_format = name, logger, load_format
         self._fallback = fallback and digest_of([name, revision, load_format, fallback])
-        self._given_name = fallback
+        self._given_name, self._is_sampled = fallback, bool(fallback) and not must_hash
+        self._loaded_ns, self._listed_ns = loaded_ns, time_ns()
         self._digest: str | None = None
         self._problem: Exception | None = None
         self._done, self._wait_until = threading.Event(), 0.0
         # Equal for two checkpoints only if no file changed between them.
-        self.files: dict[Path, tuple[int, ...]] = {}
+        self.files: dict[Path, Status] = {}
         try:
             is_local = (path := Path(name).expanduser().absolute()).exists()
             files = _files(path if is_local else _download(name, revision, cache_dir, loaded_ns), load_format)
-            self.files = {file: _status(file) for file in files}
+            self.files = {file: status_of(file) for file in files}
             if is_local and _changed_ns(path, files) > loaded_ns:
                 raise ValueError("the files changed after the engine began to load them")
         except (OSError, ValueError) as error:
@@ -136,16 +149,12 @@ class Checkpoint:
     def _hash(self) -> str:
         if self._problem:
             raise self._problem
-        digests, buffer = {}, memoryview(bytearray(_READ_BYTES))
-        for path, status in self.files.items():
-            hasher = xxh3_128()
-            with path.open("rb", buffering=0) as file:
-                while count := file.readinto(buffer):
-                    hasher.update(buffer[:count])
-            if _status(path) != status:
-                raise ValueError(f"{path} changed while it was read")
-            digests[path.name] = hasher.hexdigest()
+        if self._is_sampled:
+            digests = {path: _sample(path, status) for path, status in self.files.items()}
+        else:
+            digests = file_digests(self.files, self._loaded_ns, self._listed_ns)
         # Where a folder has the weights in several forms, the load format chooses between them.
         forms = {(path.suffix, path.name.startswith("consolidated"), "-rank-" in path.name) for path in self.files}
-        has_choice = sum(suffix not in (".json", ".py") for suffix, *_ in forms) > 1
-        return digest_of([digests, has_choice and self._load_format])
+        has_choice = sum(suffix not in _SETTINGS_SUFFIXES for suffix, *_ in forms) > 1
+        digest = digest_of([{path.name: digest for path, digest in digests.items()}, has_choice and self._load_format])
+        return digest_of([self._given_name, digest]) if self._is_sampled else digest
