@@ -1,6 +1,7 @@
 """Real vLLM engines, each in a process of its own. They are forked from one that has imported vLLM, which takes longer than a start."""
 
 import contextlib
+import inspect
 import multiprocessing
 import os
 import random
@@ -15,7 +16,9 @@ from harness import vllm_servers
 os.environ |= {name: value for name, value in vllm_servers.ENVIRONMENT.items() if name != "VLLM_CPU_KVCACHE_SPACE"}
 os.environ["OMP_NUM_THREADS"] = "1"
 CONTEXT = multiprocessing.get_context("forkserver")
-CONTEXT.set_forkserver_preload(["vllm.entrypoints.llm", "vllm.v1.worker.cpu_worker", "vllm.v1.worker.cpu_model_runner"])
+# A module that the release lacks is skipped.
+PRELOADED = ["entrypoints.llm", "v1.worker.cpu_worker", "v1.worker.cpu_model_runner", "model_executor.models.transformers.causal"]
+CONTEXT.set_forkserver_preload([f"vllm.{name}" for name in PRELOADED])
 
 BLOCK_TOKENS = 32
 DEFAULTS = {
@@ -41,11 +44,24 @@ CROWDED = {"max_model_len": 256, "max_num_batched_tokens": 128, "num_gpu_blocks_
 PROMPTS = [prompt(0, 70) + prompt(1, 86), prompt(0, 70) + prompt(2, 85), prompt(3, 154), prompt(4, 153)]
 
 
+def avoid_mamba_checkpoints():
+    """Mamba 2 asks for a state from within a step, which the CPU's kernel provides only from 0.36 on."""
+    from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
+    from vllm.model_executor.layers.mamba.ops.cpu.mamba_ssm import ops
+
+    if "chunk_states" in inspect.signature(ops.mamba_chunk_scan_fwd_cpu).parameters:
+        return
+    if hasattr(MambaMixer2, "get_cache_checkpoint_alignment"):
+        MambaMixer2.get_cache_checkpoint_alignment = lambda _: None
+    else:
+        MambaMixer2.get_kv_cache_spec = super(MambaMixer2, MambaMixer2).get_kv_cache_spec
+
+
 def start(model, connector=None, **options):
     from vllm import LLM
-    from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
     from vllm.model_executor.models import registry
     from vllm.platforms.cpu import CpuPlatform
+    from vllm.utils import system_utils
 
     def configure(config, original=CpuPlatform.check_and_update_config):
         """The CPU platform would turn asynchronous scheduling off, and import vLLM again in each worker."""
@@ -54,9 +70,10 @@ def start(model, connector=None, **options):
         os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
 
     CpuPlatform.check_and_update_config = staticmethod(configure)
-    registry._run_in_subprocess = lambda inspect: inspect()
-    # Its spec requires a state from within a step, which the CPU's kernel cannot provide.
-    MambaMixer2.get_kv_cache_spec = super(MambaMixer2, MambaMixer2).get_kv_cache_spec
+    registry._run_in_subprocess = lambda function: function()
+    # From 0.36 on, vLLM would take this forked process for one that has used CUDA, and spawn its workers.
+    system_utils._maybe_force_spawn = lambda: None
+    avoid_mamba_checkpoints()
     current.llm = LLM(str(model), **DEFAULTS | options | ({"kv_transfer_config": connector} if connector else {}))
 
 
