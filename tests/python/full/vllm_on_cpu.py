@@ -73,7 +73,16 @@ def adapt_kernels(module):
             setattr(module, name, adapter)
 
 
-PATCHES = {"triton.backends": add_cpu_backend, "vllm._cpu_ops": adapt_kernels}
+def filter_logits_with_torch(module):
+    """The interpreter cannot run the Triton kernel for top-k and top-p, and the older build lacks the compiled one."""
+    module.apply_top_k_top_p = lambda logits, k, p, **_: module.apply_top_k_top_p_pytorch(logits, k, p)
+
+
+PATCHES = {
+    "triton.backends": add_cpu_backend,
+    "vllm._cpu_ops": adapt_kernels,
+    "vllm.v1.sample.ops.topk_topp_sampler": filter_logits_with_torch,
+}
 
 
 class PatchingFinder:
