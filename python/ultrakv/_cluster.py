@@ -19,7 +19,7 @@ from time import monotonic
 from typing import TypeVar
 from urllib.parse import urlsplit
 
-from ._connection import CLOSED, Connection
+from ._connection import CLOSED, Connection, Hello
 from ._stream import ProtocolError
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
 from .keys import Member
@@ -91,28 +91,27 @@ class Node:
         for connection in idle:
             connection.close()
 
-    def take(self) -> Connection | None:
+    def take(self, hello: bytes) -> Connection | None:
         with self.lock:
-            connection = self.idle.pop() if self.idle else None
-            # A connection that stays idle must not keep freed memory mapped.
-            for stale in [other for other in self.idle if other.freed_regions()]:
+            # A connection that stays idle must not keep freed memory mapped. The last one is taken, and unregisters it.
+            for stale in [other for other in self.idle if other.hello != hello or (other is not self.idle[-1] and other.freed_regions())]:
                 self.idle.remove(stale)
                 stale.close()
-        return connection
+            return self.idle.pop() if self.idle else None
 
 
 class Cluster:
     """Runs requests on nodes. A node that fails is skipped until a probe succeeds."""
 
     def __init__(
-        self, seeds: list[tuple[str, int]], hello: bytes, tls: ssl.SSLContext | None, transport: str, response_timeout: float
+        self, seeds: list[tuple[str, int]], hello: Hello, tls: ssl.SSLContext | None, transport: str, response_timeout: float
     ) -> None:
         self._seeds = [Node(*seed) for seed in seeds]
         self._peers: dict[str, Node] = {}
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
         # The member that responded on a socket path that another advertised: each machine's node can have the same path.
         self._neighbour: str | None = None
-        self._hello = hello
+        self.hello = hello
         self._tls = tls
         self._transport = transport
         self.response_timeout = response_timeout
@@ -220,7 +219,7 @@ class Cluster:
             except OSError:
                 sock.close()
                 raise
-            local = Connection(sock, self._hello, deadline)
+            local = Connection(sock, tcp.hello, deadline)
             if local.node == tcp.node:
                 return local
             local.close()
@@ -234,7 +233,7 @@ class Cluster:
         # TCP always comes first: the token goes only to a Unix socket that a live
         # node has just advertised, never to a process that took over a dead node's path.
         deadline = min(deadline, monotonic() + self.response_timeout)
-        tcp = Connection(self._dial(node, deadline), self._hello, deadline)
+        tcp = Connection(self._dial(node, deadline), self.hello.body(reread=True), deadline)
         if not node.is_seed and tcp.node != node.id:
             tcp.close()
             raise ProtocolError("the address leads to another node")
@@ -299,14 +298,21 @@ class Cluster:
                 connection.close()
         return result
 
+    def should_reconnect(self, idle: Connection, error: BaseException) -> bool:
+        """Whether a request that failed on an idle connection may succeed on a new one."""
+        # The node may have restarted or closed the connection, or its token may have been replaced.
+        return isinstance(error, CLOSED) or (isinstance(error, AuthenticationError) and idle.hello != self.hello.body(reread=True))
+
     def _run(self, node: Node, request: Callable[[Connection], T], deadline: float, limit: float | None) -> T:
         if monotonic() >= deadline:
             raise UnavailableError("timeout", "the call's timeout has passed")
         try:
-            if (idle := node.take()) is not None:
-                # The node may have restarted, or closed the idle connection.
-                with contextlib.suppress(*CLOSED):
+            if (idle := node.take(self.hello.body())) is not None:
+                try:
                     return self._use(node, idle, request, deadline, limit)
+                except Exception as error:
+                    if not self.should_reconnect(idle, error):
+                        raise
             connection = self._connect(node, deadline)
             return self._use(node, connection, request, deadline, limit)
         except UltraKVError as error:

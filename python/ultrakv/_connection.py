@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import functools
 import json
+import os
 import socket
 import ssl
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from time import monotonic
 from typing import Any
 
@@ -26,6 +29,8 @@ VERSION_MAX = 2
 # The node closed the connection.
 CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
+# A token file is read again after this long, for each new connection, and when a node refuses the token.
+_TOKEN_SECONDS = 1.0
 _REGIONS_MAX = 64
 # A large block is hashed and sent in pieces of this size. Smaller ones cost more in system calls than they save in cache misses.
 _SEND_BYTES = 2 << 20
@@ -81,10 +86,46 @@ def _targets(
                 yield part[at : at + PIECE_BYTES], hasher.update
 
 
+def _read_token(path: Path) -> str:
+    try:
+        data = path.read_bytes()
+        if token := data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig").strip():
+            return token
+        problem = "it is empty"
+    except OSError as error:
+        problem = str(error.strerror)
+    except UnicodeError:
+        problem = "it is not text"
+    raise RequestError("token_file_invalid", f"cannot read a token from {path}: {problem}", "set token_file to a file with the token")
+
+
+class Hello:
+    """The body of HELLO, which follows the token in a file."""
+
+    def __init__(self, fields: dict[str, Any], token: str | None, token_file: str | os.PathLike[str] | None) -> None:
+        self._fields, self._read_at = fields, monotonic()
+        self._path = None if token_file is None else Path(token_file).absolute()
+        self._body = self._encode(token if self._path is None else _read_token(self._path))
+
+    def _encode(self, token: str | None) -> bytes:
+        hello = self._fields | {"token": token}
+        return json.dumps({name: value for name, value in hello.items() if value is not None}).encode()
+
+    def body(self, *, reread: bool = False) -> bytes:
+        if self._path is not None and (reread or monotonic() - self._read_at >= _TOKEN_SECONDS):
+            self._read_at = monotonic()
+            # The last token stays while the file is being replaced. A pipe can be read only once.
+            with contextlib.suppress(RequestError):
+                if os.path.isfile(self._path):
+                    self._body = self._encode(_read_token(self._path))
+        return self._body
+
+
 class Connection:
     """An authenticated connection. One thread uses it at a time."""
 
     def __init__(self, sock: socket.socket, hello: bytes, deadline: float) -> None:
+        self.hello = hello
         self._regions: set[int] = set()
         self.is_local = sock.family == socket.AF_UNIX
         try:

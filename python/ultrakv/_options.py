@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from .client import Client
@@ -40,13 +39,11 @@ class EngineOptions:
         return options
 
     def client(self) -> Client:
-        token = self.token
-        if self.token_file is not None:
-            token = Path(self.token_file).read_text().strip()
         return Client(
             self.url,
-            token,
+            self.token,
             self.transport,
+            token_file=self.token_file,
             service=self.service,
             timeout=self.timeout,
             # A lookup must have time left for a second node.

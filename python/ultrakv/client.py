@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from . import _memory
 from ._cluster import Cluster, Node
-from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection
+from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection, Hello
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
 from .keys import Chain, Location, Match, Member
@@ -117,6 +117,7 @@ class Client:
         token: The bearer token, if the nodes require one.
         transport: ``auto`` uses the Unix socket for nodes on this machine and TCP
             for the others. ``local`` and ``tcp`` use only one of them.
+        token_file: A file with the token, used instead of ``token``. It is read again when it changes.
         service: The service to act for, if the token has several.
         timeout: The default limit of a whole call, in seconds.
         response_timeout: Seconds that a node may take to accept a connection or to
@@ -132,6 +133,7 @@ class Client:
         token: str | None = None,
         transport: Literal["auto", "local", "tcp"] = "auto",
         *,
+        token_file: str | os.PathLike[str] | None = None,
         service: str | None = None,
         timeout: float = 30.0,
         response_timeout: float = 2.0,
@@ -146,14 +148,8 @@ class Client:
             ssl_context.set_alpn_protocols(["ultrakv/1"])
         elif ca or ssl_context:
             raise RequestError("option_invalid", "ca and ssl_context need an https URL")
-        hello = {"version": 1, "version_max": VERSION_MAX, "token": token, "service": service}
-        self._cluster = Cluster(
-            seeds,
-            json.dumps({k: v for k, v in hello.items() if v is not None}).encode(),
-            ssl_context,
-            transport,
-            _seconds("response_timeout", response_timeout),
-        )
+        hello = Hello({"version": 1, "version_max": VERSION_MAX, "service": service}, token, token_file)
+        self._cluster = Cluster(seeds, hello, ssl_context, transport, _seconds("response_timeout", response_timeout))
         self._timeout = _seconds("timeout", timeout)
         self._may_share = transport != "tcp"
         self._located_at = -math.inf

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from ._cluster import FAILURES, Cluster
-from ._connection import CLOSED, Connection
+from ._connection import Connection
 from .errors import RequestError, UltraKVError, UnavailableError
 from .keys import Chain
 
@@ -135,14 +135,16 @@ class GpuPages:
                 if self._idle is None:
                     raise RequestError("client_closed", "the GPU pages are closed")
                 idle = self._idle.pop() if self._idle else None
+            if idle is not None and idle.hello != self._cluster.hello.body():
+                idle.close()
+                continue
             connection = idle or self._register(deadline)
             connection.stream.deadline = deadline
             try:
                 count = connection.transfer_pages(kind, chain, start, pages, self.block_bytes)
             except BaseException as error:
                 connection.close()
-                # The node may have restarted since the connection's last use.
-                if idle is not None and isinstance(error, CLOSED):
+                if idle is not None and self._cluster.should_reconnect(idle, error):
                     continue
                 if isinstance(error, FAILURES) and not isinstance(error, UltraKVError):
                     raise UnavailableError("timeout" if isinstance(error, TimeoutError) else "unreachable", str(error)) from None
