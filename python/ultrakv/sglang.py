@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import logging
+import os
+import re
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolName, PoolTransferResult
-from sglang.version import __version__ as sglang_version
 
 from ._checkpoint import digest_of
 from ._options import EngineOptions
+from ._sglang_release import check_config, hicache, unsupported_release, version
 from ._sglang_weights import ServerWeights
 from .client import Namespace
 from .errors import RequestError, UltraKVError
 from .keys import Match
 
 logger = logging.getLogger("ultrakv")
+PoolName = hicache.PoolName
 
 # Each of SGLang's I/O threads copies pages through this much shared memory, or one page.
 _STAGING_BYTES = 64 << 20
@@ -28,33 +30,55 @@ _HITS_MAX = 256
 _SGLANG_KEYS = ("backend_name", "module_path", "class_name", "interface_v1", "hicache_storage_pass_prefix_keys")
 
 
+def _refusal(what: str) -> RequestError:
+    return RequestError("model_unsupported", f"UltraKVStorage does not support {what}")
+
+
 class _Pool:
     """A host pool, and the attachment that its pages are stored as. Those of the K/V pool are the blocks themselves."""
 
     def __init__(self, host: Any) -> None:
-        page = host.get_dummy_flat_data_page()
+        # Each rank would hold only some of a prompt's pages.
+        if getattr(host, "shard_size", 1) > 1:
+            raise _refusal("--enable-kv-cache-sharding")
+        for name in ("page_size", "get_dummy_flat_data_page", "get_data_page", "set_from_flat_data_page"):
+            if not hasattr(host, name):
+                raise unsupported_release(f"{type(host).__name__} has no {name}")
+        try:
+            page = host.get_dummy_flat_data_page()
+        except NotImplementedError as error:
+            raise _refusal(f"a {type(host).__name__}, which has no flat pages") from error
         if not page.nbytes:
-            raise RequestError("model_unsupported", f"UltraKVStorage does not support a {type(host).__name__}, whose pages are empty")
+            raise _refusal(f"a {type(host).__name__}, whose pages are empty")
         self.host, self.dtype, self.page_bytes = host, page.dtype, page.nbytes
-        formats = [getattr(host, name, None) for name in ("storage_format_tag", "layout", "dtype", "conv_dtype", "temporal_dtype")]
-        self.attributes = [type(host).__name__, formats, host.page_size, page.nbytes]
+        formats = ("storage_format_tag", "layout", "dtype", "conv_dtype", "temporal_dtype", "start_layer")
+        self.attributes = [type(host).__name__, [getattr(host, name, None) for name in formats], host.page_size, page.nbytes]
         self.attachment: str | None = None
 
 
-class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
+class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined]
     """Stores each page of the host pool as a block, and those of further pools as its attachments. A failure of the cache is a miss.
 
     With ``interface_v1`` and ``hicache_storage_pass_prefix_keys``, pages form chains, and a batch is one request.
     Otherwise each page is a chain of its own, which is correct because SGLang's keys cover their prefixes.
     """
 
+    # From 1.0, SGLang then lets every rank write its heads of a draft, also where only one writes the K/V pages.
+    rank_keyed_mha_drafts = True
+
     def __init__(self, storage_config: Any, _arguments: Any = None) -> None:
         extra = storage_config.extra_config or {}
         ours = {key: value for key, value in extra.items() if key not in _SGLANG_KEYS and not key.startswith("prefetch_")}
         self._options = EngineOptions.parse(ours, "option of the HiCache storage backend")
         if storage_config.should_split_heads:
-            raise RequestError("model_unsupported", "UltraKVStorage does not support tp_lcm_size")
+            raise _refusal("tp_lcm_size")
+        if storage_config.dcp_size > 1:
+            raise _refusal("decode context parallelism")
+        check_config(storage_config)
         self._config = storage_config
+        # All tensor-parallel ranks of an MLA model have the same pages, unless these also hold the heads of a draft.
+        is_replicated = getattr(storage_config, "rank_replicated", None)
+        self._is_replicated = storage_config.is_mla_model if is_replicated is None else is_replicated
         # Only that interface passes the prefix to reads and writes.
         self._has_chains = bool(extra.get("interface_v1"))
         self._client = self._options.client()
@@ -74,10 +98,16 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
         if host_pool_name != PoolName.KV:
             pool = self._pools[host_pool_name] = _Pool(host_pool)
-            # Beside an MLA cache that all ranks share, other pools are still divided. SGLang lets every rank write only its states.
-            if self._config.is_mla_model and self._config.tp_size > 1 and "MHA" in type(host_pool).__name__:
-                raise RequestError("model_unsupported", "UltraKVStorage does not support a draft without MLA beside tensor-parallel MLA")
+            # Beside a cache that all ranks share, states and heads are still divided. Every rank must then write its own.
             is_divided = host_pool_name == PoolName.MAMBA
+            if self._is_replicated and self._config.tp_size > 1 and "MHA" in type(host_pool).__name__:
+                is_divided = (
+                    hasattr(hicache.HiCacheStorage, "rank_keyed_mha_drafts")
+                    and host_pool_name in (PoolName.DRAFT, PoolName.DRAFT_SWA)
+                    and any(base.__name__ == "MHATokenToKVPoolHost" for base in type(host_pool).__mro__)
+                )
+                if not is_divided:
+                    raise _refusal(f"the pool {host_pool_name} without MLA beside tensor-parallel MLA, in SGLang {version}")
             pool.attachment = digest_of([host_pool_name, pool.attributes, is_divided and (self._config.tp_rank, self._config.tp_size)])[:32]
 
     def _cache(self) -> Namespace | None:
@@ -85,11 +115,13 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
             return None
         config = self._config
         attributes = [
-            sglang_version,
+            version,
             weights,
             self._pools[PoolName.KV].attributes,
-            # All tensor-parallel ranks of an MLA model have the same pages.
-            config.is_mla_model or (config.tp_rank, config.tp_size),
+            # Several 8-bit formats have pages of uint8. From 1.0, the name ends with the real one.
+            re.findall(r"\bdtype_\w+$", str(config.model_name)),
+            self._is_replicated or (config.tp_rank, config.tp_size),
+            config.pp_size > 1 and os.environ.get("SGLANG_PP_LAYER_PARTITION"),
             (config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size),
         ]
         return self._client.namespace(f"sglang/{digest_of(attributes)}", salt=self._options.salt, tokens=self.mem_pool_host.page_size)
@@ -105,11 +137,12 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
         found = self._match(keys, extra_info, list(transfers))
         usable, longest = set(range(1, found.blocks + 1)), {PoolName.KV: found.blocks}
         for name, transfer in transfers.items():
-            needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else len(keys)
+            needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == hicache.PoolHitPolicy.TRAILING_PAGES else len(keys)
             ends = [end for end in range(1, found.blocks + 1) if found.attached[name].find(0, max(0, end - needed), end) < 0]
             usable.intersection_update(ends)
             longest[transfer.name] = max(ends, default=0)
-        return PoolTransferResult(max(usable, default=0), {name: pages for name, pages in longest.items() if pages}, sorted(usable))
+        hits = {name: pages for name, pages in longest.items() if pages}
+        return hicache.PoolTransferResult(max(usable, default=0), hits, sorted(usable))
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         return {it.name: self._copy_pages(it.name, it.keys or [], it.host_indices, extra_info, is_load=True) for it in transfers}
@@ -233,3 +266,7 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
             if done < len(part):
                 break
         return [position < count for position in range(len(keys))]
+
+
+if UltraKVStorage.__abstractmethods__:
+    raise unsupported_release(f"it requires {', '.join(sorted(UltraKVStorage.__abstractmethods__))}")

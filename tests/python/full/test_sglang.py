@@ -1,23 +1,29 @@
 """The HiCache backend, created by SGLang's own factory, on SGLang's own host pool. The device pool is on the CPU and unused."""
 
+import dataclasses
 import itertools
 import sys
+import threading
 from types import SimpleNamespace
 
 import pytest
 import torch
 from harness import testbed
 from sglang.srt import runtime_context
+from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, HiCacheStorageExtraInfo, PoolHitPolicy, PoolName, PoolTransfer
 from sglang.srt.mem_cache.hybrid_cache import hybrid_cache_controller as hybrid
-from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+from sglang.srt.mem_cache.pool_host.mha import AsymmetricMHATokenToKVPoolHost, MHATokenToKVPoolHost
+from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
-from ultrakv import _sglang_weights
+from ultrakv import RequestError, _sglang_weights
 
 PAGE, PAGES, LAYERS, HEADS, HEAD_SIZE = 4, 16, 3, 2, 8
 BACKEND = {"backend_name": "ultrakv", "module_path": "ultrakv.sglang", "class_name": "UltraKVStorage"}
 numbers = itertools.count()
+IS_RELEASE_1 = hasattr(HiCacheStorageConfig, "rank_replicated")
+since_release_1 = pytest.mark.skipif(not IS_RELEASE_1, reason="needs SGLang 1.0")
 
 
 def host_pool(layout):
@@ -32,13 +38,14 @@ def host_pool(layout):
 
 
 @pytest.fixture
-def start(node):
+def start(node, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     backends = []
 
-    def start(layout="page_first", tp_rank=0, **options):
+    def start(layout="page_first", tp_rank=0, fields=None, **options):
         extra = BACKEND | {"url": testbed.url(node), "timeout": 60, "lookup_timeout": 60} | options
         config = HiCacheStorageConfig(tp_rank, 2, 0, 1, 0, 1, False, False, layout == "page_first", "model", extra_config=extra)
-        pool = host_pool(layout)
+        config, pool = dataclasses.replace(config, **fields or {}), host_pool(layout)
         backends.append(StorageBackendFactory.create_backend("dynamic", config, pool))
         backends[-1].register_mem_pool_host(pool)
         return backends[-1], pool
@@ -108,6 +115,7 @@ def controller_of(backend):
     """SGLang's controller without its threads and device pool, which need a GPU."""
     controller = hybrid.HybridCacheController.__new__(hybrid.HybridCacheController)
     vars(controller).update(storage_backend=backend, storage_config=backend._config, page_size=PAGE)
+    controller.storage_backend_type, controller.storage_stop_event = "dynamic", threading.Event()
     controller.page_set_func = controller._page_set_zero_copy
     return controller
 
@@ -138,25 +146,151 @@ def test_a_restarted_controller_finds_what_another_wrote(start, monkeypatch, pre
         assert torch.equal(contents(target, 7, 9), contents(source, 3, 1))
 
 
-def test_a_server_shares_by_the_contents_of_its_files_and_not_after_an_update(start, monkeypatch, tmp_path, request):
+@pytest.mark.parametrize("fields", [{}, pytest.param({"rank_replicated": False}, marks=since_release_1)])
+def test_mla_ranks_share_pages_unless_these_hold_a_draft(start, fields):
+    ranks, keys = [start(tp_rank=rank, fields={"is_mla_model": True, **fields}) for rank in range(2)], new_keys(1)
+    for backend, _ in ranks:
+        assert controller_of(backend).backup_skip or backend.batch_set_v1(keys, indices(1)) == [True]
+    for backend, pool in ranks:
+        assert backend.batch_get_v1(keys, indices(2)) == [True]
+        assert torch.equal(contents(pool, 2), contents(pool if fields else ranks[0][1], 1))
+
+
+@since_release_1
+def test_each_mla_rank_keeps_its_own_heads_of_a_separate_draft(start):
+    keys, drafts = new_keys(2), [host_pool("page_first") for _ in range(2)]
+    backends = [start(tp_rank=rank, fields={"is_mla_model": True}, interface_v1=1)[0] for rank in range(2)]
+    for backend, draft in zip(backends, drafts, strict=True):
+        backend.register_mem_host_pool_v2(draft, PoolName.DRAFT)
+        controller, transfers = controller_of(backend), [PoolTransfer(PoolName.DRAFT, indices(0, 1), keys=keys)]
+        controller.mem_pool_host = SimpleNamespace(entry_map={PoolName.DRAFT: SimpleNamespace(host_pool=draft)})
+        backup = hybrid.StorageOperation(indices(0, 1), [0] * 2 * PAGE, None, keys, [], pool_transfers=transfers)
+        controller._page_backup_with_stable_layout(backup)
+    for backend, draft in zip(backends, drafts, strict=True):
+        transfers = [PoolTransfer(PoolName.DRAFT, indices(2, 3), keys=keys)]
+        assert backend.batch_get_v2(transfers, HiCacheStorageExtraInfo(prefix_keys=[])) == {PoolName.DRAFT: [True, True]}
+        assert torch.equal(contents(draft, 2, 3), contents(draft, 0, 1))
+
+
+def test_stages_of_other_layers_and_other_8_bit_formats_stay_apart(monkeypatch, server):
+    def stage(partition="3,5", name="model-dtype_float8_e4m3fn"):
+        monkeypatch.setenv("SGLANG_PP_LAYER_PARTITION", partition)
+        return server("a", b"one", fields={"pp_size": 2, "model_name": name})
+
+    (backend, pool), (key,) = stage(), new_keys(1)
+    assert backend.set(key, contents(pool, 1)) and stage(name="renamed-dtype_float8_e4m3fn")[0].exists(key)
+    assert not stage("5,3")[0].exists(key) and not stage(name="model-dtype_float8_e4m3fnuz")[0].exists(key)
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"should_split_heads": True}, "tp_lcm_size"),
+        ({"is_mla_model": True, "dcp_size": 2, "logical_page_size": 2 * PAGE}, "context parallelism"),
+        pytest.param({"unified_suffixes": ["chunk"]}, "unified_suffixes", marks=since_release_1),
+        pytest.param({"kv_sharded_store": True}, "kv_sharded_store", marks=since_release_1),
+        pytest.param({"storage_writer_override": False}, "storage_writer_override", marks=since_release_1),
+    ],
+)
+def test_configurations_that_divide_pages_otherwise_are_refused(start, fields, cause):
+    with pytest.raises(RequestError, match=f"{cause}.*model_unsupported"):
+        start(fields=fields)
+
+
+def test_pools_whose_pages_cannot_be_stored_are_refused(start):
+    backend, pool = start(fields={"is_mla_model": True})
+    placement = SimpleNamespace(spec=SimpleNamespace(shard_rank=0, shard_size=2, page_size=PAGE))
+    with pytest.raises(RequestError, match="sharding"):
+        backend.register_mem_pool_host(PageInterleaveHostPool(pool, placement))
+    with pytest.raises(RequestError, match="without MLA"):
+        backend.register_mem_host_pool_v2(pool, PoolName.SWA if IS_RELEASE_1 else PoolName.DRAFT)
+    with pytest.raises(RequestError, match="no flat pages"):
+        backend.register_mem_pool_host(object.__new__(type("Pool", (AsymmetricMHATokenToKVPoolHost,), {"page_size": PAGE})))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda patch: patch.setitem(sys.modules, hicache_storage.__name__, None),
+        lambda patch: patch.delattr(hicache_storage, "PoolHitPolicy"),
+        lambda patch: patch.delattr(HiCacheStorageConfig, "is_storage_writer"),
+        lambda patch: patch.delattr(runtime_context, "get_spec"),
+    ],
+)
+def test_a_release_that_cannot_be_served_is_told_the_supported_ones(start, monkeypatch, change):
+    for module in ("ultrakv.sglang", "ultrakv._sglang_release"):
+        monkeypatch.delitem(sys.modules, module, raising=False)
+    change(monkeypatch)
+    with pytest.raises(RequestError, match=r"supports SGLang 0\.5\.23 to 1\.0\.1"):
+        start()
+
+
+@pytest.fixture
+def server(start, monkeypatch, tmp_path):
+    """Starts a backend in a server with these weights and arguments."""
+
     class WeightUpdater:
         def update_weights_from_tensor(self):
             return "updated"
 
     monkeypatch.setitem(sys.modules, _sglang_weights._UPDATER, SimpleNamespace(WeightUpdater=WeightUpdater))
     monkeypatch.setattr("psutil.Process.create_time", lambda _: float("inf"))
-    _sglang_weights._watch_updates.cache_clear()
-    request.addfinalizer(_sglang_weights._watch_updates.cache_clear)
+    monkeypatch.setattr("ultrakv._checkpoint.WAIT_SECONDS", 120)
 
-    def server(folder, weights, **options):
+    def server(folder, weights, fields=None, revision=None, **arguments):
         (tmp_path / folder).mkdir(exist_ok=True)
         (tmp_path / folder / "model.safetensors").write_bytes(weights)
-        with runtime_context.get_context().override_server_args(model_path=str(tmp_path / folder), **options):
-            return start()
+        with runtime_context.get_context().override_server_args(model_path=str(tmp_path / folder), **arguments):
+            backend, pool = start(fields=fields, revision=revision)
+        backend._weights.digest()
+        return backend, pool
 
+    return server
+
+
+def test_a_release_whose_updates_would_be_missed_is_refused(server):
+    del sys.modules[_sglang_weights._UPDATER].WeightUpdater.update_weights_from_tensor
+    with pytest.raises(RequestError, match=r"supports SGLang .* weights would be missed"):
+        server("a", b"one")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"speculative_draft_kv_cache_dtype": "fp8_e5m2"},
+        pytest.param({"training_free_loop": '{"start": 0, "end": 1}'}, marks=since_release_1),
+        pytest.param({"enable_fp4_indexer": True}, marks=since_release_1),
+    ],
+)
+def test_settings_that_change_pages_keep_servers_apart(server, arguments):
+    (backend, pool), (other, _), (key,) = server("a", b"one"), server("b", b"one", **arguments), new_keys(1)
+    assert backend.set(key, contents(pool, 1)) and not other.exists(key) and other.set(key, contents(pool, 1))
+
+
+def test_only_the_weights_that_a_revision_names_are_not_hashed(start, server, tmp_path):
+    # These differ in a byte that is not in the sample.
+    first, second = bytes(1 << 20), bytes(2000) + b"1" + bytes((1 << 20) - 2001)
+    (tmp_path / "files").mkdir()
+    adapters = [SimpleNamespace(lora_path=str(tmp_path / "files"))]
+
+    def shares(create):
+        (key,), found = new_keys(1), []
+        for weights in (first, second):
+            (tmp_path / "files" / "adapter_model.safetensors").write_bytes(weights)
+            backend, pool = create(weights)
+            found.append(backend.exists(key))
+            assert backend.set(key, contents(pool, 1))
+        return found[1]
+
+    assert shares(lambda weights: server(str(weights[2000]), weights, revision="1"))
+    assert not shares(lambda _: server("a", first, revision="1", lora_paths=adapters))
+    assert not shares(lambda _: start(fields={"model_name": str(tmp_path / "files")}))
+
+
+def test_a_server_shares_by_the_contents_of_its_files_and_not_after_an_update(server):
     (backend, pool), (key, later) = server("a", b"one"), new_keys(2)
     assert backend.set(key, contents(pool, 1))
     assert server("b", b"one")[0].exists(key) and not server("a", b"two")[0].exists(key)
     assert not server("c", b"one", weight_cache_mode="client")[0].exists(key)
-    assert WeightUpdater().update_weights_from_tensor() == "updated"
+    assert sys.modules[_sglang_weights._UPDATER].WeightUpdater().update_weights_from_tensor() == "updated"
     assert not backend.exists(key) and not backend.set(later, contents(pool, 1))
