@@ -76,9 +76,12 @@ class Bytes:
         return self if at is ... else Bytes(self.address + at * self.strides[0], self.shape[1:], self.strides[1:], self.is_host)
 
     def copy_(self, source, non_blocking):
-        for row in range(self.shape[0]):
-            addresses = (ctypes.c_uint64(side[row].address) for side in (self, source))
-            gpulib.cuda("cuMemcpyDtoH_v2" if self.is_host else "cuMemcpyHtoD_v2", *addresses, ctypes.c_size_t(self.shape[1]))
+        if len(self.shape) > 1:
+            for row in range(self.shape[0]):
+                self[row].copy_(source[row], non_blocking)
+        else:
+            addresses = (ctypes.c_uint64(side.address) for side in (self, source))
+            gpulib.cuda("cuMemcpyDtoH_v2" if self.is_host else "cuMemcpyHtoD_v2", *addresses, ctypes.c_size_t(self.shape[0]))
 
 
 vars(sys.modules["torch"]).update(

@@ -104,7 +104,8 @@ def test_a_stalled_load_fails_its_request_and_keeps_its_pages_until_it_ends(node
 
 
 @pytest.mark.parametrize(
-    ("device", "is_hybrid", "tokens", "layout"), [("cuda", False, 16, "BLHNC"), ("cuda", True, 16, None), ("cuda", False, 128, None)]
+    ("device", "is_hybrid", "tokens", "layout"),
+    [("cuda", False, 16, "BLHNC"), ("cuda", False, 64, "BLHNC"), ("cuda", True, 16, None), ("cuda", False, 128, "LBHNC")],
 )
 def test_pages_that_span_layers_are_requested_where_vllm_allows_them(device, is_hybrid, tokens, layout):
     model, cache = Object(is_hybrid=is_hybrid, use_mla=False), Object(block_size=tokens, kv_cache_dtype_skip_layers=[])

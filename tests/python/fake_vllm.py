@@ -1,5 +1,6 @@
 """Stand-ins for the parts of vLLM and torch that the connector uses. tests/python/full runs the real ones."""
 
+import copy
 import json
 import pickle
 import sys
@@ -16,7 +17,31 @@ RECORDED, *STEPS = map(json.loads, vllm_calls.PATH.read_text().splitlines())
 tensor_group = Object(rank_in_group=0, world_size=1)
 
 
-class KVConnectorBase_V1:
+class Complete(type):
+    """A class that has whatever the check at start-up asks for, except the names in `lacks`."""
+
+    lacks = ()
+
+    def __getattr__(cls, name):
+        if name in cls.lacks or name.startswith("__"):
+            raise AttributeError(name)
+
+
+class EngineCore(metaclass=Complete):
+    """Binds the scheduler's connector, as vLLM does."""
+
+    def __init__(self, engine):
+        self.workers = engine.runners
+        engine.scheduler.bind_kv_cache_manager(engine.manager)
+
+    def set_weight_version(self, weight_version):
+        pass
+
+    def collective_rpc(self, method, args=()):
+        return [getattr(worker, method)(*args) for worker in self.workers]
+
+
+class KVConnectorBase_V1(metaclass=Complete):
     def __init__(self, vllm_config, role, kv_cache_config):
         self._vllm_config, self._kv_cache_config = vllm_config, kv_cache_config
 
@@ -28,8 +53,9 @@ class KVConnectorBase_V1:
 
 
 class Spec(Object):
-    non_causal, prefix_cacheable, prefix_replay_tokens = False, True, 0
+    non_causal, prefix_cacheable, dcp_sharded = False, True, True
     head_size, head_size_v, dtype = 4, 4, "float32"
+    kv_quant_mode, state_content_bytes, num_head_slots = 0, None, None
 
     def get_num_skipped_tokens(self, tokens):
         """In vLLM, a method of the group's manager."""
@@ -48,6 +74,10 @@ class MambaSpec(Spec):
     window, mamba_cache_mode = 2, "align"
 
 
+class CircularBufferSpec(Spec):
+    prefix_cacheable = False
+
+
 @dataclass
 class Stats:
     data: dict
@@ -60,12 +90,16 @@ class TransferResults:
 
 
 class Worker:
-    def __init__(self, config, connector, tensors):
+    """With `heads`, the model shows how many K/V heads all ranks have together."""
+
+    def __init__(self, config, connector, tensors, heads):
         self.vllm_config, self.model_runner = config, Object(reload_weights=lambda weights_iterator=None: None)
+        projection = Object(total_num_kv_heads=heads, num_kv_head_replicas=None, tp_size=tensor_group.world_size)
+        self.modules = [Object(children=[projection, Object(layer_name=name)].copy) for name in tensors if heads]
         connector.register_kv_caches(tensors)
 
     def get_model(self):
-        return Object(parameters=list, named_parameters=list)
+        return Object(parameters=list, named_parameters=list, modules=self.modules.copy)
 
     get_draft_model = get_model
 
@@ -75,7 +109,8 @@ MODULES = {
     "torch": {"cpu": Object(_is_amx_tile_supported=bool), "backends": Object(cpu=Object(get_cpu_capability=str))},
     "vllm": {"__version__": RECORDED["vllm"]},
     "vllm.distributed": {"get_tp_group": lambda: tensor_group, "get_pp_group": lambda: Object(rank_in_group=0, world_size=1)},
-    "vllm.distributed.kv_events": dict.fromkeys(["MEDIUM_STORAGE", "BlockStored"]),
+    "vllm.config.kv_transfer": {"KVCacheAccess": Object(IN_PROCESS=0, LEGACY_IPC=8)},
+    "vllm.distributed.kv_events": {"MEDIUM_STORAGE": None},
     f"{CONNECTORS}.factory": {"KVConnectorFactory": Object(register_connector=lambda *_: None)},
     f"{CONNECTORS}.utils": {"get_current_attn_backends": lambda c, _: [Object(get_name=lambda: c.backend)]},
     f"{CONNECTORS}.v1.base": {
@@ -86,16 +121,24 @@ MODULES = {
     f"{CONNECTORS}.v1.metrics": {"KVConnectorPromMetrics": object, "KVConnectorStats": Stats},
     "vllm.lora.utils": {"get_adapter_absolute_path": str},
     "vllm.v1.core.kv_cache_utils": dict.fromkeys(["generate_block_hash_extra_keys", "maybe_convert_block_hash", "to_event_extra_keys"]),
-    "vllm.v1.kv_cache_interface": {
-        **{kind.__name__: kind for kind in (FullAttentionSpec, SlidingWindowSpec, MambaSpec)},
-        "ChunkedLocalAttentionSpec": SlidingWindowSpec,
-        "get_kv_cache_spec_kind": None,
-    },
+    "vllm.v1.engine.core": {"EngineCore": EngineCore},
     "vllm.v1.worker.worker_base": {"WorkerBase": Worker},
 }
-for name, members in MODULES.items():
+CHECKED = {
+    "vllm.distributed.kv_events": "BlockStored",
+    "vllm.lora.request": "LoRARequest",
+    "vllm.multimodal.inputs": "MultiModalFeatureSpec",
+    "vllm.v1.core.block_pool": "BlockPool",
+    "vllm.v1.core.kv_cache_manager": "KVCacheBlocks KVCacheManager",
+    "vllm.v1.core.kv_cache_utils": "KVCacheBlock",
+    "vllm.v1.core.sched.output": "CachedRequestData KVConnectorBlockState SchedulerOutput",
+    "vllm.v1.core.single_type_kv_cache_manager": "SingleTypeKVCacheManager",
+    "vllm.v1.outputs": "KVConnectorOutput",
+    "vllm.v1.request": "Request",
+}
+for name in MODULES | CHECKED:
     sys.modules[name] = ModuleType(name)
-    vars(sys.modules[name]).update(members)
+    vars(sys.modules[name]).update(MODULES.get(name, {}), **{kind: Complete(kind, (), {}) for kind in CHECKED.get(name, "").split()})
 
 
 class Memory:
@@ -106,9 +149,11 @@ class Memory:
         self.bytes = np.frombuffer(allocate(geometry["storage_bytes"]), np.uint8)
         self.tensors = {name: self.tensor(offset) for name, offset in geometry["offsets"].items()}
 
-    def tensor(self, offset):
+    def tensor(self, offset, heads=None):
+        shape = self.geometry["shape"]
         return Object(
-            shape=self.geometry["shape"],
+            shape=[shape[0], heads or shape[1], *shape[2:]],
+            narrow=lambda _, first, count: self.tensor(offset + 4 * first * self.geometry["strides"][1], count),
             dtype="float32",
             device=Object(type="cpu"),
             stride=lambda: self.geometry["strides"],
@@ -120,6 +165,11 @@ class Memory:
     def layers(self, page):
         start = page * self.geometry["strides"][0] * 4
         return [self.bytes[offset + start :][: self.geometry["page_bytes"]] for offset in self.geometry["offsets"].values()]
+
+    def numbers(self):
+        """Each layer as ``[pages][heads][tokens][numbers]``."""
+        shape, strides = self.geometry["shape"], [4 * stride for stride in self.geometry["strides"]]
+        return [np.ndarray(shape, np.uint32, self.bytes, offset, strides) for offset in self.geometry["offsets"].values()]
 
     def write(self, page, key):
         for layer, content in zip(self.layers(page), self.content(key), strict=True):
@@ -137,7 +187,10 @@ class Pool:
     """Counts only the connector's references."""
 
     def __init__(self, count):
-        self.blocks = [Object(block_id=number, ref_cnt=0) for number in range(count)]
+        self.blocks, self.free = [Object(block_id=number, ref_cnt=0) for number in range(count)], count
+
+    def get_num_free_blocks(self):
+        return self.free
 
     def touch(self, blocks):
         for block in blocks:
@@ -171,6 +224,8 @@ def config(url, ranks, options):
         cache_config=Object(cache_dtype="auto", kv_cache_layout="LBHNC", enable_prefix_caching=True),
         parallel_config=Object(decode_context_parallel_size=1, prefill_context_parallel_size=1, world_size=ranks),
         load_config=Object(load_format="auto", download_dir=None),
+        scheduler_config=Object(max_num_batched_tokens=128, enable_chunked_prefill=True),
+        device_config=Object(device_type="cpu"),
         speculative_config=None,
     )
 
@@ -178,35 +233,39 @@ def config(url, ranks, options):
 class Engine:
     """A scheduler's connector and those of its workers, started in vLLM's order. There is a cache group for each of `specs`."""
 
-    def __init__(self, url, geometry, ranks=1, replicas=1, change=None, specs=(FullAttentionSpec,), allocate=bytearray, **options):
+    def __init__(
+        self, url, geometry, ranks=1, replicas=1, change=None, specs=(FullAttentionSpec,), allocate=bytearray, heads=None, **options
+    ):
         from ultrakv.vllm import UltraKVConnector
 
         self.config, self.block_tokens, self.pool = config(url, ranks, options), geometry["block_tokens"], Pool(geometry["pages"])
         if change:
             change(self.config)
-        specs = [spec(page_size_bytes=geometry["page_bytes"], block_size=self.block_tokens) for spec in specs]
+        own_heads = heads and geometry["shape"][1]
+        specs = [spec(page_size_bytes=geometry["page_bytes"], block_size=self.block_tokens, num_kv_heads=own_heads) for spec in specs]
         group = {"layer_names": list(geometry["offsets"]), "host_resident": False, "enable_kv_transfer": True}
         cache_config = Object(
             kv_cache_groups=[Object(kv_cache_spec=spec, **group) for spec in specs],
             num_blocks=geometry["pages"],
             kv_tp_replicas=replicas,
-            hash_block_size=self.block_tokens,
+            hash_block_size=self.block_tokens * self.config.parallel_config.decode_context_parallel_size,
             prefix_cache_retention_interval=0,
         )
         self.memories = [Memory(geometry, allocate) for _ in range(ranks)]
         self.workers, self.runners = [UltraKVConnector(self.config, "worker", cache_config) for _ in range(ranks)], []
         for rank, worker in enumerate(self.workers):
             tensor_group.rank_in_group, tensor_group.world_size = rank, ranks
-            self.runners.append(Worker(self.config, worker, self.memories[rank].tensors).model_runner)
+            self.runners.append(Worker(self.config, worker, self.memories[rank].tensors, heads))
         self.manager = Object(
             block_pool=self.pool,
             coordinator=Object(single_type_managers=specs),
             kv_cache_config=cache_config,
             enable_kv_cache_events=False,
+            allocate_slots=lambda: None,
             reset_prefix_cache=lambda: not self.pool.held(),
         )
         self.scheduler = UltraKVConnector(self.config, "scheduler", cache_config)
-        self.scheduler.bind_kv_cache_manager(self.manager)
+        self.core = EngineCore(self)
 
     def step(self, scheduled=None, call=vllm_calls.settled, **options):
         """Runs a step, and returns the pages and the requests that failed to load."""
@@ -235,7 +294,15 @@ class Engine:
 def request(name, keys, tokens=0, **fields):
     counts = {"num_tokens": tokens, "num_prompt_tokens": tokens, "num_computed_tokens": 0, "num_preemptions": 0, "max_tokens": 16}
     unset = dict.fromkeys(["skip_reading_prefix_cache", "mm_features", "lora_request", "kv_transfer_params"])
-    return Object(request_id=name, block_hashes=keys, shared_prefix_boundary=0, **counts | unset | fields)
+    return Request(request_id=name, block_hashes=keys, shared_prefix_boundary=0, priority=0, **counts | unset | fields)
+
+
+class Request(Object):
+    def __copy__(self):
+        return Request(**vars(self) | {"original": self})
+
+    def update_block_hashes(self):
+        self.block_hashes = copy.copy(self.original.block_hashes)
 
 
 def blocks(*tables):
@@ -247,7 +314,7 @@ def scheduler_output(scheduled, new_pages=(), states=None, has_sync_kv_loads=Fal
     new_pages = dict(new_pages)
     return Object(
         num_scheduled_tokens={name: tokens for name, (tokens, *_) in scheduled.items()},
-        scheduled_cached_reqs=Object(req_ids=list(new_pages), new_block_ids=list(new_pages.values()), resumed_req_ids=()),
+        scheduled_cached_reqs=Object(req_ids=list(new_pages), new_block_ids=list(new_pages.values())),
         kv_connector_block_state=Object(get_block_ids=lambda name: scheduled[name][1:], boundary_state_offloads=states or {}),
         has_sync_kv_loads=has_sync_kv_loads,
         kv_cache_block_copies=None,

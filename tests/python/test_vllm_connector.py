@@ -1,6 +1,7 @@
 """The vLLM connector without vLLM: a recorded call sequence, and cases that need several ranks or a faulty node."""
 
 import contextlib
+import functools
 import math
 from types import SimpleNamespace as Object
 
@@ -72,7 +73,7 @@ def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, mon
                     arguments = [request(*recorded[0]), recorded[1]]
                 case "build_connector_meta":
                     scheduled = {request(*changes).request_id: (tokens, pages) for changes, tokens, pages in recorded[0]}
-                    arguments = [fake_vllm.scheduler_output(scheduled, recorded[1])]
+                    arguments, engine.pool.free = [fake_vllm.scheduler_output(scheduled, recorded[1])], recorded[2]
                 case "update_connector_output":
                     report = results.pop("build_connector_worker_meta")
                     arguments = [Object(kv_connector_worker_meta=report, finished_recving=recorded[0])]
@@ -110,10 +111,14 @@ def compute(engine, keys, replicas=1, first_page=1, call=settled, local=0, **fie
 
 
 def matched(engine, request, local_tokens=0):
-    """The first request waits a step for the workers' names."""
-    if settled(engine.scheduler, "get_num_new_matched_tokens", request, local_tokens)[0] is None:
+    """A request may wait some steps: the first one for the workers' names."""
+
+    def ask():
+        if (result := settled(engine.scheduler, "get_num_new_matched_tokens", request, local_tokens))[0] is not None:
+            return result
         engine.step()
-    return settled(engine.scheduler, "get_num_new_matched_tokens", request, local_tokens)[0]
+
+    return testbed.wait_until(ask, "the lookup")[0]
 
 
 def load(engine, keys, pages, before=lambda: None):
@@ -127,9 +132,9 @@ def load(engine, keys, pages, before=lambda: None):
 @pytest.mark.parametrize("geometry", [BY_LAYER, BY_PAGE, UNEVEN])
 @pytest.mark.parametrize(("ranks", "replicas"), [(2, 1), (4, 2), (4, 4)])
 def test_each_shard_is_stored_once_and_loaded_by_its_ranks(node, monkeypatch, geometry, ranks, replicas):
-    keys, pages, saves, save = chain(7), [15, 3, 9, 1, 8, 0, 12], [], _copier.Copier.store
+    keys, pages, saves, save = chain(7), [15, 3, 9, 1, 8, 0, 12], [], _copier.Copier._store
     monkeypatch.setattr(_copier, "_CHUNK_BYTES", 2 * 768)
-    monkeypatch.setattr(_copier.Copier, "store", lambda *arguments: saves.append(1) or save(*arguments))
+    monkeypatch.setattr(_copier.Copier, "_store", lambda *arguments: saves.append(1) or save(*arguments))
     with Engine(testbed.url(node), geometry, ranks, replicas) as engine:
         compute(engine, keys, replicas)
         assert len(saves) == ranks // replicas and not engine.pool.held()
@@ -205,10 +210,11 @@ def test_media_are_cached_only_when_vllm_hashes_their_contents(node, cache_gb, p
         config.cache_config.enable_prefix_caching = prefix_caching
 
     with Engine(testbed.url(node), BY_LAYER, change=change) as engine:
-        compute(engine, saved_with_media := chain(2), mm_features=["image"])
+        media = [Object(identifier="image", modality="image", data=None, mm_position=Object(length=4))]
+        compute(engine, saved_with_media := chain(2), mm_features=media)
         compute(engine, keys := chain(2))
         assert matched(engine, new_request(keys)) == 8
-        assert matched(engine, new_request(keys, mm_features=["image"])) == matched(engine, new_request(saved_with_media)) == cached
+        assert matched(engine, new_request(keys, mm_features=media)) == matched(engine, new_request(saved_with_media)) == cached
 
 
 def test_the_last_token_is_left_to_compute(node):
@@ -240,20 +246,21 @@ def test_a_timed_out_load_is_recomputed_and_its_staging_is_replaced(own_node, mo
         assert engine.memories[0].holds(11, keys[1] + b"\0")
 
 
-def test_a_paused_node_blocks_no_step_and_saves_hold_a_bounded_number_of_pages(own_node):
+def test_a_paused_node_blocks_no_step(own_node):
     with Engine(testbed.url(own_node), BY_LAYER) as engine:
         first, second = chain(9), chain(2)
         assert matched(engine, new_request(first)) == 0
         engine.step()
         with testbed.paused(own_node):
             assert engine.scheduler.get_num_new_matched_tokens(new_request(first), 0) == (None, False)
+            engine.step(call=unsettled)
             compute(engine, first, call=unsettled)
             compute(engine, second, first_page=11, call=unsettled)
-            assert engine.pool.held() == list(range(1, 10))
+            assert engine.pool.held() == [*range(1, 10), 11, 12]
             assert engine.scheduler.has_pending_push_work() and engine.scheduler.has_pending_block_frees()
         engine.step()
         assert not engine.pool.held()
-        assert (matched(engine, new_request(first)), matched(engine, new_request(second))) == (36, 0)
+        assert (matched(engine, new_request(first)), matched(engine, new_request(second))) == (36, 8)
 
 
 def test_a_dead_node_costs_only_a_recompute(own_node):
@@ -269,14 +276,15 @@ def test_pages_of_earlier_weights_are_not_saved_under_the_new_ones(node):
     with Engine(testbed.url(node), BY_LAYER) as engine:
         compute(engine, (keys := chain(4))[:2])
         engine.config.model_config.model = __file__
-        engine.runners[0].reload_weights()
+        engine.runners[0].model_runner.reload_weights()
         compute(engine, keys, local=2)
         assert matched(engine, new_request(keys)) == 0
         compute(engine, keys[:2])
         compute(engine, keys, local=2)
         assert matched(engine, new_request(keys)) == 16
+        update = functools.partial(engine.runners[0].model_runner.reload_weights, weights_iterator=[])
         # The scheduler still has the old name, but the worker does not load under it.
-        assert load(engine, keys, [8, 9, 10, 11], lambda: engine.runners[0].reload_weights(weights_iterator=[]))[1] == {8, 9, 10, 11}
+        assert load(engine, keys, [8, 9, 10, 11], update)[1] == {8, 9, 10, 11}
 
 
 def test_a_reset_succeeds_during_a_save_which_keeps_its_pages(own_node):
@@ -319,7 +327,7 @@ def test_a_hit_needs_its_window_and_state_and_loads_only_those(own_node):
 
 def test_with_eagle_the_last_matched_block_is_recomputed(node):
     def speculate(config):
-        eagle = {"use_eagle": lambda: True, "use_eagle_block_drop": lambda: True}
+        eagle = {"use_eagle": lambda: True, "use_eagle_block_drop": lambda: True, "uses_draft_model": bool}
         config.speculative_config = Object(method="mtp", draft_model_config=config.model_config, **eagle)
         config.parallel_config.pipeline_parallel_size = 1
 
@@ -340,15 +348,6 @@ def test_a_hand_over_is_stored_when_its_step_ends(node):
     with Engine(testbed.url(node), BY_LAYER) as engine:
         compute(engine, keys := chain(3), call=unsettled, kv_transfer_params={"do_remote_decode": True})
         assert not engine.pool.held() and matched(engine, new_request(keys)) == 12
-
-
-def test_the_early_chunks_of_a_hand_over_are_saved_beyond_the_limit_on_held_pages(own_node):
-    with Engine(testbed.url(own_node), BY_LAYER) as engine, testbed.paused(own_node):
-        compute(engine, chain(9), call=unsettled)
-        request = new_request(chain(3), kv_transfer_params={"do_remote_decode": True})
-        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([11, 12]), 0)
-        engine.step({request.request_id: (8, [11, 12])}, unsettled)
-        assert engine.pool.held() == [*range(1, 10), 11, 12]
 
 
 def test_a_request_can_opt_out_or_set_a_ttl(node):
@@ -381,7 +380,9 @@ def speculate_in_a_pipeline(config):
     ("code", "arguments"),
     [
         ("option_invalid", {"geometry": BY_LAYER, "uri": "misspelled"}),
-        ("model_unsupported", {"geometry": BY_LAYER, "specs": [Object]}),
+        ("model_unsupported", {"geometry": BY_LAYER, "specs": [fake_vllm.Spec]}),
+        ("model_unsupported", {"geometry": BY_LAYER, "specs": [fake_vllm.CircularBufferSpec]}),
+        ("option_invalid", {"geometry": BY_LAYER, "head_ranges": 0}),
         ("model_unsupported", {"geometry": BY_LAYER, "change": speculate_in_a_pipeline}),
         ("model_unsupported", {"geometry": BY_LAYER, "specs": [type("RSWASpec", (FullAttentionSpec,), {"rswa_window": 8})]}),
         ("model_unsupported", {"geometry": BY_LAYER | {"strides": [32, 512, 8, 1]}}),
@@ -390,3 +391,23 @@ def speculate_in_a_pipeline(config):
 def test_what_cannot_work_stops_the_start(code, arguments):
     with pytest.raises(RequestError, match=code):
         Engine("http://127.0.0.1:1", **arguments)
+
+
+@pytest.mark.parametrize(("max_tokens", "cached"), [(1, 8), (16, 0)])
+def test_a_producer_loads_only_for_a_prefill(node, max_tokens, cached):
+    with Engine(testbed.url(node), BY_LAYER, change=lambda config: setattr(config.kv_transfer_config, "is_kv_consumer", False)) as engine:
+        compute(engine, keys := chain(2))
+        assert matched(engine, new_request(keys, max_tokens=max_tokens)) == cached
+
+
+def test_a_group_that_vllm_rebuilds_is_left_out_and_a_failed_load_fails_its_request(own_node):
+    keys, tables = chain(2), [[1, 2, 3], [4]]
+    with Engine(testbed.url(own_node), BY_LAYER, specs=[FullAttentionSpec, fake_vllm.CircularBufferSpec]) as engine:
+        engine.scheduler.update_state_after_alloc(request := new_request(keys), fake_vllm.blocks(*tables), 0)
+        engine.step({request.request_id: (9, *tables)})
+        assert engine.workers[0].get_kv_connector_stats().data["save_bytes"] == 2 * 768
+        request = new_request(keys)
+        assert matched(engine, request) == 8
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([5, 6], [7]), 8)
+        testbed.kill(own_node)
+        assert engine.step() == {request.request_id}

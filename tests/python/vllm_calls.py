@@ -17,7 +17,7 @@ def settled(connector, method, *arguments, of=None):
     if method == "get_transfer_results":
         wait(connector._worker.pending())
     if method == "get_num_new_matched_tokens":
-        connector._scheduler._wait_left = 120
+        connector._scheduler._queue._wait_left = 120
     return getattr(of or type(connector), method)(connector, *arguments)
 
 

@@ -1,5 +1,9 @@
 """The vLLM connector. Set ``kv_connector_module_path`` to ``ultrakv.vllm``."""
 
-from ._connector import UltraKVConnector
+from . import _release
+
+with _release.refusing():
+    _release.check()
+    from ._connector import UltraKVConnector
 
 __all__ = ["UltraKVConnector"]

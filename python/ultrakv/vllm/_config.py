@@ -1,4 +1,4 @@
-"""The connector's options, the set-ups that it refuses, and the settings that determine a page's bytes."""
+"""The connector's options, and the settings that determine a page's bytes."""
 
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
@@ -10,12 +10,12 @@ from typing import Any
 import torch
 import vllm
 from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
-from vllm.v1.kv_cache_interface import FullAttentionSpec
 
 from .._checkpoint import without_origin
 from .._options import EngineOptions
 from ..errors import RequestError
 from ._pages import Pages
+from ._release import Group, draft_config, lookahead_tokens
 
 # The GPU backends whose tensors are ``[pages][heads][tokens][K, V][head_size]``.
 _PLAIN_BACKENDS = {"FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
@@ -29,32 +29,29 @@ class Options(EngineOptions):
     share_pages: bool = False
     declare_layout: bool | None = None
     handover: bool = True
+    head_ranges: int | None = None
 
     def __post_init__(self) -> None:
         if not all(isinstance(flag, bool | None) for flag in (self.share_pages, self.declare_layout, self.handover)):
             raise RequestError("option_invalid", "share_pages, declare_layout and handover are true or false")
+        if self.head_ranges is not None and (type(self.head_ranges) is not int or self.head_ranges < 1):
+            raise RequestError("option_invalid", "head_ranges is a positive integer")
 
-
-def check_parallelism(config: Any) -> None:
-    parallel = config.parallel_config
-    if parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1:
-        detail = "UltraKVConnector does not support context parallelism"
-        raise RequestError("model_unsupported", detail)
-    # Each rank would have its own scheduler, and their lookups could end differently.
-    if getattr(parallel, "distributed_executor_backend", None) == "external_launcher":
-        raise RequestError("model_unsupported", "UltraKVConnector does not support the external launcher")
-    # Only the last stage would call `wait_for_save`, so saves would hold their pages forever.
-    if config.speculative_config and parallel.pipeline_parallel_size > 1 and not config.use_v2_model_runner:
-        detail = "UltraKVConnector does not support speculative decoding with pipeline parallelism on model runner V1"
-        raise RequestError("model_unsupported", detail)
+    @property
+    def patience(self) -> float:
+        """The seconds for which a fault of the cache may delay the engine: as long as a lookup waits for one node."""
+        return self.lookup_timeout / 2
 
 
 def preferred_layout(config: Any) -> str | None:
-    """On a GPU, the layout in which a page is one piece across all layers. vLLM ignores it if a backend does not support it."""
+    """On a GPU, a layout in which each head of a page is one piece. vLLM ignores it if a backend does not support it."""
     model, cache = config.model_config, config.cache_config
-    # vLLM refuses that layout if a kernel splits pages, as it may do with larger ones. Workers enlarge them to fit unequal layers.
-    may_split = model.is_hybrid or cache.kv_cache_dtype_skip_layers or cache.block_size > (64 if model.use_mla else 16)
-    return "BLHNC" if config.device_config.device_type == "cuda" and not may_split else None
+    if config.device_config.device_type != "cuda" or model.is_hybrid:
+        return None
+    # With all layers of a page together, vLLM refuses to start if a kernel splits pages. Every kernel takes these sizes whole,
+    # but workers enlarge pages to fit unequal layers.
+    may_split = cache.kv_cache_dtype_skip_layers or cache.block_size not in (16, 32, 64)
+    return (None if model.use_mla else "LBHNC") if may_split else "BLHNC"
 
 
 def hashes_cover_media(config: Any) -> bool:
@@ -67,22 +64,23 @@ def _backends(config: Any, layers: list[str] | None = None) -> list[str]:
     return sorted(backend.get_name() for backend in get_current_attn_backends(config, layers))
 
 
-def with_layout(config: Any, pages: Pages, specs: dict[str, Any]) -> Pages:
+def has_plain_heads(config: Any, specs: dict[str, Any]) -> bool:
+    """Whether each head of these layers has its keys and values, and nothing else, in its own part of a page."""
+    # The other modes of quantization have scales within the page.
+    is_plain = all(spec.kv_quant_mode <= 1 and spec.state_content_bytes is spec.num_head_slots is None for spec in specs.values())
+    return is_plain and (_PLAIN_BACKENDS | {"CPU_ATTN"}).issuperset(_backends(config, list(specs)))
+
+
+def with_layout(config: Any, pages: Pages, group: Group) -> Pages:
     """The pages with a declared layout, if it is known how their kernel packs them."""
-    if not all(type(spec) is FullAttentionSpec and spec.head_size == spec.head_size_v for spec in specs.values()):
+    specs = group.specs
+    if group.kind != "full" or any(spec.head_size != spec.head_size_v for spec in specs.values()) or not has_plain_heads(config, specs):
         return pages
-    backends = _backends(config, list(specs))
+    if _backends(config, list(specs)) != ["CPU_ATTN"]:
+        return pages.declared(has_transposed_keys=False)
     # The kernels for AMX and for other processors pack tiles.
     is_tiled = torch.cpu._is_amx_tile_supported() and any(spec.dtype == torch.bfloat16 for spec in specs.values())
-    if backends == ["CPU_ATTN"] and platform.machine() == "x86_64" and not is_tiled:
-        return pages.declared(has_transposed_keys=True)
-    return pages.declared(has_transposed_keys=False) if _PLAIN_BACKENDS.issuperset(backends) else pages
-
-
-def draft_config(config: Any) -> Any:
-    """The configuration of a draft model that has layers in the K/V cache."""
-    speculative = config.speculative_config
-    return speculative.draft_model_config if speculative and (speculative.use_eagle() or speculative.uses_draft_model()) else None
+    return pages.declared(has_transposed_keys=True) if platform.machine() == "x86_64" and not is_tiled else pages
 
 
 def _model_attributes(model: Any) -> list[Any]:
@@ -92,7 +90,7 @@ def _model_attributes(model: Any) -> list[Any]:
         # LongRoPE chooses its frequencies by the engine's context length.
         "longrope" in hf_config and model.max_model_len,
         # A media hash covers the request's processing options, but not the engine's.
-        media and (media.mm_processor_kwargs, media.video_pruning_rate),
+        media and (media.mm_processor_kwargs, media.video_pruning_rate, getattr(media, "video_pruning_method", None)),
         model.dtype,
         model.quantization,
         getattr(model, "quantization_config", None),
@@ -105,7 +103,7 @@ def page_attributes(config: Any, groups: dict[int, Pages]) -> list[Any]:
     return [
         vllm.__version__,
         _model_attributes(config.model_config),
-        draft and (config.speculative_config.method, _model_attributes(draft)),
+        draft and (config.speculative_config.method, _model_attributes(draft), lookahead_tokens(config)),
         cache.cache_dtype,
         cache.kv_cache_layout,
         _backends(config),

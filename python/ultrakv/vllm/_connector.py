@@ -19,16 +19,17 @@ from .._checkpoint import digest_of
 from .._hooks import callers, wrap
 from ..client import Namespace
 from ..errors import RequestError
-from ._config import Options, check_parallelism, page_attributes, preferred_layout, with_layout
+from . import _release
+from ._config import Options, page_attributes, preferred_layout, with_layout
 from ._copier import Copier
-from ._lookups import Lookups
+from ._heads import Rank, divide
 from ._messages import Name, Report, Step
 from ._pages import pages_of, shared_allocations
-from ._parts import Parts, layer_specs
+from ._parts import Parts
 from ._scheduler import Scheduler
 from ._shard import Shard
 from ._stats import Counters, Metrics, Stats
-from ._weights import Weights
+from ._weights import Weights, name_version
 from ._worker import LOAD_THREADS, Worker
 
 logger = logging.getLogger("vllm.ultrakv")
@@ -47,6 +48,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     _scheduler: Scheduler
     _worker: Worker
 
+    @_release.refusing()
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         # By default vLLM fails a request whose load misses. Its scheduler reads this setting after it has created
@@ -54,8 +56,8 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         for connector in callers(KVConnectorBase_V1):
             connector._vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
         self._options = Options.parse(vllm_config.kv_transfer_config.kv_connector_extra_config)
-        check_parallelism(vllm_config)
-        self._parts = Parts(kv_cache_config)
+        _release.check_parallelism(vllm_config)
+        self._parts = Parts(vllm_config, kv_cache_config)
         self._client = self._options.client()
         self._counters = Counters()
         self._failed_pages: set[int] = set()
@@ -65,10 +67,25 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         return False
 
     @classmethod
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+        options = Options.parse(kv_transfer_config.kv_connector_extra_config)
+        return _release.cache_access(uses_ipc=options.gpu_ipc and options.transport != "tcp")
+
+    @classmethod
+    def supports_lookahead_block_hashes(cls, kv_transfer_config: Any) -> bool:
+        return True
+
+    @classmethod
+    def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
+        """Only whole pages are stored, so no unwritten slot comes back."""
+        return True
+
+    @classmethod
     def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
         # A `MultiConnector` refuses children that prefer different layouts.
         is_child = sys._getframe(1).f_globals["__name__"].endswith(".multi_connector")
-        return None if is_child else preferred_layout(vllm_config)
+        with _release.refusing():
+            return None if is_child else preferred_layout(vllm_config)
 
     def _namespace(self, name: Name) -> Namespace:
         return self._client.namespace(name.model, name.layout, self._options.salt, tokens=self._parts.block_tokens)
@@ -96,27 +113,33 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         is_shared = self._options.share_pages and self._vllm_config.device_config.device_type == "cpu"
         return shared_allocations(self._client) if is_shared else None
 
+    @_release.refusing()
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         config, cache_config, options = self._vllm_config, self._kv_cache_config, self._options
         if (worker := next(callers(WorkerBase), None)) is None:
             raise RequestError("model_unsupported", "UltraKVConnector cannot find vLLM's worker, so it would miss changes of the weights")
-        weights = Weights(worker, options.revision)
-        specs = {number: layer_specs(group) for number, group in enumerate(cache_config.kv_cache_groups) if group.layer_names}
-        groups = {number: pages_of(kv_caches, layers, cache_config.num_blocks) for number, layers in specs.items()}
-        declared = {number: with_layout(config, groups[number], layers) for number, layers in specs.items()}
-        # Consecutive ranks hold identical pages if they outnumber the K/V heads, as
-        # with an MLA latent. They share a name, and only the first one saves.
-        tensor, pipeline, replicas = get_tp_group(), get_pp_group(), cache_config.kv_tp_replicas
-        position = (tensor.rank_in_group // replicas, tensor.world_size // replicas, pipeline.rank_in_group, pipeline.world_size)
-        is_writer = tensor.rank_in_group % replicas == 0
-        settings = digest_of([page_attributes(config, groups), position, options.revision])
-        copier = Copier(self._client, list(groups.values()), LOAD_THREADS + is_writer, options.timeout, use_ipc=options.gpu_ipc)
-        shard = Shard(self._parts, groups, declared, settings, functools.cache(self._wants_layout), self._namespace, copier, self._counters)
-        rank = pipeline.rank_in_group * tensor.world_size + tensor.rank_in_group
-        self._worker = Worker(shard, weights, options, rank, is_writer=is_writer)
+        weights, tensor, pipeline, parallel = Weights(worker, options.revision), get_tp_group(), get_pp_group(), config.parallel_config
+        cached = {number: group for number, group in enumerate(self._parts.groups) if group.kind and group.specs}
+        rank = Rank(tensor.rank_in_group, tensor.world_size, cache_config.kv_tp_replicas)
+        heads = divide(config, list(cached.values()), kv_caches, weights.models(), rank, options.head_ranges)
+        groups = {
+            number: [pages_of(kv_caches, group.specs, cache_config.num_blocks, part) for part in heads.parts()]
+            for number, group in cached.items()
+        }
+        declared = {number: [with_layout(config, pages, cached[number]) for pages in ranges] for number, ranges in groups.items()}
+        attributes = page_attributes(config, {number: ranges[0] for number, ranges in groups.items()})
+        stage = [pipeline.rank_in_group, pipeline.world_size, parallel.decode_context_parallel_size]
+        if parallel.decode_context_parallel_size > 1:
+            stage.append(parallel.cp_kv_cache_interleave_size)
+        settings = [digest_of([attributes, number, heads.total, stage, options.revision]) for number in heads.owned]
+        copier = Copier(self._client, list(groups.values()), LOAD_THREADS + heads.is_writer, options.timeout, use_ipc=options.gpu_ipc)
+        shard = Shard(self._parts, groups, declared, settings, functools.cache(self._wants_layout), self._namespace, copier)
+        number = pipeline.rank_in_group * tensor.world_size + tensor.rank_in_group
+        self._worker = Worker(shard, weights, options, self._counters, number, is_writer=heads.is_writer)
         for name in ("sleep", "discard"):
             wrap(worker, name, self._before_unmapping)
-        logger.info("UltraKV stores pages of %s bytes, with the settings %s", [p.block_bytes for p in groups.values()], settings[:16])
+        sizes = [ranges[0].block_bytes for ranges in groups.values()]
+        logger.info("UltraKV stores %s in blocks of %s bytes, with the settings %s", heads, sizes, settings[0][:16])
 
     def _wants_layout(self) -> bool:
         wanted = self._options.declare_layout
@@ -143,7 +166,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         failed = set()
         for name, missing in loads.items():
             # A partial load is usable only if the model has a single chain. If a request fails as a whole, vLLM gives it new pages.
-            if missing is not None and len(self._parts.all) == 1:
+            if missing is not None and len(self._parts.all) == len(self._parts.groups) == 1:
                 self._failed_pages.update(missing)
             elif missing != []:
                 failed.add(name)
@@ -164,12 +187,19 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     def set_xfer_handshake_metadata_pp_aware(self, metadata: dict[tuple[int, int], Any]) -> None:
         """Does nothing: a `MultiConnector` has one handshake, which is another child's. Workers report their names with each step."""
 
+    @_release.refusing()
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
-        config, options = self._vllm_config, self._options
         self._parts.managers = kv_cache_manager.coordinator.single_type_managers
-        lookups = Lookups(self._parts, self._namespace, config.parallel_config.world_size, options.lookup_timeout, self._counters)
-        self._scheduler = Scheduler(config, options, kv_cache_manager, self._parts, lookups, self._counters)
+        self._scheduler = Scheduler(self._vllm_config, self._options, kv_cache_manager, self._parts, self._namespace, self._counters)
+        wrap(kv_cache_manager, "allocate_slots", self._scheduler.allocate)
         wrap(kv_cache_manager, "reset_prefix_cache", self._scheduler.reset)
+        for core in set(callers(_release.engine_core())):
+            wrap(core, "set_weight_version", functools.partial(self._set_weight_version, core))
+
+    def _set_weight_version(self, core: Any, method: Callable[[str], None], weight_version: str) -> None:
+        method(weight_version)
+        name_version(core, weight_version)
+        self._scheduler.forget_names()
 
     def on_new_request(self, request: Any) -> None:
         self._scheduler.state(request)
@@ -202,7 +232,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         return bool(self._scheduler.saves)
 
     def has_pending_block_frees(self) -> bool:
-        return self._scheduler.saves.will_free_pages()
+        return bool(self._scheduler.saves.pinned())
 
     def reset_cache(self) -> bool:
         """Deletes nothing: other engines share the blocks, and other weights have other names."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import logging
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -26,27 +28,38 @@ _CHUNK_BYTES = 16 << 20
 _CHUNKS = 3
 # Segments of a chunk that goes straight into shared pages. After a timeout each becomes a mapping, and a process can have 65 530.
 _CHUNK_SEGMENTS_MAX = 1024
-# A load by CUDA IPC moves this much in one request. Only that request's pages stay reserved if the node stalls.
+# A transfer by CUDA IPC moves this much in one request. Only that request's pages stay reserved if the node stalls.
 _IPC_SLICE_BYTES = 256 << 20
 # After CUDA IPC has failed, transfers are staged for this long.
 _IPC_RETRY_SECONDS = 30.0
 
+# The namespace and the pages of each of a worker's ranges of heads. All move the same blocks side by side.
+Ranges = list[tuple[Namespace, Pages]]
+# The calls of each chunk in flight.
+_Calls = deque[list[Future[int]]]
+
 
 @dataclass
 class Job:
-    """The state that the runs of one load or save share. Setting `deadline` to 0 abandons it."""
+    """The state that the runs of one load or save share."""
 
     keys: Sequence[bytes]
     fence: Any
     deadline: float
     ttl: float | None = None
-    # The pages that a load may still write to once it is abandoned. It sets them before it checks the deadline.
-    writing: list[int] = field(default_factory=list)
+    # The pages that it may still use once it is abandoned. It sets them before it checks the deadline.
+    using: list[int] = field(default_factory=list)
+    is_abandoned: bool = False
+    moved_bytes: int = 0
 
     def time_left(self) -> float:
-        if (left := self.deadline - monotonic()) <= 0:
+        if (left := self.deadline - monotonic()) <= 0 or self.is_abandoned:
             raise UnavailableError("timeout", "the transfer took longer than its timeout")
         return left
+
+
+def _page_bytes(ranges: list[Pages]) -> int:
+    return sum(pages.block_bytes for pages in ranges)
 
 
 class _Staging:
@@ -56,9 +69,9 @@ class _Staging:
     vLLM has reused. Staging that a timed-out load has detached is replaced.
     """
 
-    def __init__(self, client: Client, largest: Pages) -> None:
-        self._client, self._pages = client, largest
-        self.chunk_bytes = max(1, _CHUNK_BYTES // largest.block_bytes) * largest.block_bytes
+    def __init__(self, client: Client, largest: list[Pages]) -> None:
+        self._client, self._pages, page_bytes = client, largest[0], _page_bytes(largest)
+        self.chunk_bytes = max(1, _CHUNK_BYTES // page_bytes) * page_bytes
         self._allocate()
 
     def _allocate(self) -> None:
@@ -66,9 +79,14 @@ class _Staging:
         self._pages.pin(memory)
         self._memory, self._was_shared = memory, self._client.is_shared(memory)
 
-    def blocks(self, chunk: int, size: int, count: int) -> list[memoryview]:
-        start = chunk % _CHUNKS * self.chunk_bytes
-        return [self._memory[at : at + size] for at in range(start, start + count * size, size)]
+    def chunk_pages(self, ranges: Ranges) -> int:
+        return self.chunk_bytes // (len(ranges) * ranges[0][1].block_bytes)
+
+    def blocks(self, chunk: int, ranges: Ranges, count: int) -> list[list[memoryview]]:
+        """`count` buffers for each range."""
+        memory, size = self._memory[chunk % _CHUNKS * self.chunk_bytes :], ranges[0][1].block_bytes
+        blocks = [memory[at * size : (at + 1) * size] for at in range(len(ranges) * count)]
+        return [blocks[at : at + count] for at in range(0, len(blocks), count)]
 
     def is_detached(self) -> bool:
         return self._was_shared and not self._client.is_shared(self._memory)
@@ -86,10 +104,10 @@ class _Staging:
 class _Ipc:
     """vLLM's GPU pages as the local node maps them, for as long as that works."""
 
-    def __init__(self, client: Client, pages: Pages, timeout: float) -> None:
+    def __init__(self, client: Client, pages: Pages, timeout: float, unreported: threading.Semaphore) -> None:
         self._gpu: GpuPages | None = None
         self._retry_at = 0.0
-        self._unreported = threading.Semaphore()
+        self._unreported = unreported
         try:
             self._gpu = pages.export(client)
             if self._gpu is not None:
@@ -127,9 +145,9 @@ class _Ipc:
 class Copier:
     """Serves the cache groups of one worker, for up to `threads` transfers at a time."""
 
-    def __init__(self, client: Client, groups: list[Pages], threads: int, timeout: float, *, use_ipc: bool) -> None:
-        self._client, self._largest = client, max(groups, key=lambda pages: pages.block_bytes)
-        self._ipc = {pages: _Ipc(client, pages, timeout) for pages in groups if use_ipc}
+    def __init__(self, client: Client, groups: list[list[Pages]], threads: int, timeout: float, *, use_ipc: bool) -> None:
+        self._client, self._largest, unreported = client, max(groups, key=_page_bytes), threading.Semaphore()
+        self._ipc = {pages: _Ipc(client, pages, timeout, unreported) for ranges in groups for pages in ranges if use_ipc}
         # With CUDA IPC, staging is allocated only when a transfer needs it.
         has_ipc = any(ipc.is_usable() for ipc in self._ipc.values())
         self._stagings: queue.LifoQueue[_Staging | None] = queue.LifoQueue()
@@ -144,69 +162,98 @@ class Copier:
                 staging.close()
 
     @contextmanager
-    def _staged(self) -> Iterator[tuple[_Staging, deque[Future[int]]]]:
-        """Staging memory and its calls in flight, which end before it is reused."""
+    def _staged(self) -> Iterator[tuple[_Staging, _Calls]]:
+        """Staging memory and the calls of its chunks in flight, which end before it is reused."""
         staging = self._stagings.get()
-        calls: deque[Future[int]] = deque()
+        chunks: _Calls = deque()
         try:
             staging = staging or _Staging(self._client, self._largest)
             staging.renew()
-            yield staging, calls
+            yield staging, chunks
         finally:
-            wait(calls)
+            wait(itertools.chain.from_iterable(chunks))
             self._stagings.put(staging)
 
-    def load(self, job: Job, cache: Namespace, memory: Pages, start: int, pages: list[int]) -> Iterator[int]:
-        """Fills the pages with the blocks from `start` on, up to the first miss. Yields counts as it goes."""
+    def _by_ipc(self, job: Job, ranges: Ranges, start: int, pages: list[int], *, load: bool) -> Generator[int, None, int | None]:
+        """Yields counts of blocks as it goes. Returns how many precede those that must be staged, if any must."""
 
-        def load(gpu: GpuPages) -> int:
-            job.writing = pages[: max(1, _IPC_SLICE_BYTES // memory.block_bytes)]
-            return cache.load_pages(job.keys, gpu, job.writing, start, timeout=job.time_left())
+        def move(cache: Namespace, at: int, gpu: GpuPages) -> int:
+            if load:
+                return cache.load_pages(job.keys, gpu, job.using, at, timeout=job.time_left())
+            return cache.store_pages(job.keys[: at + len(job.using)], gpu, job.using, at, ttl=job.ttl, timeout=job.time_left())
 
-        while memory in self._ipc and (loaded := self._ipc[memory].run(load, job.fence)) is not None:
-            yield loaded
-            start, pages = start + loaded, pages[loaded:]
-            if not pages or loaded < len(job.writing):
+        size = max(1, _IPC_SLICE_BYTES // (len(ranges) * ranges[0][1].block_bytes))
+        for at in range(0, len(pages), size):
+            job.using = pages[at : at + size]
+            count = wanted = len(job.using)
+            for cache, memory in ranges:
+                moved = self._ipc[memory].run(functools.partial(move, cache, start + at), job.fence) if memory in self._ipc else None
+                if moved is None:
+                    job.using = []
+                    return at
+                count = min(count, moved)
+            yield count
+            if count < wanted:
+                break
+        return None
+
+    def move(self, job: Job, ranges: Ranges, start: int, pages: list[int], *, load: bool) -> Iterator[int]:
+        """Loads or stores the pages as the blocks from `start` on, up to the first that fails. Yields counts as it goes."""
+        if (done := (yield from self._by_ipc(job, ranges, start, pages, load=load))) is not None:
+            with self._staged() as (staging, calls):
+                yield from (self._load if load else self._store)(job, ranges, start + done, pages[done:], staging, calls)
+
+    def _load(self, job: Job, ranges: Ranges, start: int, pages: list[int], staging: _Staging, calls: _Calls) -> Iterator[int]:
+        job.using, size = pages, staging.chunk_pages(ranges)
+        shared = [found for _, memory in ranges if (found := memory.shared(pages))]
+        if is_direct := len(shared) == len(ranges):
+            size = max(1, min(size, _CHUNK_SEGMENTS_MAX // sum(len(segments) for _, segments in shared)))
+
+        def buffers(at: int) -> list[list[memoryview]]:
+            if is_direct:
+                return [direct[at : at + size] for direct, _ in shared]
+            return staging.blocks(at // size, ranges, len(pages[at : at + size]))
+
+        segments = shared[0][1] if is_direct else ()
+        for at in range(0, len(pages), size):
+            for ahead in range(at + len(calls) * size, min(at + _CHUNKS * size, len(pages)), size):
+                calls.append([])
+                for (cache, _), blocks in zip(ranges, buffers(ahead), strict=True):
+                    calls[-1].append(cache.load_async(job.keys, blocks, start + ahead, segments=segments, timeout=job.time_left()))
+            count = _finish(calls)
+            # A GPU would read the pinned pages, not their private copies.
+            if staging.is_detached():
                 return
-        job.writing = pages
-        direct, segments = memory.shared(pages) or ([], [])
-        with self._staged() as (staging, calls):
-            size = staging.chunk_bytes // memory.block_bytes
-            if direct:
-                size = max(1, min(size, _CHUNK_SEGMENTS_MAX // len(segments)))
-            chunks = [
-                (at, direct[at : at + size] or staging.blocks(at // size, memory.block_bytes, min(size, len(pages) - at)))
-                for at in range(0, len(pages), size)
-            ]
-            for number, (at, blocks) in enumerate(chunks):
-                for ahead, buffers in chunks[number + len(calls) : number + _CHUNKS]:
-                    calls.append(cache.load_async(job.keys, buffers, start + ahead, segments=segments, timeout=job.time_left()))
-                count = calls.popleft().result()
-                # A GPU would read the pinned pages, not their private copies.
-                if staging.is_detached():
-                    return
-                if not direct:
+            if not is_direct:
+                for (_, memory), blocks in zip(ranges, buffers(at), strict=True):
                     memory.copy(pages[at : at + count], blocks[:count], job.fence, load=True)
-                yield count
-                if count < len(blocks):
+            yield count
+            if count < size:
+                return
+
+    def _store(self, job: Job, ranges: Ranges, start: int, pages: list[int], staging: _Staging, calls: _Calls) -> Iterator[int]:
+        size = staging.chunk_pages(ranges)
+        for at in range(0, len(pages), size):
+            chunk = pages[at : at + size]
+            buffers = staging.blocks(at // size, ranges, len(chunk))
+            for (_, memory), blocks in zip(ranges, buffers, strict=True):
+                memory.copy(chunk, blocks, job.fence, load=False)
+            # Chunks are stored in order, so a block never precedes its parent.
+            if calls:
+                yield (count := _finish(calls))
+                if count < size:
                     return
+            # The deadline is checked after the copy, because vLLM reuses the pages of an abandoned save.
+            keys, timeout = job.keys[: start + at + len(chunk)], job.time_left()
+            calls.append([])
+            for (cache, _), blocks in zip(ranges, buffers, strict=True):
+                calls[-1].append(cache.store_async(keys, blocks, start + at, ttl=job.ttl, timeout=timeout))
+        if calls:
+            yield _finish(calls)
 
-    def store(self, job: Job, cache: Namespace, memory: Pages, start: int, pages: list[int]) -> int:
-        """Stores the pages as the blocks from `start` on, and returns how many the cache took."""
 
-        def store(gpu: GpuPages) -> int:
-            return cache.store_pages(job.keys[: start + len(pages)], gpu, pages, start, ttl=job.ttl, timeout=job.time_left())
-
-        if memory in self._ipc and (stored := self._ipc[memory].run(store, job.fence)) is not None:
-            return stored
-        with self._staged() as (staging, calls):
-            size, stored = staging.chunk_bytes // memory.block_bytes, 0
-            for at in range(0, len(pages), size):
-                blocks = staging.blocks(at // size, memory.block_bytes, min(size, len(pages) - at))
-                memory.copy(pages[at : at + size], blocks, job.fence, load=False)
-                # Chunks are stored in order, so a block never precedes its parent.
-                if calls and (stored := stored + calls.popleft().result()) < at:
-                    break
-                keys = job.keys[: start + at + len(blocks)]
-                calls.append(cache.store_async(keys, blocks, start + at, ttl=job.ttl, timeout=job.time_left()))
-            return stored + sum(call.result() for call in calls)
+def _finish(calls: _Calls) -> int:
+    """Waits for the oldest chunk, and returns the blocks that all of its ranges have moved."""
+    count = min(call.result() for call in calls[0])
+    calls.popleft()
+    return count

@@ -2,33 +2,36 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from time import monotonic
 
 from ..client import Namespace
 from ..errors import UltraKVError
-from ..keys import Match
+from ..keys import Keys, Match
+from ._health import Health
 from ._messages import Name, Names
 from ._parts import Parts
 from ._stats import Counters
 
-logger = logging.getLogger("vllm.ultrakv")
-
-_THREADS = 8
+# As many as the client keeps idle connections to a node.
+_THREADS, _BACKGROUND_THREADS = 12, 4
 _ADAPTERS_MAX = 4096
+_PROBE_BYTES = 16 << 20
+_PING = Name("vllm/ping", None, 1)
 
 
 @dataclass
 class Lookup:
-    """One request for each chain of each shard. A result of `None` is a failure."""
+    """One request for each chain of each range of heads. A result of `None` is a failure."""
 
-    futures: list[Future[Match | None]]
+    began: float
     deadline: float
+    futures: list[Future[Match | None]] = field(default_factory=list)
+    ended: float = 0.0
 
-    def matches(self, seconds: float) -> list[Match] | None:
+    def matches(self, seconds: float = 0.0) -> list[Match] | None:
         """`None` if it is still running after `seconds`, and an empty list if it has failed."""
         if wait(self.futures, seconds).not_done:
             return None if monotonic() < self.deadline else []
@@ -37,9 +40,14 @@ class Lookup:
 
 
 class Lookups:
-    def __init__(self, parts: Parts, open_cache: Callable[[Name], Namespace], workers: int, timeout: float, counters: Counters) -> None:
-        self._parts, self._open, self._workers, self._timeout, self._counters = parts, open_cache, workers, timeout, counters
+    def __init__(
+        self, parts: Parts, open_cache: Callable[[Name], Namespace], workers: int, timeout: float, health: Health, counters: Counters
+    ) -> None:
+        self._parts, self._open, self._workers, self._timeout = parts, open_cache, workers, timeout
+        self._health, self._counters = health, counters
         self._pool = ThreadPoolExecutor(_THREADS, "ultrakv-lookup")
+        # For the lookups that no request waits for.
+        self._background = ThreadPoolExecutor(_BACKGROUND_THREADS, "ultrakv-prefetch")
         # By adapter and rank.
         self._names: dict[int, dict[int, Names]] = {}
 
@@ -51,31 +59,68 @@ class Lookups:
     def forget(self) -> None:
         self._names.clear()
 
-    def start(self, keys: list[bytes], adapter: int, names_step: int, count_as: str | None) -> Lookup | None:
-        """`None` until the workers have reported the names requested in `names_step`. A lookup that is not counted is a prefetch."""
-        reports = self._names.get(adapter, {}).values()
-        if sum(bool(names.chains) or names.step >= names_step for names in reports) < self._workers:
-            return None
-        lookup, is_prefetch = Lookup([], monotonic() + self._timeout), count_as is None
-        if all(names.chains for names in reports):
-            for chains in {names.chains for names in reports}:
-                for name in chains:
-                    attachments = list(self._parts.attachments) if name is chains[0] else []
-                    lookup.futures.append(self._pool.submit(self._match, name, keys, attachments, is_prefetch, count_as, lookup.deadline))
-                    count_as = None
+    def has_names(self, adapter: int, step: int) -> bool:
+        """Whether all workers have reported the names requested in `step`, or earlier ones."""
+        return sum(bool(names.chains) or names.step >= step for names in self._names.get(adapter, {}).values()) >= self._workers
+
+    def _ranges(self, adapter: int) -> list[tuple[Name, ...]]:
+        """The chains of each distinct range of heads, or none if a worker cannot cache."""
+        reports = [names.chains for names in self._names.get(adapter, {}).values()]
+        return list(dict.fromkeys(chains for ranges in reports for chains in ranges)) if all(reports) else []
+
+    def _new(self) -> Lookup:
+        return Lookup(now := monotonic(), now + self._timeout, ended=now)
+
+    def start(self, keys: list[bytes], adapter: int, count_as: str | None = None, *, prefetch: bool = False) -> Lookup:
+        lookup, pool = self._new(), self._background if prefetch else self._pool
+        for chains in self._ranges(adapter):
+            for name in chains:
+                attachments = list(self._parts.attachments) if name is chains[0] else []
+                lookup.futures.append(pool.submit(self._match, lookup, name, keys, attachments, count_as, prefetch))
+                count_as = None
         return lookup
 
+    def count(self, keys: list[bytes], adapter: int, count_as: str) -> None:
+        """Adds a prompt to the nodes' statistics."""
+        for chains in self._ranges(adapter)[:1]:
+            self._background.submit(self._match, self._new(), chains[0], keys, [], count_as, False)
+
     def _match(
-        self, name: Name, keys: list[bytes], attachments: list[str], is_prefetch: bool, count_as: str | None, deadline: float
+        self, lookup: Lookup, name: Name, keys: list[bytes], attachments: list[str], count_as: str | None, prefetch: bool
     ) -> Match | None:
         began, match = monotonic(), None
         try:
-            if began < deadline:
-                match = self._open(name).match(keys, attachments, prefetch=is_prefetch, count_as=count_as, timeout=deadline - began)
+            # With less time, a healthy node could time out.
+            if (left := lookup.deadline - began) > self._timeout / 2 and not self._health.silent.is_open():
+                match = self._open(name).match(keys, attachments, prefetch=prefetch, count_as=count_as, timeout=left)
+                self._health.looked_up(monotonic() - began)
         except UltraKVError as error:
-            logger.warning("A lookup in UltraKV failed: %s", error)
-        self._counters.add(lookups=1, lookup_seconds=monotonic() - began, lookup_failures=match is None)
+            self._counters.warn("A lookup in UltraKV failed: %s", error)
+            if error.code == "timeout":
+                self.timed_out(str(error))
+        lookup.ended = monotonic()
+        self._counters.add(lookups=1, lookup_seconds=lookup.ended - began, lookup_failures=match is None)
         return match
+
+    def timed_out(self, cause: str) -> None:
+        self._health.silent.trip(cause, lambda: bool(self._open(_PING).match([b"ping"], timeout=self._timeout)))
+
+    def load_probe(self, keys: list[bytes], adapter: int, tokens: int) -> Callable[[], bool]:
+        """A test of whether a load of `tokens` would be quick enough now. It reads the last blocks of one of its chains."""
+        ranges = next((names.chains for names in self._names.get(adapter, {}).values()), ())
+
+        def probe() -> bool:
+            if not ranges:
+                return True
+            name, chain = ranges[0][0], Keys(keys)
+            cache = self._open(name)
+            end = cache.match(chain, timeout=self._timeout).blocks
+            count = min(end, max(1, _PROBE_BYTES // name.block_bytes), tokens // self._parts.block_tokens)
+            share = count * self._parts.block_tokens / tokens / (len(ranges) * len(ranges[0]))
+            seconds = self._health.round_trips() + max(share * self._health.fair_seconds(tokens), self._timeout / 20)
+            return cache.load(chain, [bytearray(name.block_bytes) for _ in range(count)], end - count, timeout=seconds) == count
+
+        return probe
 
     def longest_hit(self, matches: list[Match], local: int, cached: int) -> int:
         """The most blocks, from `local` to `cached`, at whose end every window and state is complete."""
@@ -87,4 +132,5 @@ class Lookups:
         return local
 
     def close(self) -> None:
-        self._pool.shutdown(cancel_futures=True)
+        for pool in (self._pool, self._background):
+            pool.shutdown(cancel_futures=True)

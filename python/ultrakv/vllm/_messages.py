@@ -16,6 +16,11 @@ class Name(NamedTuple):
 
     model: str
     layout: Layout | None
+    block_bytes: int
+
+
+# A worker's chains, for each of its ranges of heads.
+Chains = tuple[tuple[Name, ...], ...]
 
 
 class Run(NamedTuple):
@@ -37,8 +42,8 @@ class Transfer:
     # The earliest step on whose results the pages depend.
     since: int = 0
     ttl: float | None = None
-    # A decoder will request the pages as soon as the step has ended.
-    is_handover: bool = False
+    # The seconds that a load may run, or that the step waits for a save whose pages a decoder will request at once.
+    seconds: float = 0.0
 
 
 @dataclass
@@ -48,6 +53,8 @@ class Step(KVConnectorMetadata):
     number: int = 0
     loads: dict[str, Transfer] = field(default_factory=dict)
     saves: dict[int, Transfer] = field(default_factory=dict)
+    # Saves whose pages the engine needs.
+    given_up: list[int] = field(default_factory=list)
     # The adapters whose names the scheduler requests, by id. The base model is 0.
     adapters: dict[int, Any] = field(default_factory=dict)
     # The model does not run in this step.
@@ -62,22 +69,29 @@ class Names(NamedTuple):
     rank: int
     adapter: int
     step: int
-    chains: tuple[Name, ...]
+    chains: Chains
 
 
 @dataclass
 class Report(KVConnectorWorkerMetadata):
     """The work that the workers have finished by the end of a step."""
 
+    step: int = 0
     # A save's number and the length of its cached chain, once for each worker that no longer reads the pages.
-    saves: list[tuple[int, int]]
-    names: list[Names]
-    # The pages of loads that were given up while a node may still write to them, and those that it has finished with since.
+    saves: list[tuple[int, int]] = field(default_factory=list)
+    names: list[Names] = field(default_factory=list)
+    # The request id and the seconds of each load that was complete, and infinity for one that ran out of time.
+    loads: list[tuple[str, float]] = field(default_factory=list)
+    # The seconds of each wait for a decoder's saves, and infinity for one that ran out of time.
+    handovers: list[float] = field(default_factory=list)
+    # The errors of requests to which no node responded.
+    timeouts: list[str] = field(default_factory=list)
+    # The pages of transfers that were given up while a node may still use them, and those that it has finished with since.
     held: list[int] = field(default_factory=list)
     released: list[int] = field(default_factory=list)
 
     def aggregate(self, other: Report) -> Report:
-        return Report(self.saves + other.saves, self.names + other.names, self.held + other.held, self.released + other.released)
+        return Report(self.step, **{name: items + getattr(other, name) for name, items in vars(self).items() if name != "step"})
 
 
 def adapter_id(adapter: Any) -> int:

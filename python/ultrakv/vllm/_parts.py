@@ -5,15 +5,14 @@ Parts of full attention are chains. Those of windows and states are needed only 
 first chain.
 """
 
-# mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
 import math
 from typing import Any, NamedTuple
 
-from vllm.v1.kv_cache_interface import ChunkedLocalAttentionSpec, FullAttentionSpec, MambaSpec, SlidingWindowSpec
-
 from ..errors import RequestError
+from ..keys import KEYS_MAX
+from ._release import cache_groups, dropped_blocks, lookahead_tokens
 
 _ATTACHMENTS_MAX = 64
 
@@ -32,42 +31,22 @@ class Part(NamedTuple):
         return [] if self.group is None else list(tables[self.group][start * self.stride + self.offset : end * self.stride : self.stride])
 
 
-def layer_specs(group: Any) -> dict[str, Any]:
-    return getattr(group.kv_cache_spec, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, group.kv_cache_spec)
-
-
-def _check(spec: Any) -> None:
-    kinds = (FullAttentionSpec, SlidingWindowSpec, ChunkedLocalAttentionSpec, MambaSpec)
-    # Reference sliding-window attention is a subclass of full attention that replaces a running request's pages with an empty one.
-    if not isinstance(spec, kinds) or hasattr(spec, "rswa_window") or not spec.prefix_cacheable or spec.prefix_replay_tokens:
-        raise RequestError("model_unsupported", f"UltraKVConnector does not support layers with a {type(spec).__name__}")
-    if getattr(spec, "non_causal", False):
-        raise RequestError("model_unsupported", "UltraKVConnector does not support non-causal attention")
-    if isinstance(spec, MambaSpec) and spec.mamba_cache_mode != "align":
-        detail = "vLLM keeps no recurrent state of a prefix while its own prefix cache is off"
-        raise RequestError("model_unsupported", detail, "pass --enable-prefix-caching")
-
-
 class Parts:
-    """The parts of a model's blocks, chains first. Refuses what cannot be cached page by page."""
+    """The parts of a model's blocks, chains first."""
 
-    def __init__(self, kv_cache_config: Any) -> None:
-        groups = kv_cache_config.kv_cache_groups
-        if not groups or any(group.host_resident or not group.enable_kv_transfer for group in groups):
-            raise RequestError("model_unsupported", "the model has no K/V cache, or vLLM excludes a part of it from transfers")
-        self.block_tokens = math.lcm(*(group.kv_cache_spec.block_size for group in groups))
+    def __init__(self, config: Any, kv_cache_config: Any) -> None:
+        self.groups = cache_groups(config, kv_cache_config)
+        self.block_tokens = math.lcm(*(group.page_tokens for group in self.groups))
+        self.lookahead, self.dropped = lookahead_tokens(config), dropped_blocks(config)
         self._hash_tokens: int = kv_cache_config.hash_block_size
         chains, attachments = [], []
-        for number, group in enumerate(groups):
-            specs = list(layer_specs(group).values()) or [group.kv_cache_spec]
-            for spec in specs:
-                _check(spec)
-            stride = self.block_tokens // group.kv_cache_spec.block_size
-            if isinstance(specs[0], FullAttentionSpec):
+        for number, group in enumerate(self.groups):
+            stride = self.block_tokens // group.page_tokens
+            if group.kind == "full":
                 chains += [Part(number, offset, stride) for offset in range(stride)]
-            elif isinstance(specs[0], MambaSpec):
+            elif group.kind == "state":
                 attachments.append(Part(number, stride - 1, stride, f"{number}", is_state=True))
-            else:
+            elif group.kind == "window":
                 attachments += [Part(number, offset, stride, f"{number}.{offset}") for offset in range(stride)]
         if len(attachments) > _ATTACHMENTS_MAX:
             raise RequestError("model_unsupported", f"a block would have over {_ATTACHMENTS_MAX} pages of windows and states")
@@ -81,6 +60,17 @@ class Parts:
         """The keys of the first `count` blocks, or of `count` pages of `tokens` tokens each."""
         each = (tokens or self.block_tokens) // self._hash_tokens
         return list(request.block_hashes[each - 1 : count * each : each])
+
+    def key(self, request: Any, block: int) -> bytes | None:
+        at = (block + 1) * self.block_tokens // self._hash_tokens - 1
+        return request.block_hashes[at] if at < len(request.block_hashes) else None
+
+    def hashed_blocks(self, request: Any) -> int:
+        return min(len(request.block_hashes) * self._hash_tokens // self.block_tokens, KEYS_MAX)
+
+    def last_hit(self, tokens: int) -> int:
+        """The longest hit of a prompt, in blocks. vLLM must compute the last token itself, to sample the next."""
+        return min((tokens - max(1, self.lookahead) + self.dropped) // self.block_tokens, KEYS_MAX) - self.dropped
 
     def first_needed(self, part: Part, end: int) -> int:
         """The first block of which a hit of `end` blocks needs this part."""

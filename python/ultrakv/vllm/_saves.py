@@ -3,70 +3,110 @@
 from __future__ import annotations
 
 import itertools
+import math
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from time import monotonic
 from typing import Any
 
-from ._messages import Transfer
+from ._messages import Transfer, adapter_id
+
+_SAVES_MAX = 1024
+# Enough for the saves that end while the result of a lookup is fresh.
+_ENDED_MAX = 64
 
 
 @dataclass
 class _Save:
-    pages: list[Any]
+    transfer: Transfer
+    pages: list[int]
     workers_left: int
     # The blocks that all workers have stored, as far as they have reported, and the callback that gets the final count.
     blocks: int
-    on_stored: Callable[[int], None]
+    on_stored: Callable[[int], None] | None
+    ended: float = math.inf
+    is_given_up: bool = False
 
 
 class Saves:
     def __init__(self, pool: Any, workers: int) -> None:
         self._pool, self._workers = pool, workers
         self._saves: dict[int, _Save] = {}
+        self._ended: deque[_Save] = deque(maxlen=_ENDED_MAX)
         self._numbers = itertools.count()
+        # The references that saves have to each page, and the pages of stalled transfers.
+        self._references: Counter[int] = Counter()
         self._stalled: list[int] = []
 
     def __bool__(self) -> bool:
         return bool(self._saves)
 
-    def add(self, transfer: Transfer, on_stored: Callable[[int], None], *, is_required: bool) -> int | None:
-        """Returns the save's number. It takes only required ones while other saves hold half of all pages."""
-        pages = [page for run in transfer.runs for page in run.pages]
-        held = {page.block_id for save in self._saves.values() for page in save.pages}
-        if not is_required and 2 * len(held.difference(pages)) > len(self._pool.blocks):
-            return None
-        number = next(self._numbers)
-        self._saves[number] = _Save([self._pool.blocks[page] for page in pages], self._workers, len(transfer.keys), on_stored)
-        self._pool.touch(self._saves[number].pages)
+    def _blocks(self, pages: list[int]) -> list[Any]:
+        return [self._pool.blocks[page] for page in pages]
+
+    def is_full(self) -> bool:
+        return len(self._saves) >= _SAVES_MAX
+
+    def add(self, transfer: Transfer, on_stored: Callable[[int], None] | None) -> int:
+        """Returns the save's number."""
+        number, pages = next(self._numbers), [page for run in transfer.runs for page in run.pages]
+        self._saves[number] = _Save(transfer, pages, self._workers, len(transfer.keys), on_stored)
+        self._pool.touch(self._blocks(pages))
+        self._references.update(pages)
         return number
 
     def finished(self, number: int, blocks: int) -> None:
         save = self._saves[number]
         save.workers_left, save.blocks = save.workers_left - 1, min(save.blocks, blocks)
-        if not save.workers_left:
-            del self._saves[number]
-            self._pool.free_blocks(reversed(save.pages))
+        if save.workers_left:
+            return
+        save.ended = monotonic()
+        self._ended.append(self._saves.pop(number))
+        self._pool.free_blocks(self._blocks(save.pages[::-1]))
+        for page in save.pages:
+            self._references[page] -= 1
+            if not self._references[page]:
+                del self._references[page]
+        if save.on_stored:
             save.on_stored(save.blocks)
 
+    def cancel(self, number: int) -> None:
+        """Ends a save that no worker has got."""
+        self._saves[number].workers_left = 1
+        self.finished(number, 0)
+
+    def stored_at(self, adapter: int, block: int, key: bytes | None) -> float:
+        """When a recent save stored this block: infinity if one is in progress, and 0 if there is none."""
+        saves = (save for save in (*self._saves.values(), *self._ended) if block < save.blocks and save.transfer.keys[block] == key)
+        return max((save.ended for save in saves if adapter_id(save.transfer.adapter) == adapter), default=0.0)
+
+    def pinned(self) -> set[int]:
+        """The pages that would be free but for the saves."""
+        return {page for page, count in self._references.items() if self._pool.blocks[page].ref_cnt == count}
+
+    def give_up(self, pages: set[int]) -> list[int]:
+        """The numbers of the saves that have any of these pages, each only once."""
+        numbers = [number for number, save in self._saves.items() if not save.is_given_up and not pages.isdisjoint(save.pages)]
+        for number in numbers:
+            self._saves[number].is_given_up = True
+        return numbers
+
     def hold(self, stalled: list[int], released: list[int]) -> None:
-        """Also keeps the pages of stalled loads from being reused, once for each worker."""
+        """Also keeps the pages of stalled transfers from being reused, once for each worker."""
         self._stalled += stalled
-        self._pool.touch([self._pool.blocks[page] for page in stalled])
+        self._pool.touch(self._blocks(stalled))
         for page in released:
             self._stalled.remove(page)
-        self._pool.free_blocks([self._pool.blocks[page] for page in released])
+        self._pool.free_blocks(self._blocks(released))
 
     @contextmanager
     def released(self) -> Iterator[None]:
         """Drops the references for a moment, in which no page may be allocated."""
-        pages = [page for save in self._saves.values() for page in save.pages]
-        pages += [self._pool.blocks[page] for page in self._stalled]
-        self._pool.free_blocks(pages)
+        blocks = self._blocks([*self._references.elements(), *self._stalled])
+        self._pool.free_blocks(blocks)
         try:
             yield
         finally:
-            self._pool.touch(pages)
-
-    def will_free_pages(self) -> bool:
-        return any(page.ref_cnt == 1 for save in self._saves.values() for page in save.pages)
+            self._pool.touch(blocks)

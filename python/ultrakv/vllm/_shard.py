@@ -2,109 +2,104 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
-from dataclasses import dataclass
-from time import monotonic
+import functools
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from typing import Any
 
 from .._checkpoint import digest_of
 from ..client import Namespace
 from ._copier import Copier, Job
-from ._messages import Name, Run
+from ._messages import Chains, Name, Run
 from ._pages import Pages
 from ._parts import Part, Parts
-from ._stats import Counters
 from ._weights import Identity
 
-logger = logging.getLogger("vllm.ultrakv")
+_MATCH_THREADS = 8
 
 
 @dataclass
 class Shard:
     parts: Parts
-    # By group, as their own bytes and with a layout where one is known. A pipeline stage may have no layer of a group.
-    groups: dict[int, Pages]
-    declared: dict[int, Pages]
-    # A digest of what determines a page's bytes, besides the weights and the tokens.
-    settings: str
+    # By group and range of heads, as their own bytes and with a layout where one is known. A pipeline stage may have no layer of a group.
+    groups: dict[int, list[Pages]]
+    declared: dict[int, list[Pages]]
+    # For each range, a digest of what determines its bytes, besides the weights and the tokens.
+    settings: list[str]
     wants_layout: Callable[[], bool]
     open: Callable[[Name], Namespace]
     copier: Copier
-    counters: Counters
+    _matcher: ThreadPoolExecutor = field(default_factory=functools.partial(ThreadPoolExecutor, _MATCH_THREADS, "ultrakv-match"))
 
     def select_device(self) -> None:
-        next(iter(self.groups.values())).select_device()
+        next(iter(self.groups.values()))[0].select_device()
 
     def fence(self) -> Any:
-        return next(iter(self.groups.values())).fence()
+        return next(iter(self.groups.values()))[0].fence()
 
-    def names(self, weights: Identity) -> tuple[Name, ...]:
-        """The name of each chain, or none while the weights are unknown."""
-        digests = [checkpoint.digest() for checkpoint in weights.checkpoints]
-        if not digests or not all(digests):
+    def names(self, weights: Identity) -> Chains:
+        """There are none while the weights are unknown."""
+        if (digest := weights.digest()) is None:
             return ()
-        digest = digest_of([self.settings, digests, weights.settings])
-        memories = map(self._memory, self.parts.chains)
-        return tuple(Name(f"vllm/{digest}/{number}", memory.layout if memory else None) for number, memory in enumerate(memories))
+        shapes = [(ranges[0].layout, ranges[0].block_bytes) if ranges else (None, 1) for ranges in map(self._memory, self.parts.chains)]
+        digests = [digest_of([settings, digest]) for settings in self.settings]
+        return tuple(tuple(Name(f"vllm/{digest}/{number}", *shape) for number, shape in enumerate(shapes)) for digest in digests)
 
-    def _memory(self, part: Part) -> Pages | None:
+    def _memory(self, part: Part) -> list[Pages]:
         if part.group is None:
-            return None
-        return (self.declared if part.attachment is None and self.wants_layout() else self.groups).get(part.group)
+            return []
+        return (self.declared if part.attachment is None and self.wants_layout() else self.groups).get(part.group, [])
 
-    def _cache(self, names: tuple[Name, ...], number: int) -> Namespace:
+    def _caches(self, names: Chains, number: int) -> list[Namespace]:
         attachment = self.parts.all[number].attachment
-        return self.open(names[0]).attachment(attachment) if attachment else self.open(names[number])
+        return [self.open(chains[0]).attachment(attachment) if attachment else self.open(chains[number]) for chains in names]
 
-    def load(self, job: Job, runs: list[Run], weights: Identity) -> list[int]:
-        """Returns the pages that were not filled."""
-        began, loaded, size = monotonic(), 0, 0
-        runs = [run for run in runs if self.parts.all[run.part].group in self.groups]
-        try:
-            names, wanted = self.names(weights), 0
-            for number, start, pages in runs:
-                if names and loaded == wanted and (memory := self._memory(self.parts.all[number])):
-                    wanted += len(pages)
-                    for count in self.copier.load(job, self._cache(names, number), memory, start, pages):
-                        loaded, size = loaded + count, size + count * memory.block_bytes
-        except Exception as error:  # vLLM recomputes, whatever went wrong.
-            logger.warning("A load from UltraKV failed: %s", error)
-        missing = [page for run in runs for page in run.pages][loaded:]
-        self.counters.add(loads=1, load_bytes=size, load_seconds=monotonic() - began, load_failures=bool(missing))
-        return missing
+    def _move(self, job: Job, names: Chains, run: Run, *, load: bool) -> Iterator[int]:
+        memory = self._memory(self.parts.all[run.part])
+        for count in self.copier.move(job, list(zip(self._caches(names, run.part), memory, strict=True)), run.start, run.pages, load=load):
+            job.moved_bytes += count * len(memory) * memory[0].block_bytes
+            yield count
 
-    def save(self, job: Job, runs: list[Run], weights: Identity) -> int:
+    def own_runs(self, runs: list[Run]) -> list[Run]:
+        return [run for run in runs if self.parts.all[run.part].group in self.groups]
+
+    def load(self, job: Job, runs: list[Run], weights: Identity) -> Iterator[int]:
+        """Fills the pages in order, up to the first miss. Yields counts as it goes."""
+        names = self.names(weights)
+        for run in runs if names else ():
+            left = len(run.pages)
+            for count in self._move(job, names, run, load=True):
+                left -= count
+                yield count
+            if left:
+                return
+
+    def save(self, job: Job, runs: list[Run], names: Chains) -> int:
         """Stores what the cluster lacks, and returns how many blocks of the chain it has now."""
-        began, blocks = monotonic(), 0
-        try:
-            if not (names := self.names(weights)):
-                return 0
-            blocks = self._save(job, runs, names)
-        except Exception as error:  # It only costs a later miss.
-            logger.warning("A save to UltraKV failed: %s", error)
-            self.counters.add(save_failures=1)
-        self.counters.add(saves=1, save_seconds=monotonic() - began)
-        return blocks
-
-    def _save(self, job: Job, runs: list[Run], names: tuple[Name, ...]) -> int:
-        blocks, attached = len(job.keys), {}
+        blocks, attached = len(job.keys), []
         for number, start, pages in runs:
-            part, cache = self.parts.all[number], self._cache(names, number)
+            part, caches = self.parts.all[number], self._caches(names, number)
             if part.attachment is None:
-                wanted = self.parts.attachments if number == 0 and len(runs) > len(names) else ()
-                found = cache.match(job.keys, wanted, timeout=job.time_left())
-                attached.update(found.attached)
-                first, end = found.blocks, blocks
+                wanted = self.parts.attachments if number == 0 and len(runs) > len(self.parts.chains) else ()
+                calls = [self._matcher.submit(cache.match, job.keys, wanted, timeout=job.time_left()) for cache in caches[1:]]
+                found = [caches[0].match(job.keys, wanted, timeout=job.time_left()), *(call.result() for call in calls)]
+                attached += [match.attached for match in found if wanted]
+                first, end = min(match.blocks for match in found), blocks
             else:
-                first, end = attached[part.attachment].ljust(len(job.keys) + 1, b"\0").index(0, start), min(start + len(pages), blocks)
+                first = min(flags[part.attachment].ljust(len(job.keys) + 1, b"\0").index(0, start) for flags in attached)
+                end = min(start + len(pages), blocks)
             if first >= end:
                 continue
-            if memory := self._memory(part):
-                stored = self.copier.store(job, cache, memory, first, pages[first - start : end - start])
-                self.counters.add(save_bytes=stored * memory.block_bytes)
+            if self._memory(part):
+                stored = sum(self._move(job, names, Run(number, first, pages[first - start : end - start]), load=False))
             else:
-                stored = cache.store(job.keys[:end], [b"\0"] * (end - first), first, ttl=job.ttl, timeout=job.time_left())
+                placeholders = [b"\0"] * (end - first)
+                stored = min(cache.store(job.keys[:end], placeholders, first, ttl=job.ttl, timeout=job.time_left()) for cache in caches)
             if part.attachment is None:
                 blocks = first + stored
         return blocks
+
+    def close(self) -> None:
+        self._matcher.shutdown()
+        self.copier.close()

@@ -1,13 +1,25 @@
-"""The connector's counters, in vLLM's log line and ``/metrics``."""
+"""The connector's counters, in vLLM's log line and ``/metrics``, and its repeated warnings."""
 
 # mypy: disable-error-code="import-not-found, misc"
 from __future__ import annotations
 
+import logging
 import threading
+from time import monotonic
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
+logger = logging.getLogger("vllm.ultrakv")
+
+_WARNING_INTERVAL_SECONDS = 30.0
+_SKIPS = {
+    "loads_skipped_timeout": "Requests that were computed without a lookup, because no node responds.",
+    "loads_skipped_slow": "Requests that were computed without a lookup, because that is quicker than loading.",
+    "saves_skipped_timeout": "Saves that were skipped, because no node responds.",
+    "saves_skipped_backlog": "Saves that were skipped, because earlier ones had not ended.",
+    "saves_given_up": "Saves that were given up, because the engine needed their pages.",
+}
 _COUNTERS = {
     "hit_tokens": "Prompt tokens that were loaded from UltraKV.",
     "missed_tokens": "Tokens of whole blocks that were looked up in UltraKV and not loaded.",
@@ -22,6 +34,7 @@ _COUNTERS = {
     "save_bytes": "Bytes that those saves stored.",
     "save_seconds": "Time of those saves.",
     "save_failures": "Saves that ended with an error.",
+    **_SKIPS,
 }
 
 
@@ -47,11 +60,22 @@ class Counters:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: dict[str, float] = {}
+        self._quiet_until: dict[str, float] = {}
 
     def add(self, **counts: float) -> None:
         with self._lock:
             for name, count in counts.items():
                 self._counts[name] = self._counts.get(name, 0) + count
+
+    def warn(self, message: str, *arguments: Any) -> None:
+        """Logs each message at most once in an interval, since a fault repeats with every request."""
+        if monotonic() >= self._quiet_until.get(message, 0):
+            self._quiet_until[message] = monotonic() + _WARNING_INTERVAL_SECONDS
+            logger.warning(message, *arguments)
+
+    def skip(self, name: str) -> None:
+        self.add(**{name: 1})
+        self.warn(f"UltraKV counts in vllm:ultrakv_{name}: {_SKIPS[name]}")
 
     def take(self) -> Stats | None:
         with self._lock:

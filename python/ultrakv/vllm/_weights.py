@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 import torch
 from vllm.lora.utils import get_adapter_absolute_path
 
-from .._checkpoint import Checkpoint
+from .._checkpoint import Checkpoint, digest_of
 from .._hooks import tensor_digest, wrap
 from ..errors import RequestError
-from ._config import draft_config
 from ._messages import adapter_id
+from ._release import draft_config
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -24,11 +24,26 @@ _ADAPTERS_MAX = 4096
 
 
 class Identity(NamedTuple):
-    """The files of the weights, none if they are unknown, and the first step that ran with them."""
+    """The files of the weights or a trainer's name for them, neither if they are unknown, and the first step that ran with them."""
 
     checkpoints: tuple[Checkpoint, ...]
     since: int
     settings: Any = None
+    version: str | None = None
+
+    def is_known(self) -> bool:
+        return bool(self.checkpoints or self.version)
+
+    def digest(self) -> str | None:
+        digests = [checkpoint.digest() for checkpoint in self.checkpoints]
+        return digest_of([digests, self.settings, self.version]) if self.is_known() and all(digests) else None
+
+
+def name_version(core: Any, version: str) -> None:
+    """Names the weights of an engine's workers. Two runs may use the same versions, so the name also covers a sample of each rank."""
+    samples = core.collective_rpc("ultrakv_sample_weights")
+    if all(sample for sample, _ in samples) and not all(is_from_files for _, is_from_files in samples):
+        core.collective_rpc("ultrakv_name_weights", args=(digest_of([version, [sample for sample, _ in samples]]),))
 
 
 def _adapter_files(adapter: Any) -> Checkpoint:
@@ -52,6 +67,8 @@ class Weights:
         self._loaded: Any = None
         self._adapters: dict[int, Identity] = {}
         self._forgotten_at = 0
+        # Weights that sleep has unmapped cannot be read.
+        self._is_mapped = True
         self._manager: Any = getattr(runner, "lora_manager", None)
         if not hasattr(runner, "reload_weights") or (self._manager and not hasattr(self._manager, "_load_adapter")):
             raise RequestError("model_unsupported", "with this version of vLLM, UltraKVConnector would miss changes of the weights")
@@ -59,13 +76,15 @@ class Weights:
         wrap(runner, "reload_weights", self._reload)
         wrap(worker, "apply_model", self._apply)
         wrap(worker, "sleep", self._sleep)
-        for model in (worker.get_model(), worker.get_draft_model() if self._draft else None):
+        for model in self.models():
             wrap(model, "load_weights", self._update)
         for name in ("start_weight_update", "start_draft_weight_update", "update_weights", "reset_weights", "load_model"):
             wrap(worker, name, self._update)
+        wrap(worker, "wake_up", self._wake_up)
+        worker.ultrakv_sample_weights, worker.ultrakv_name_weights = self._sample_for_name, self._name
 
     def identity(self, adapter: Any) -> Identity:
-        if adapter is None or not self._base.checkpoints:
+        if adapter is None or not self._base.is_known():
             return self._base
         # vLLM reads an adapter's files only if it does not have the adapter's id, or with `load_inplace`.
         is_loaded = adapter_id(adapter) in self._manager.list_adapters()
@@ -74,18 +93,35 @@ class Weights:
             return Identity((), 0)
         lora = self._worker.vllm_config.lora_config
         settings = [getattr(lora, name, None) for name in ("lora_dtype", "target_modules", "enable_tower_connector_lora")]
-        return Identity(self._base.checkpoints + own.checkpoints, max(self._base.since, own.since), settings)
+        return Identity(self._base.checkpoints + own.checkpoints, max(self._base.since, own.since), settings, self._base.version)
 
     def verify(self) -> None:
         """Notices parameters that were written to directly, if they `may_have_changed`."""
         is_due, self.may_have_changed = self.may_have_changed, False
-        if is_due and self._base.checkpoints and self._sampled() != self._sample:
+        if is_due and self._base.is_known() and self._sampled() != self._sample:
             self._lose("parameters were changed in place")
 
+    def models(self) -> list[Any]:
+        models = [self._worker.get_model(), self._worker.get_draft_model() if self._draft else None]
+        return [model for model in models if model is not None]
+
     def _sampled(self) -> str:
+        parameters = (parameter for model in self.models() for parameter in model.parameters())
         # Subclasses for packed weights may not support slicing.
-        plain = (p for p in self._worker.get_model().parameters() if type(p.data) is torch.Tensor and not p.is_meta)
-        return tensor_digest(plain, is_sampled=True)
+        return tensor_digest((p for p in parameters if type(p.data) is torch.Tensor and not p.is_meta), is_sampled=True)
+
+    def _sample_for_name(self) -> tuple[str | None, bool]:
+        """A sample of the weights, and whether files identify them."""
+        if not self._is_mapped:
+            logger.warning("UltraKV ignores a version that is set while the weights sleep")
+            return None, False
+        sample = self._sampled()
+        return sample, bool(self._base.checkpoints) and sample == self._sample and self._base.digest() is not None
+
+    def _name(self, version: str) -> None:
+        if version != self._base.version:
+            self._base, self._sample = Identity((), self.step, version=version), self._sampled()
+            logger.info("UltraKV identifies the weights by their version, as %s", version[:16])
 
     def _checkpoint(self, model: Any, loaded_ns: int, fallback: str | None) -> Checkpoint:
         load = self._worker.vllm_config.load_config
@@ -101,8 +137,8 @@ class Weights:
         ).start()
 
     def _lose(self, cause: str) -> None:
-        if self._base.checkpoints:
-            logger.warning("UltraKV caches nothing until the weights are reloaded from files: %s", cause)
+        if self._base.is_known():
+            logger.warning("UltraKV caches nothing until the weights get a version or are reloaded from files: %s", cause)
         self._base = Identity((), self.step)
 
     def _update(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -117,7 +153,14 @@ class Weights:
     def _sleep(self, method: Callable[..., Any], level: int = 1) -> Any:
         if level > 1:
             self._lose("sleep at level 2 discarded them")
+        # On a CPU, sleep does nothing.
+        self._is_mapped = self._worker.vllm_config.device_config.device_type == "cpu"
         return method(level)
+
+    def _wake_up(self, method: Callable[..., Any], tags: list[str] | None = None) -> Any:
+        result = method(tags)
+        self._is_mapped |= tags is None or "weights" in tags
+        return result
 
     def _reload(self, method: Callable[..., Any], weights_iterator: Any = None, *arguments: Any, **options: Any) -> Any:
         if weights_iterator is not None:

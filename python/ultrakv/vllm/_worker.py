@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import math
+from collections import deque
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from time import monotonic
@@ -12,8 +14,9 @@ from ..errors import UltraKVError
 from ..keys import Keys
 from ._config import Options
 from ._copier import Job
-from ._messages import Name, Names, Report, Step, Transfer
+from ._messages import Chains, Names, Report, Step, Transfer
 from ._shard import Shard
+from ._stats import Counters
 from ._weights import Identity, Weights
 
 logger = logging.getLogger("vllm.ultrakv")
@@ -21,42 +24,50 @@ logger = logging.getLogger("vllm.ultrakv")
 LOAD_THREADS = 2
 # An idle engine polls in a tight loop, which would take the GIL from the transfers.
 _IDLE_WAIT_SECONDS = 0.005
-# A load that has not ended this long after its timeout is given up.
-_GRACE_SECONDS = 1.0
+# A load that has not ended this long after its deadline is given up.
+_GRACE_SECONDS = 0.25
 
 
 @dataclass
-class _Load:
-    """A load by CUDA IPC cannot be cancelled, and ends only when the node does. So a late one fails, and its pages stay reserved."""
+class _Task:
+    """A transfer by CUDA IPC cannot be cancelled, and ends only when the node does. If it is given up, its pages stay reserved."""
 
-    missing: Future[list[int]]
+    future: Future[Any]
     job: Job
-    give_up_at: float
     # Set when it is given up.
     held: list[int] | None = None
 
 
 class Worker:
-    def __init__(self, shard: Shard, weights: Weights, options: Options, rank: int, *, is_writer: bool) -> None:
-        self._shard, self._weights, self._options = shard, weights, options
+    def __init__(self, shard: Shard, weights: Weights, options: Options, counters: Counters, rank: int, *, is_writer: bool) -> None:
+        self._shard, self._weights, self._options, self._counters = shard, weights, options, counters
         self._rank, self._is_writer = rank, is_writer
         self._loader = ThreadPoolExecutor(LOAD_THREADS, "ultrakv-load", shard.select_device)
         self._saver = ThreadPoolExecutor(1, "ultrakv-save", shard.select_device)
         self._namer = ThreadPoolExecutor(1, "ultrakv-name", shard.select_device)
-        self._loads: dict[str, _Load] = {}
-        self._given_up: list[_Load] = []
-        self._saves: dict[int, tuple[Job, Future[int]]] = {}
+        self._loads: dict[str, _Task] = {}
+        self._saves: dict[int, _Task] = {}
+        self._stalled_loads: list[_Task] = []
+        self._stalled_saves: list[_Task] = []
         # By adapter, with the latest step that requested them.
-        self._names: dict[int, tuple[int, Future[tuple[Name, ...]]]] = {}
-        self._step = Step()
+        self._names: dict[int, tuple[int, Future[Chains]]] = {}
+        self._step, self._report = Step(), Report()
         self._warned_since = self._discarded_before = 0
+        # Other threads set these: the last error of a request to which no node responded, and when a load last ran out of time.
+        self._timeouts: deque[str] = deque(maxlen=1)
+        self._late_at = -math.inf
 
     def begin(self, step: Step) -> None:
         self._step = step
         if step.is_reset:
             # So that a prompt that is sent again finds its blocks.
-            wait([saving for _, saving in self._saves.values()], self._options.lookup_timeout)
+            wait([save.future for save in self._saves.values()], self._options.patience)
             self._weights.may_have_changed = True
+        for number in step.given_up:
+            if (save := self._saves.get(number)) and not save.future.done():
+                self._give_up(self._saves.pop(number), self._stalled_saves)
+                self._report.saves.append((number, 0))
+                self._counters.skip("saves_given_up")
         # An engine that sleeps can have empty steps, in which its weights are not mapped.
         if step.loads or not step.is_idle:
             self._weights.verify()
@@ -65,83 +76,137 @@ class Worker:
             self._names[number] = step.number, pending[1] if pending else self._namer.submit(self._name, self._weights.identity(adapter))
         for request_id, load in step.loads.items():
             job, weights = self._job(load), self._weights.identity(load.adapter)
-            has_thread = sum(stalled.missing.running() for stalled in self._given_up) < LOAD_THREADS
-            missing = self._loader.submit(self._shard.load, job, load.runs, weights)
-            self._loads[request_id] = _Load(missing, job, job.deadline + _GRACE_SECONDS if has_thread else 0)
-
-    def _name(self, weights: Identity) -> tuple[Name, ...]:
-        try:
-            return self._shard.names(weights)
-        except UltraKVError as error:
-            logger.warning("A lookup in UltraKV failed: %s", error)
-            self._shard.counters.add(lookups=1, lookup_failures=1)
-            return ()
+            if sum(stalled.future.running() for stalled in self._stalled_loads) >= LOAD_THREADS:
+                job.deadline = 0
+            self._loads[request_id] = _Task(self._loader.submit(self._load, job, load, weights, monotonic()), job)
 
     def _job(self, transfer: Transfer) -> Job:
         return Job(Keys(transfer.keys), self._shard.fence(), monotonic() + self._options.timeout, transfer.ttl)
 
+    def _name(self, weights: Identity) -> Chains:
+        try:
+            return self._shard.names(weights)
+        except UltraKVError as error:
+            self._counters.warn("A lookup in UltraKV failed: %s", error)
+            self._counters.add(lookups=1, lookup_failures=1)
+            if error.code == "timeout":
+                self._timeouts.append(str(error))
+            return ()
+
+    def _load(self, job: Job, load: Transfer, weights: Identity, queued_at: float) -> tuple[list[int], float | None]:
+        """The pages that were not filled, and the seconds for the report."""
+        began, loaded, runs = monotonic(), 0, self._shard.own_runs(load.runs)
+        try:
+            # Loads that wait behind a late one would be late too.
+            if queued_at > self._late_at:
+                job.deadline = min(job.deadline, began + load.seconds)
+                for count in self._shard.load(job, runs, weights):
+                    loaded += count
+        except Exception as error:  # vLLM recomputes, whatever went wrong.
+            self._counters.warn("A load from UltraKV failed: %s", error)
+        missing, seconds = [page for run in runs for page in run.pages][loaded:], monotonic() - began
+        self._counters.add(loads=1, load_bytes=job.moved_bytes, load_seconds=seconds, load_failures=bool(missing))
+        if not missing:
+            return missing, seconds
+        # A node ends a slow request a little before its deadline.
+        if seconds < 0.8 * load.seconds:
+            return missing, None
+        self._late_at = monotonic()
+        return missing, math.inf
+
+    def _save(self, job: Job, save: Transfer, weights: Identity) -> int:
+        began, blocks = monotonic(), 0
+        if job.deadline - began < self._options.timeout / 2:
+            self._counters.skip("saves_skipped_backlog")
+            return 0
+        try:
+            if not (names := self._shard.names(weights)):
+                return 0
+            blocks = self._shard.save(job, save.runs, names)
+        except Exception as error:  # It only costs a later miss.
+            if not job.is_abandoned:
+                self._counters.warn("A save to UltraKV failed: %s", error)
+                self._counters.add(save_failures=1)
+            if getattr(error, "code", None) == "timeout" and not job.moved_bytes and monotonic() > began + self._options.patience:
+                self._timeouts.append(str(error))
+        self._counters.add(saves=1, save_bytes=job.moved_bytes, save_seconds=monotonic() - began)
+        return blocks
+
     def start_saves(self, step: Step) -> None:
         for number, save in step.saves.items():
+            if not self._is_writer:
+                self._report.saves.append((number, len(save.keys)))
+                continue
             job, weights = self._job(save), self._weights.identity(save.adapter)
-            if weights.checkpoints and max(save.since, self._warned_since) < weights.since:
+            if weights.is_known() and max(save.since, self._warned_since) < weights.since:
                 self._warned_since = weights.since
                 logger.warning("UltraKV saves no pages that depend on earlier weights; reset vLLM's prefix cache after an update")
             if save.since < max(weights.since, self._discarded_before):
                 weights = Identity((), 0)
-            saving = self._saver.submit(self._shard.save, job, save.runs, weights) if self._is_writer else self._saver.submit(len, job.keys)
-            self._saves[number] = job, saving
+            self._saves[number] = _Task(self._saver.submit(self._save, job, save, weights), job)
         self._weights.step = step.number + 1
-        if handovers := [self._saves[number][1] for number, save in step.saves.items() if save.is_handover]:
-            wait(handovers, self._options.timeout)
+        if handovers := [self._saves[number].future for number, save in step.saves.items() if save.seconds and self._is_writer]:
+            began, seconds = monotonic(), min(sum(save.seconds for save in step.saves.values()), self._options.timeout)
+            self._report.handovers.append(math.inf if wait(handovers, seconds).not_done else monotonic() - began)
 
     def discard_pages(self) -> None:
         """Gives the saves a moment to finish, and abandons the rest. Afterwards none reads a page that exists now."""
-        saves, self._discarded_before = [saving for _, saving in self._saves.values()], self._weights.step
-        wait(saves, self._options.lookup_timeout)
-        for job, _ in self._saves.values():
-            job.deadline = 0
-        wait(saves)
+        saves, self._discarded_before = [*self._saves.values(), *self._stalled_saves], self._weights.step
+        wait([save.future for save in saves], self._options.lookup_timeout)
+        for save in saves:
+            save.job.is_abandoned = True
+        wait([save.future for save in saves])
 
     def pending(self) -> list[Future[Any]]:
-        loads = [load.missing for load in self._loads.values()]
-        return [*loads, *(saving for _, saving in self._saves.values()), *(naming for _, naming in self._names.values())]
+        return [*(task.future for task in (*self._loads.values(), *self._saves.values())), *(naming for _, naming in self._names.values())]
 
     def finished_loads(self) -> dict[str, list[int] | None]:
         """The pages that were not filled, for each request whose load has ended. `None` if it was given up, and needs other pages."""
-        if self._step.is_idle and (pending := self.pending()):
+        if self._step.is_idle and not self._report.saves and (pending := self.pending()):
             wait(pending, _IDLE_WAIT_SECONDS, FIRST_COMPLETED)
-        ended = {name: self._loads.pop(name) for name, load in list(self._loads.items()) if load.held is not None or load.missing.done()}
-        return {name: load.missing.result() if load.held is None else None for name, load in ended.items()}
+        ended: dict[str, list[int] | None] = {}
+        for name, load in list(self._loads.items()):
+            if load.held is not None or load.future.done():
+                del self._loads[name]
+                ended[name], seconds = load.future.result() if load.held is None else (None, math.inf)
+                if seconds is not None:
+                    self._report.loads.append((name, seconds))
+        return ended
 
-    def _give_up_late_loads(self) -> tuple[list[int], list[int]]:
-        """Returns the pages to reserve and those to release. The scheduler reserves them before it learns that their load has failed."""
-        ended: list[_Load] = []
-        running: list[_Load] = []
-        held: list[int] = []
-        for load in self._given_up:
-            (ended if load.missing.done() else running).append(load)
-        for load in self._loads.values():
-            if load.held is None and not load.missing.done() and monotonic() > load.give_up_at:
-                load.job.deadline = 0
-                load.held = load.job.writing
-                if load.missing.cancel():
-                    self._shard.counters.add(loads=1, load_failures=1)
-                else:
-                    logger.warning("A load from UltraKV has stalled; %d pages stay reserved until it ends", len(load.held))
-                running.append(load)
-                held += load.held
-        self._given_up = running
-        return held, [page for load in ended for page in load.held or ()]
+    def _give_up(self, task: _Task, stalled: list[_Task]) -> None:
+        task.job.is_abandoned, task.held = True, []
+        if not task.future.cancel():
+            task.held = task.job.using
+            stalled.append(task)
+            self._report.held += task.held
 
     def report(self) -> Report:
-        saves = [(number, self._saves.pop(number)[1].result()) for number, (_, saving) in list(self._saves.items()) if saving.done()]
-        names = [Names(self._rank, adapter, step, naming.result()) for adapter, (step, naming) in self._names.items() if naming.done()]
-        for done in names:
-            del self._names[done.adapter]
-        return Report(saves, names, *self._give_up_late_loads())
+        report = self._report
+        for stalled in (self._stalled_loads, self._stalled_saves):
+            for task in [task for task in stalled if task.future.done()]:
+                stalled.remove(task)
+                report.released += task.held or ()
+        # The scheduler reserves the pages before it learns, in the next step, that their load has failed.
+        for load in self._loads.values():
+            if load.held is None and not load.future.done() and monotonic() > load.job.deadline + _GRACE_SECONDS:
+                self._give_up(load, self._stalled_loads)
+                if load.future.cancelled():
+                    self._counters.add(loads=1, load_failures=1)
+                else:
+                    self._counters.warn("A load from UltraKV has stalled; its pages stay reserved until it ends")
+        for number in [number for number, save in self._saves.items() if save.future.done()]:
+            report.saves.append((number, self._saves.pop(number).future.result()))
+        for adapter, (step, naming) in list(self._names.items()):
+            if naming.done():
+                del self._names[adapter]
+                report.names.append(Names(self._rank, adapter, step, naming.result()))
+        while self._timeouts:
+            report.timeouts.append(self._timeouts.pop())
+        report.step, self._report = self._step.number, Report()
+        return report
 
     def close(self) -> None:
         self._namer.shutdown(cancel_futures=True)
-        self._loader.shutdown(wait=not self._given_up, cancel_futures=True)
+        self._loader.shutdown(wait=not self._stalled_loads, cancel_futures=True)
         self._saver.shutdown()
-        self._shard.copier.close()
+        self._shard.close()

@@ -15,6 +15,8 @@ from harness import vllm_servers
 
 os.environ |= {name: value for name, value in vllm_servers.ENVIRONMENT.items() if name != "VLLM_CPU_KVCACHE_SPACE"}
 os.environ["OMP_NUM_THREADS"] = "1"
+# From 0.35 on, vLLM's default way to reload weights fails on a CPU.
+os.environ["VLLM_RELOAD_MODE"] = "layerwise"
 CONTEXT = multiprocessing.get_context("forkserver")
 # A module that the release lacks is skipped.
 PRELOADED = ["entrypoints.llm", "v1.worker.cpu_worker", "v1.worker.cpu_model_runner", "model_executor.models.transformers.causal"]
@@ -134,6 +136,6 @@ class Engine:
         self.pool.shutdown()
 
 
-def write_model(kind, folder, seed=0):
+def write_model(kind, folder, seed=0, **settings):
     with Engine() as process:
-        return process.run(lambda _: small_models.write_model(kind, folder, seed))
+        return process.run(lambda _: small_models.write_model(kind, folder, seed, **settings))

@@ -35,7 +35,8 @@ def scheduled(output):
     new_pages = zip(running.req_ids, running.new_block_ids, strict=True)
     return [
         [[changes(requests[name]), tokens, tables(name)[0]] for name, tokens in output.num_scheduled_tokens.items()],
-        {name: pages for name, pages in new_pages if pages and name not in running.resumed_req_ids},
+        {name: pages for name, pages in new_pages if pages},
+        engine.scheduler(engine.current.llm).kv_cache_manager.block_pool.get_num_free_blocks(),
     ]
 
 
@@ -106,7 +107,7 @@ def main():
 
     folder = tempfile.TemporaryDirectory()
     try:
-        connector = vllm_servers.connector(testbed.url(started[0]), "Recorder", "__main__")
+        connector = vllm_servers.connector(testbed.url(started[0]), "Recorder", "__main__", timeout=120, lookup_timeout=120)
         engine.start(small_models.write_model("llama", folder.name), connector, **engine.CROWDED)
         llm = engine.current.llm
         engine.generate(llm, engine.PROMPTS)

@@ -3,6 +3,7 @@
 import json
 
 VOCABULARY = 640
+IMAGE_TOKEN = VOCABULARY - 1
 SIZES = {
     "vocab_size": VOCABULARY,
     "num_hidden_layers": 4,
@@ -49,12 +50,12 @@ SETTINGS = {
 }
 
 
-def write_model(kind, folder, seed=0):
+def write_model(kind, folder, seed=0, **settings):
     import torch
     import transformers
 
     torch.manual_seed(seed)
-    config = transformers.AutoConfig.for_model(kind, **SIZES | SETTINGS[kind])
+    config = transformers.AutoConfig.for_model(kind, **SIZES | SETTINGS[kind] | settings)
     model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32).requires_grad_(False)
     for name, tensor in model.named_parameters():
         match name.split(".")[-2:]:
@@ -66,6 +67,33 @@ def write_model(kind, folder, seed=0):
             case ["embed_tokens", _] if config.tie_word_embeddings:
                 tensor /= 10
     model.save_pretrained(folder)
+    return folder
+
+
+def write_llava(folder):
+    """A "llama" that sees images of 32 pixels a side."""
+    import tokenizers
+    import torch
+    import transformers
+    from safetensors.torch import load_file, save_file
+
+    torch.manual_seed(0)
+    pixels, widths = 32, {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
+    config = transformers.LlavaConfig(
+        vision_config=transformers.CLIPVisionConfig(image_size=pixels, patch_size=8, **widths),
+        text_config=transformers.LlamaConfig(**SIZES | SETTINGS["llama"], architectures=["LlamaForCausalLM"]),
+        image_token_index=IMAGE_TOKEN,
+    )
+    transformers.LlavaForConditionalGeneration(config).save_pretrained(folder)
+    # vLLM expects the level `vision_model`, which published checkpoints have.
+    tensors = {name.replace("vision_model.", ""): tensor.clone() for name, tensor in load_file(folder / "model.safetensors").items()}
+    save_file({name.replace("tower.", "tower.vision_model."): tensor for name, tensor in tensors.items()}, folder / "model.safetensors")
+    vocabulary = {str(token): token for token in range(IMAGE_TOKEN)} | {"<image>": IMAGE_TOKEN}
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "0"))
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, extra_special_tokens={"image_token": "<image>"})
+    images = transformers.CLIPImageProcessor(size={"shortest_edge": pixels}, crop_size=pixels)
+    features = {"patch_size": 8, "vision_feature_select_strategy": "default", "num_additional_image_tokens": 1}
+    transformers.LlavaProcessor(images, tokenizer, **features).save_pretrained(folder)
     return folder
 
 

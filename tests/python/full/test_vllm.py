@@ -59,7 +59,7 @@ def test_the_same_tokens_with_preemption_after_a_restart_and_with_a_paused_node(
 def has_shared_pages(_):
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-    return get_kv_transfer_group()._worker._shard.groups[0].shared([1]) is not None
+    return get_kv_transfer_group()._worker._shard.groups[0][0].shared([1]) is not None
 
 
 def counters(llm):
@@ -99,11 +99,12 @@ def test_beside_another_connector(own_node, model, alone, order):
     expected, pid = alone.generate(PROMPTS).tokens, own_node.process.pid
     with Engine(model, both, disable_log_stats=False) as served:
         served.generate(PROMPTS, parameters={"broken_tokens": 128})
-        for cached in (0, 288):
+        # Only a release that starts that request anew has saved it.
+        for _ in range(2):
             served.reset()
             result = served.generate(PROMPTS)
-            assert (result.tokens, result.cached) == (expected, [cached])
-        assert served.run(counters)["vllm:ultrakv_hit_tokens"] == 288
+            assert result.tokens == expected
+        assert result.cached == [288] and served.run(counters)["vllm:ultrakv_hit_tokens"] >= 288
         served.reset()
         served.run(lambda llm: signal_before_the_load(llm, [pid], signal.SIGKILL))
         assert served.generate(PROMPTS).tokens == expected
@@ -119,6 +120,40 @@ def test_a_prefiller_responds_only_when_the_decoder_can_load_everything(own_node
         prefiller.run(prefill_and_stop)
     with Engine(model, connector(own_node) | {"kv_role": "kv_consumer"}) as decoder:
         assert decoder.generate([prompt(1, 1000)]).cached == [992]
+
+
+def test_a_prefiller_loads_the_last_turn_with_the_answer_of_a_larger_decoder(own_node, model, alone):
+    with (
+        Engine(model, connector(own_node) | {"kv_role": "kv_producer"}) as prefiller,
+        Engine(model, connector(own_node), tensor_parallel_size=2) as decoder,
+    ):
+        conversation = []
+        for turn, cached in enumerate([(0, 288), (352, 640)]):
+            conversation += prompt(turn, 300)
+            first, answer = prefiller.generate([conversation], tokens=1), decoder.generate([conversation], tokens=70)
+            assert (*first.cached, *answer.cached) == cached and answer.tokens == alone.generate([conversation], tokens=70).tokens
+            conversation += answer.tokens[0]
+
+
+def test_a_preempted_request_loads_what_it_had_generated(own_node, model):
+    def answer(llm):
+        update, computed = scheduler(llm).update_from_output, []
+        scheduler(llm).update_from_output = lambda step, output: computed.append(step.total_num_scheduled_tokens) or update(step, output)
+        return generate(llm, [prompt(seed, 20) for seed in range(4)], tokens=200).tokens, sum(computed) - 4 * 219
+
+    with Engine(model, **engine.CROWDED) as alone, Engine(model, connector(own_node), **engine.CROWDED) as served:
+        (expected, repeated), (tokens, with_cache) = alone.run(answer), served.run(answer)
+    assert tokens == expected and with_cache < repeated / 3
+
+
+def test_a_hung_node_gets_no_pages_that_answers_need(own_node, model, alone):
+    producer = connector(own_node, timeout=3600, lookup_timeout=8) | {"kv_role": "kv_producer"}
+    with Engine(model, producer, disable_log_stats=False, **engine.CROWDED) as served:
+        served.generate([prompt(9, 100)])
+        with testbed.paused(own_node):
+            assert served.generate(engine.PROMPTS, drain=False).tokens == alone.generate(engine.PROMPTS).tokens
+        counted = served.run(counters)
+        assert counted["vllm:ultrakv_saves_given_up"] + counted["vllm:ultrakv_saves_skipped_timeout"] > 0
 
 
 def test_stored_blocks_are_announced_as_vllm_announces_its_own(own_node, model):
@@ -148,4 +183,4 @@ def test_a_service_that_compresses_gets_declared_blocks_and_the_same_tokens(bina
         served.reset()
         result = served.generate(PROMPTS)
         assert (result.tokens, result.cached) == (expected.tokens, [288])
-        assert served.run(lambda llm: scheduler(llm).connector._scheduler._lookups._names[0][0].chains[0].layout.heads) == 2
+        assert served.run(lambda llm: scheduler(llm).connector._scheduler._lookups._names[0][0].chains[0][0].layout.heads) == 1

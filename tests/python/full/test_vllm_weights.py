@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 import small_models
-from engine import Engine, prompt, write_model
+from engine import Engine, generate, prompt, write_model
 from harness import testbed, vllm_servers
 
 PROMPTS = [prompt(1, 300)]
@@ -67,8 +67,8 @@ def from_an_iterator(worker):
     worker.reload_weights(weights_iterator=[("model.layers.0.input_layernorm.weight", torch.rand(128))], is_checkpoint_format=False)
 
 
-def in_place(worker):
-    worker.get_model().model.layers[0].input_layernorm.weight.data.mul_(2)
+def scale(worker, factor=2):
+    next(tensor for name, tensor in worker.get_model().named_parameters() if name.endswith("0.input_layernorm.weight")).data.mul_(factor)
 
 
 def from_some_files(worker, quantization=None):
@@ -82,7 +82,7 @@ def from_some_files(worker, quantization=None):
     worker.reload_weights(weights_path=folder)
 
 
-@pytest.mark.parametrize("update", [from_an_iterator, in_place, from_some_files, functools.partial(from_some_files, quantization="fp8")])
+@pytest.mark.parametrize("update", [from_an_iterator, scale, from_some_files, functools.partial(from_some_files, quantization="fp8")])
 def test_weights_of_unknown_origin_neither_load_nor_save(models, connector, own_node, update):
     def apply(llm):
         import torch
@@ -120,3 +120,46 @@ def test_an_adapter_is_named_by_the_files_that_vllm_has_read(models, connector, 
         engine.reset()
         copy = {"lora_name": "copy", "lora_int_id": 3, "lora_path": str(shutil.copytree(tmp_path, f"{tmp_path}-copy"))}
         assert outcome(engine, adapter=copy) == (new, 288)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_pushed_weights_are_shared_under_their_version(models, connector, ranks):
+    def push(factor, version):
+        def update(llm):
+            llm.collective_rpc(scale, args=(factor,))
+            llm.update_weight_version(version)
+            assert llm.reset_prefix_cache()
+
+        return update
+
+    with Engine(models[0][0], connector, tensor_parallel_size=ranks) as engine:
+        engine.run(lambda llm: llm.update_weight_version("0"))
+        assert outcome(engine) == (models[0][1], 0)
+        engine.run(push(2, "1"))
+        tokens, cached = outcome(engine)
+        assert tokens != models[0][1] and cached == 0
+    with Engine(models[0][0], connector, tensor_parallel_size=ranks) as engine:
+        assert outcome(engine) == (models[0][1], 288)
+        engine.run(push(2, "1"))
+        assert outcome(engine) == (tokens, 288)
+        # Another run with the same version.
+        engine.run(push(2, "1"))
+        assert outcome(engine)[1] == 0
+
+
+def test_an_image_hits_whatever_the_path_of_the_model(connector, tmp_path):
+    def ask(llm, colour):
+        from PIL import Image
+
+        text = [small_models.IMAGE_TOKEN, *(min(token, small_models.IMAGE_TOKEN - 1) for token in PROMPTS[0])]
+        result = generate(llm, [text], multi_modal_data={"image": Image.new("RGB", (32, 32), colour)})
+        return result.tokens, result.cached[0]
+
+    with Engine() as process:
+        first = process.run(lambda _: small_models.write_llava(tmp_path / "first"))
+    with Engine(first, connector, skip_tokenizer_init=False) as engine:
+        red, _ = engine.run(lambda llm: ask(llm, "red"))
+    with Engine(shutil.copytree(first, tmp_path / "second"), connector, skip_tokenizer_init=False) as engine:
+        assert engine.run(lambda llm: ask(llm, "red")) == (red, 288)
+        blue, cached = engine.run(lambda llm: ask(llm, "blue"))
+        assert blue != red and cached == 0

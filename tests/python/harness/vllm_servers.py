@@ -12,6 +12,8 @@ from harness import common, nodes, testbed
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LMCACHE = pathlib.Path(sys.executable).with_name("lmcache")
 CHUNK_TOKENS = 256
+# Of the model in float32.
+TOKEN_BYTES = 30 * 3 * 128 * 4
 # Prompts end this many tokens after a multiple of CHUNK_TOKENS, so that all caches load the same tokens.
 TAIL = 16
 # No telemetry, loopback only, and no compilation, which would take a minute.
@@ -55,10 +57,11 @@ def server(logs, name, command, port):
 
 
 def launch(logs, name, connector, port, more_flags=""):
-    """Runs vLLM without a prefix cache of its own, and yields its process."""
+    """Runs vLLM, by default without a prefix cache of its own, and yields its process."""
     flags = f"--model {MODEL} --host 127.0.0.1 --port {port} --dtype float32 --enforce-eager --max-model-len 8192"
     flags += f" --no-enable-prefix-caching --enable-prompt-tokens-details {more_flags}"
-    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *flags.split(), "--kv-transfer-config", json.dumps(connector)]
+    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *flags.split()]
+    command += ["--kv-transfer-config", json.dumps(connector)] if connector else []
     return server(logs, name, command, port)
 
 

@@ -1,0 +1,102 @@
+"""What the scheduler's half knows about a request."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any
+
+from ._lookups import Lookup
+from ._media import Media
+from ._messages import adapter_id
+
+logger = logging.getLogger("vllm.ultrakv")
+
+_TTL_SECONDS_MAX = 10**9
+# The origin of pages that may be wrong under any weights.
+SUSPECT = -1
+
+
+def save_options(request: Any) -> tuple[bool, float | None]:
+    """Whether a request may be saved, and for how long."""
+    parameters = request.kv_transfer_params or {}
+    may_save, ttl = parameters.get("ultrakv_save", True), parameters.get("ultrakv_ttl")
+    if isinstance(may_save, bool) and (ttl is None or (type(ttl) in (int, float) and 0 < ttl <= _TTL_SECONDS_MAX)):
+        return may_save, ttl
+    logger.warning("UltraKV does not save %r: ultrakv_save is true or false, and ultrakv_ttl is 0 to 1e9 seconds", request.request_id)
+    return False, None
+
+
+@dataclass
+class RequestState:
+    request: Any
+    media: Media
+    may_load: bool
+    may_save: bool
+    ttl: float | None
+    # Its prompt is computed for a decoder on another engine.
+    is_prefill: bool
+
+    # The step that requested the workers' names.
+    names_step: int = 0
+    lookup: Lookup | None = None
+    # The last step in which that lookup was seen running.
+    lookup_step: int = 0
+    # When it began to wait for the names, or for another request's load or save.
+    waiting_since: float = 0.0
+    is_prefetched: bool = False
+    is_counted: bool = False
+    # The counter of the reason for which it is computed without a lookup.
+    skipped: str | None = None
+
+    # Blocks that vLLM's own prefix cache had at the last lookup, and the end of a load that is not counted yet.
+    local: int = 0
+    loaded: int = 0
+    # Blocks from that cache and from this connector's load together.
+    restored: int = 0
+    # `num_preemptions` when pages were last allocated, and the number of that allocation among those of all requests.
+    admitted: int = -1
+    order: int = 0
+    is_running: bool = False
+    since: int = SUSPECT
+    # Whole blocks that are computed, those that were loaded or handed to a save, and those whose save was skipped.
+    computed: int = 0
+    saved: int = 0
+    unsaved: int = 0
+
+    # A copy of the request with other hashes, and vLLM's last hash when that copy was last hashed.
+    _renamed: Any = None
+    _last_hash: bytes = b""
+    _media_names: list[Future[str]] = field(default_factory=list)
+
+    @property
+    def adapter(self) -> int:
+        return adapter_id(self.request.lora_request)
+
+    def name_media(self) -> bool:
+        """Starts to name the request's media, and returns whether `hashed` would return at once."""
+        self._media_names = [self.media.name(feature) for feature in self.request.mm_features or ()]
+        return all(name.done() for name in self._media_names)
+
+    def hashed(self) -> Any:
+        """The request, with hashes that cover no path: neither its adapter's, whose contents the namespace covers, nor the model's."""
+        request = self.request
+        if not (request.lora_request or request.mm_features) or not request.block_hashes:
+            return request
+        # Streamed input can replace the last tokens, and add media.
+        if (
+            self._renamed is None
+            or request.block_hashes[: len(self._renamed.block_hashes)][-1] != self._last_hash
+            or len(self._renamed.mm_features) != len(request.mm_features or ())
+        ):
+            self.name_media()
+            self._renamed = renamed = copy.copy(request)
+            renamed.lora_request, renamed.block_hashes = None, []
+            renamed.mm_features = [copy.copy(feature) for feature in request.mm_features or ()]
+            for feature, name in zip(renamed.mm_features, self._media_names, strict=True):
+                feature.identifier, feature.data = name.result(), None
+        self._renamed.update_block_hashes()
+        self._last_hash = request.block_hashes[-1]
+        return self._renamed

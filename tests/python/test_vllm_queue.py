@@ -1,0 +1,192 @@
+"""The vLLM connector without vLLM: requests that queue, and a cache that would slow the engine."""
+
+import math
+import time
+
+import fake_vllm
+import pytest
+from fake_vllm import Engine
+from harness import testbed
+from harness.link import Link
+from harness.testbed import chain, wait_until
+from test_vllm_connector import BY_LAYER, compute, load, matched, new_request, unsettled
+from ultrakv.vllm import _health, _queue
+from vllm_calls import settled
+
+
+@pytest.fixture
+def skip_seconds(monkeypatch):
+    """Advances the clock of the scheduler's decisions."""
+    skipped = []
+    for module in (_health, _queue):
+        monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + sum(skipped))
+    return skipped.append
+
+
+def ask(engine, request, call=settled):
+    return call(engine.scheduler, "get_num_new_matched_tokens", request, 0)[0]
+
+
+def counts(connector):
+    return getattr(connector.get_kv_connector_stats(), "data", {})
+
+
+def health(engine):
+    return engine.scheduler._scheduler._health
+
+
+def test_a_miss_is_repeated_at_once_after_an_own_save(node):
+    with Engine(testbed.url(node), BY_LAYER) as engine:
+        queued = new_request(keys := chain(3))
+        assert matched(engine, queued) == 0
+        compute(engine, keys)
+        assert ask(engine, queued) == 12
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 3), (1, 3), (3, 0)])
+def test_an_old_result_is_repeated(own_node, skip_seconds, before, after):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine, Engine(testbed.url(own_node), BY_LAYER) as other:
+        compute(other, (keys := chain(3))[:before])
+        queued = new_request(keys)
+        assert matched(engine, queued) == 4 * before
+        assert own_node.post("/api/v1/kv-cache/clear", {})[0] == 200
+        compute(other, keys[:after])
+        skip_seconds(3)
+        # However long a step takes, a result serves the next one.
+        engine.step()
+        assert ask(engine, queued) == 4 * before
+        engine.step()
+        assert ask(engine, queued) == 4 * after
+
+
+def test_a_failed_lookup_is_repeated(binary, own_node, skip_seconds):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        compute(engine, keys := chain(2))
+        testbed.kill(own_node)
+        queued = new_request(keys)
+        assert matched(engine, queued) == 0
+        with testbed.start_node(binary, http=own_node.http), Engine(testbed.url(own_node), BY_LAYER) as other:
+            compute(other, keys)
+            skip_seconds(1)
+            assert engine.step() == engine.step() == set() and ask(engine, queued) == 8
+
+
+def test_lookups_stay_near_the_head_of_the_queue_which_keeps_its_order(own_node):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        compute(engine, chain(1))
+        requests = [*(new_request(chain(10)) for _ in range(100)), new_request([])]
+        with testbed.paused(own_node):
+            assert [ask(engine, request, unsettled) for request in requests] == [None] * 101
+            states = map(engine.scheduler._scheduler.state, requests)
+            assert [at for at, state in enumerate(states) if state.lookup] == list(range(8))
+        assert [matched(engine, request) for request in requests] == [0] * 101
+
+
+def test_a_request_waits_for_the_save_of_its_prefix(own_node):
+    def without_own_cache(config):
+        config.cache_config.enable_prefix_caching = False
+
+    with Engine(testbed.url(own_node), BY_LAYER, change=without_own_cache) as engine:
+        first, second = new_request(keys := chain(3)), new_request(keys)
+        assert matched(engine, first) == 0
+        engine.scheduler.update_state_after_alloc(first, fake_vllm.blocks([1, 2, 3, 4]), 0)
+        assert ask(engine, second) is None
+        with testbed.paused(own_node):
+            engine.step({first.request_id: (13, [1, 2, 3, 4])}, unsettled)
+            assert ask(engine, second, unsettled) is None
+        assert matched(engine, second) == 12
+
+
+def test_a_node_that_times_out_is_left_alone_until_a_probe_succeeds(own_node, caplog):
+    with Engine(testbed.url(own_node), BY_LAYER, lookup_timeout=4) as engine:
+        compute(engine, keys := chain(2))
+        with testbed.paused(own_node):
+            assert matched(engine, new_request(keys)) == 0
+            wait_until(health(engine).silent.is_open, "the timeout")
+            request = new_request(chain(2))
+            assert ask(engine, request, unsettled) == 0
+            engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3]), 0)
+            engine.step({request.request_id: (9, [1, 2, 3])}, unsettled)
+            assert not engine.pool.held()
+            assert counts(engine.scheduler).items() >= {"loads_skipped_timeout": 1, "saves_skipped_timeout": 1}.items()
+        wait_until(lambda: not health(engine).silent.is_open(), "the probe")
+        assert matched(engine, new_request(keys)) == 8
+    assert "pauses loads and saves" in caplog.text and "because no node responds" in caplog.text
+
+
+def test_after_a_late_load_requests_are_computed_until_the_link_is_quick_again(node, caplog):
+    large = BY_LAYER | {"page_bytes": 1 << 16, "storage_bytes": 16 << 16, "shape": [16, 1 << 14], "strides": [1 << 14, 1]}
+    large["offsets"] = {"a": 0}
+    with Link(node) as link, Engine(link.url, large, transport="tcp", lookup_timeout=4) as engine:
+        compute(engine, keys := chain(8))
+        link.rate = 20e3
+        assert load(engine, keys, list(range(1, 9)))[1] == set(range(1, 9))
+        request = new_request(keys)
+        assert ask(engine, request, unsettled) == 0
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(list(range(1, 10))), 0)
+        assert counts(engine.scheduler)["loads_skipped_slow"] == 1
+        link.rate = math.inf
+        wait_until(lambda: not health(engine).slow.is_open(), "the probe")
+        assert not load(engine, keys, list(range(1, 9)))[1]
+    assert "a load of 32 tokens ran out of time" in caplog.text
+
+
+@pytest.mark.parametrize(("prefill_seconds", "load_seconds", "is_slow"), [(2.0, 1.9, False), (0.5, 0.9, True), (0.01, 0.1, False)])
+def test_loads_stop_when_they_keep_taking_longer_than_the_measured_prefill(node, skip_seconds, prefill_seconds, load_seconds, is_slow):
+    with Engine(testbed.url(node), BY_LAYER, lookup_timeout=1) as engine:
+        judged = health(engine)
+        judged.begin_step(0, 1000, 0)
+        skip_seconds(prefill_seconds)
+        # A pause of this process would count as time of the prefill.
+        judged._steps[0] = (0, _health.monotonic() - prefill_seconds, 1000)
+        judged.end_step(fake_vllm.Object(step=0, handovers=[]))
+        for _ in range(20):
+            judged.loaded(1000, load_seconds, lambda: False)
+        assert judged.slow.is_open() == is_slow
+
+
+def test_a_save_is_given_up_when_the_engine_has_waited_for_its_pages(own_node, skip_seconds):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        compute(engine, chain(1))
+
+        def step_without_pages():
+            assert engine.manager.allocate_slots() is None
+            engine.step(call=unsettled)
+            return engine.pool.held()
+
+        with testbed.paused(own_node):
+            compute(engine, keys := chain(3), call=unsettled)
+            skip_seconds(100)
+            assert step_without_pages() == [1, 2, 3] and engine.scheduler.has_pending_block_frees()
+            skip_seconds(100)
+            wait_until(lambda: not step_without_pages(), "the pages")
+            assert not engine.scheduler.has_pending_block_frees() and counts(engine.workers[0])["saves_given_up"] == 1
+            for page in (1, 2, 3):
+                engine.memories[0].write(page, b"another request")
+        compute(engine, later := chain(1), first_page=5)
+        assert (matched(engine, new_request(keys)), matched(engine, new_request(later))) == (0, 4)
+
+
+def test_a_hung_node_delays_only_one_hand_over(own_node):
+    with Engine(testbed.url(own_node), BY_LAYER, lookup_timeout=4) as engine:
+        compute(engine, chain(1))
+        waits = []
+        with testbed.paused(own_node):
+            for _ in range(2):
+                request = new_request(chain(2), kv_transfer_params={"do_remote_decode": True})
+                engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3]), 0)
+                engine.step({request.request_id: (9, [1, 2, 3])}, unsettled)
+                waits += [save.seconds for save in engine.workers[0]._worker._step.saves.values()]
+        assert 2 <= waits[0] < 120 and not any(waits[1:])
+
+
+def test_generated_blocks_are_saved_early_only_for_the_last_requests_when_pages_run_out(node):
+    with Engine(testbed.url(node), BY_LAYER) as engine:
+        requests = [new_request(chain(1), num_prompt_tokens=2) for _ in range(3)]
+        for page, request in enumerate(requests, 1):
+            engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([page]), 0)
+            request.num_computed_tokens = 2
+        scheduled = {request.request_id: (2, [page]) for page, request in enumerate(requests, 1)}
+        for engine.pool.free, expected in ((16, [0, 0, 0]), (2, [0, 4, 4])):
+            engine.step(scheduled)
+            assert [matched(engine, new_request(request.block_hashes)) for request in requests] == expected

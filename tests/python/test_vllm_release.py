@@ -1,0 +1,49 @@
+"""The connector's check of vLLM's release."""
+
+import importlib
+import re
+import sys
+
+import fake_vllm
+import pytest
+from harness import common, testbed
+from test_vllm_connector import BY_LAYER
+from ultrakv import RequestError
+from ultrakv.vllm import UltraKVConnector, _release
+
+
+def import_again(monkeypatch, version):
+    monkeypatch.setattr(sys.modules["vllm"], "__version__", version)
+    importlib.reload(sys.modules["ultrakv.vllm"])
+
+
+@pytest.mark.parametrize("member", ["req_ids", "shared_prefix_boundary", "get_transfer_results"])
+def test_a_release_that_lacks_a_member_is_refused_with_the_supported_range(monkeypatch, member):
+    monkeypatch.setattr(fake_vllm.Complete, "lacks", [member])
+    with pytest.raises(RequestError, match=rf"supports vLLM 0.32 to 0.\d+, and cannot serve this 9.1.0 \(it has no \w+.{member}\)"):
+        import_again(monkeypatch, "9.1.0")
+
+
+def test_so_is_one_that_lacks_a_module_or_a_setting(node, monkeypatch):
+    with pytest.raises(RequestError, match=r"supports vLLM .*served_model_name"):
+        fake_vllm.Engine(testbed.url(node), BY_LAYER, change=lambda config: delattr(config.model_config, "served_model_name"))
+    monkeypatch.setitem(sys.modules, "vllm.v1.request", None)
+    with pytest.raises(RequestError, match=r"supports vLLM .*vllm\.v1\.request"):
+        import_again(monkeypatch, "0.11.2")
+
+
+@pytest.mark.parametrize(("version", "warns"), [("0.36.1rc1+cpu", False), ("9.1.0", True)])
+def test_an_untested_release_that_has_everything_gets_a_warning(monkeypatch, caplog, version, warns):
+    import_again(monkeypatch, version)
+    assert ("is not tested" in caplog.text) == warns
+
+
+def test_the_check_covers_what_the_source_reads_of_requests_and_steps():
+    source = "".join(path.read_text() for path in (common.ROOT / "python/ultrakv/vllm").glob("*.py"))
+    used = set(re.findall(r"\b(?:request|output|feature|_pool|scheduled_cached_reqs)\.([a-z]\w+)", source))
+    assert used - set(re.findall(r"\w+", " ".join(_release.MEMBERS.values()))) == {"submit", "shutdown"}
+
+
+@pytest.mark.parametrize(("options", "access"), [({}, 8), ({"gpu_ipc": False}, 0), ({"transport": "tcp"}, 0)])
+def test_the_cache_is_requested_with_handles_for_cuda_ipc(options, access):
+    assert UltraKVConnector.kv_cache_access(fake_vllm.Object(kv_connector_extra_config=options)) == access
