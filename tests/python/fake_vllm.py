@@ -261,7 +261,7 @@ class Engine:
             coordinator=Object(single_type_managers=specs),
             kv_cache_config=cache_config,
             enable_kv_cache_events=False,
-            allocate_slots=lambda: None,
+            allocate_slots=lambda request: None if request.lacks_pages else [],
             reset_prefix_cache=lambda: not self.pool.held(),
         )
         self.scheduler = UltraKVConnector(self.config, "scheduler", cache_config)
@@ -293,7 +293,7 @@ class Engine:
 
 def request(name, keys, tokens=0, **fields):
     counts = {"num_tokens": tokens, "num_prompt_tokens": tokens, "num_computed_tokens": 0, "num_preemptions": 0, "max_tokens": 16}
-    unset = dict.fromkeys(["skip_reading_prefix_cache", "mm_features", "lora_request", "kv_transfer_params"])
+    unset = dict.fromkeys(["skip_reading_prefix_cache", "mm_features", "lora_request", "kv_transfer_params", "lacks_pages"])
     return Request(request_id=name, block_hashes=keys, shared_prefix_boundary=0, priority=0, **counts | unset | fields)
 
 

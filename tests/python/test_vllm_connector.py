@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import math
+import threading
 from types import SimpleNamespace as Object
 
 import fake_vllm
@@ -224,12 +225,13 @@ def test_the_last_token_is_left_to_compute(node):
 
 
 def test_a_timed_out_load_is_recomputed_and_its_staging_is_replaced(own_node, monkeypatch):
-    keys, original = chain(2), Connection.load
+    keys, original, lock, paused = chain(2), Connection.load, threading.Lock(), []
     with Engine(testbed.url(own_node), BY_LAYER) as engine, contextlib.ExitStack() as pause:
         compute(engine, keys)
 
         def load_from_a_paused_node(connection, *arguments):
-            pause.enter_context(testbed.paused(own_node))
+            with lock:
+                paused[:] = paused or [pause.enter_context(testbed.paused(own_node))]
             connection.stream.deadline = 0
             original(connection, *arguments)
 
@@ -238,7 +240,7 @@ def test_a_timed_out_load_is_recomputed_and_its_staging_is_replaced(own_node, mo
             request, failed = load(engine, keys, [8, 9])
         pause.close()
         assert failed == {8, 9}
-        assert engine.workers[0]._worker._shard.copier._stagings.queue[-1].is_detached()
+        assert engine.workers[0]._worker._shard.copier._stagings[-1].is_detached()
         client = engine.workers[0]._client
         testbed.wait_until(lambda: client._cluster.local_node(math.inf), "the node")
         assert matched(engine, request) == 0

@@ -10,7 +10,7 @@ from harness import testbed
 from harness.link import Link
 from harness.testbed import chain, wait_until
 from test_vllm_connector import BY_LAYER, compute, load, matched, new_request, unsettled
-from ultrakv.vllm import _health, _queue
+from ultrakv.vllm import _health, _queue, _worker
 from vllm_calls import settled
 
 
@@ -68,18 +68,22 @@ def test_a_failed_lookup_is_repeated(binary, own_node, skip_seconds):
         with testbed.start_node(binary, http=own_node.http), Engine(testbed.url(own_node), BY_LAYER) as other:
             compute(other, keys)
             skip_seconds(1)
+            wait_until(lambda: not health(engine).down.is_open(), "the probe")
             assert engine.step() == engine.step() == set() and ask(engine, queued) == 8
 
 
 def test_lookups_stay_near_the_head_of_the_queue_which_keeps_its_order(own_node):
     with Engine(testbed.url(own_node), BY_LAYER) as engine:
         compute(engine, chain(1))
-        requests = [*(new_request(chain(10)) for _ in range(100)), new_request([])]
+        requests = [new_request(chain(at != 1 and 10)) for at in range(20)]
         with testbed.paused(own_node):
-            assert [ask(engine, request, unsettled) for request in requests] == [None] * 101
+            assert [ask(engine, request, unsettled) for request in requests[:8]] == [None] * 8
+            # Without pages for the next one, vLLM stops.
+            assert ask(engine, requests[8], unsettled) == 0 and engine.manager.allocate_slots(requests[8]) is None
             states = map(engine.scheduler._scheduler.state, requests)
-            assert [at for at, state in enumerate(states) if state.lookup] == list(range(8))
-        assert [matched(engine, request) for request in requests] == [0] * 101
+            assert [at for at, state in enumerate(states) if state.lookup] == [0, *range(2, 8)]
+        engine.step()
+        assert all(matched(engine, request) == 0 and engine.manager.allocate_slots(request) == [] for request in requests)
 
 
 def test_a_request_waits_for_the_save_of_its_prefix(own_node):
@@ -102,16 +106,36 @@ def test_a_node_that_times_out_is_left_alone_until_a_probe_succeeds(own_node, ca
         compute(engine, keys := chain(2))
         with testbed.paused(own_node):
             assert matched(engine, new_request(keys)) == 0
-            wait_until(health(engine).silent.is_open, "the timeout")
+            wait_until(health(engine).down.is_open, "the timeout")
             request = new_request(chain(2))
             assert ask(engine, request, unsettled) == 0
             engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3]), 0)
             engine.step({request.request_id: (9, [1, 2, 3])}, unsettled)
             assert not engine.pool.held()
-            assert counts(engine.scheduler).items() >= {"loads_skipped_timeout": 1, "saves_skipped_timeout": 1}.items()
-        wait_until(lambda: not health(engine).silent.is_open(), "the probe")
+            assert counts(engine.scheduler).items() >= {"loads_skipped_down": 1, "saves_skipped_down": 1}.items()
+        wait_until(lambda: not health(engine).down.is_open(), "the probe")
         assert matched(engine, new_request(keys)) == 8
     assert "pauses loads and saves" in caplog.text and "because no node responds" in caplog.text
+
+
+def test_a_load_that_falls_behind_is_given_up_and_keeps_no_pages(own_node, monkeypatch):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        compute(engine, keys := chain(8))
+        request = new_request(keys)
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(list(range(8, 16))), matched(engine, request))
+        with testbed.paused(own_node):
+            assert not engine.step(call=unsettled)
+            (load,) = engine.workers[0]._worker._loads.values()
+            wait_until(lambda: load.job.awaited, "the first page")
+            # The first page is due after an eighth of the time.
+            load.transfer.seconds = 800
+            for seconds, failed in ((99, set()), (101, {request.request_id})):
+                monkeypatch.setattr(_worker, "monotonic", lambda seconds=seconds: load.job.began + seconds)
+                load.job.deadline = math.inf
+                assert engine.step(call=unsettled) | engine.step(call=unsettled) == failed
+            assert not engine.pool.held()
+        load.future.result()
+        assert not any(layer.any() for layer in engine.memories[0].layers(9) + engine.memories[0].layers(15))
 
 
 def test_after_a_late_load_requests_are_computed_until_the_link_is_quick_again(node, caplog):
@@ -150,7 +174,7 @@ def test_a_save_is_given_up_when_the_engine_has_waited_for_its_pages(own_node, s
         compute(engine, chain(1))
 
         def step_without_pages():
-            assert engine.manager.allocate_slots() is None
+            assert engine.manager.allocate_slots(new_request([], lacks_pages=True)) is None
             engine.step(call=unsettled)
             return engine.pool.held()
 
@@ -167,17 +191,34 @@ def test_a_save_is_given_up_when_the_engine_has_waited_for_its_pages(own_node, s
         assert (matched(engine, new_request(keys)), matched(engine, new_request(later))) == (0, 4)
 
 
-def test_a_hung_node_delays_only_one_hand_over(own_node):
-    with Engine(testbed.url(own_node), BY_LAYER, lookup_timeout=4) as engine:
+def test_after_a_late_hand_over_steps_wait_again_once_a_save_is_in_time(node):
+    def hand_over():
+        """Whether the step waited."""
+        request = new_request(chain(2), kv_transfer_params={"do_remote_decode": True})
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3]), 0)
+        engine.step({request.request_id: (9, [1, 2, 3])}, unsettled)
+        return bool(reports[-1].handovers)
+
+    with Link(node) as link, Engine(link.url, BY_LAYER, transport="tcp", lookup_timeout=4) as engine:
+        reports, update = [], engine.scheduler.update_connector_output
+        engine.scheduler.update_connector_output = lambda output: reports.append(output.kv_connector_worker_meta) or update(output)
         compute(engine, chain(1))
-        waits = []
+        link.delay = 1.5
+        assert [hand_over(), hand_over()] == [True, False] and counts(engine.workers[0])["handovers_skipped"] == 2
+        link.delay = 0
+        wait_until(lambda: engine.step() or hand_over(), "a step that waits")
+
+
+def test_saves_run_side_by_side_unless_they_add_the_same_blocks(own_node):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        keys = chain(3)
         with testbed.paused(own_node):
-            for _ in range(2):
-                request = new_request(chain(2), kv_transfer_params={"do_remote_decode": True})
-                engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3]), 0)
-                engine.step({request.request_id: (9, [1, 2, 3])}, unsettled)
-                waits += [save.seconds for save in engine.workers[0]._worker._step.saves.values()]
-        assert 2 <= waits[0] < 120 and not any(waits[1:])
+            for page, own in ((1, keys), (5, keys + chain(1)), (10, chain(2))):
+                compute(engine, own, first_page=page, call=unsettled)
+            saves = engine.workers[0]._worker._saves.values()
+            wait_until(lambda: all(save.future.running() for save in saves), "three threads")
+        engine.step()
+        assert counts(engine.workers[0])["save_bytes"] == 6 * 768
 
 
 def test_generated_blocks_are_saved_early_only_for_the_last_requests_when_pages_run_out(node):

@@ -5,15 +5,15 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
-import queue
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from ..client import Client, Namespace
 from ..errors import UltraKVError, UnavailableError
@@ -32,7 +32,9 @@ _CHUNK_SEGMENTS_MAX = 1024
 _IPC_SLICE_BYTES = 256 << 20
 # After CUDA IPC has failed, transfers are staged for this long.
 _IPC_RETRY_SECONDS = 30.0
+_RANGE_THREADS = 16
 
+T = TypeVar("T")
 # The namespace and the pages of each of a worker's ranges of heads. All move the same blocks side by side.
 Ranges = list[tuple[Namespace, Pages]]
 # The calls of each chunk in flight.
@@ -47,15 +49,39 @@ class Job:
     fence: Any
     deadline: float
     ttl: float | None = None
-    # The pages that it may still use once it is abandoned. It sets them before it checks the deadline.
+    # The pages that it may still use once it is abandoned. It sets them before it checks for that.
     using: list[int] = field(default_factory=list)
     is_abandoned: bool = False
     moved_bytes: int = 0
+    # When a load began to run, and the pages that it has or now waits for.
+    began: float = math.inf
+    awaited: int = 0
+    created: float = field(default_factory=monotonic)
+
+    def wait_for_model(self) -> None:
+        """Waits until the GPU has done the work that was started before this job."""
+        if self.fence is not None:
+            self.fence.synchronize()
+
+    def check(self) -> None:
+        if self.is_abandoned:
+            raise UnavailableError("timeout", "the transfer was given up")
 
     def time_left(self) -> float:
-        if (left := self.deadline - monotonic()) <= 0 or self.is_abandoned:
+        self.check()
+        if (left := self.deadline - monotonic()) <= 0:
             raise UnavailableError("timeout", "the transfer took longer than its timeout")
         return left
+
+
+def side_by_side(pool: ThreadPoolExecutor, calls: Sequence[Callable[[], T]]) -> list[T]:
+    """Makes the first call on this thread. All have ended when it returns or raises."""
+    others = [pool.submit(call) for call in calls[1:]]
+    try:
+        first = calls[0]()
+    finally:
+        wait(others)
+    return [first, *(call.result() for call in others)]
 
 
 def _page_bytes(ranges: list[Pages]) -> int:
@@ -118,12 +144,10 @@ class _Ipc:
     def is_usable(self) -> bool:
         return self._gpu is not None and monotonic() >= self._retry_at
 
-    def run(self, transfer: Callable[[GpuPages], int], fence: Any) -> int | None:
+    def run(self, transfer: Callable[[GpuPages], int]) -> int | None:
         """The transfer's result, or `None` if it must be staged."""
         if self._gpu is None or not self.is_usable():
             return None
-        # The node cannot wait for the engine's stream.
-        fence.synchronize()
         try:
             return transfer(self._gpu)
         except UltraKVError as error:
@@ -143,36 +167,40 @@ class _Ipc:
 
 
 class Copier:
-    """Serves the cache groups of one worker, for up to `threads` transfers at a time."""
+    """Serves the cache groups of one worker. It has staging memory for `threads` transfers, and allocates more when more run at once."""
 
     def __init__(self, client: Client, groups: list[list[Pages]], threads: int, timeout: float, *, use_ipc: bool) -> None:
         self._client, self._largest, unreported = client, max(groups, key=_page_bytes), threading.Semaphore()
         self._ipc = {pages: _Ipc(client, pages, timeout, unreported) for ranges in groups for pages in ranges if use_ipc}
         # With CUDA IPC, staging is allocated only when a transfer needs it.
         has_ipc = any(ipc.is_usable() for ipc in self._ipc.values())
-        self._stagings: queue.LifoQueue[_Staging | None] = queue.LifoQueue()
-        for _ in range(threads):
-            self._stagings.put(None if has_ipc else _Staging(client, self._largest))
+        self._stagings = deque(_Staging(client, self._largest) for _ in range(0 if has_ipc else threads))
+        # For the requests of the ranges. Those of saves have their own, so that a stalled one holds up no load.
+        self.storing = ThreadPoolExecutor(_RANGE_THREADS, "ultrakv-store")
+        self._loading = ThreadPoolExecutor(_RANGE_THREADS, "ultrakv-ipc")
 
     def close(self) -> None:
         for ipc in self._ipc.values():
             ipc.close()
-        while not self._stagings.empty():
-            if staging := self._stagings.get():
-                staging.close()
+        for pool in (self.storing, self._loading):
+            pool.shutdown(wait=False)
+        while self._stagings:
+            self._stagings.pop().close()
 
     @contextmanager
     def _staged(self) -> Iterator[tuple[_Staging, _Calls]]:
         """Staging memory and the calls of its chunks in flight, which end before it is reused."""
-        staging = self._stagings.get()
+        try:
+            staging = self._stagings.pop()
+        except IndexError:
+            staging = _Staging(self._client, self._largest)
         chunks: _Calls = deque()
         try:
-            staging = staging or _Staging(self._client, self._largest)
             staging.renew()
             yield staging, chunks
         finally:
             wait(itertools.chain.from_iterable(chunks))
-            self._stagings.put(staging)
+            self._stagings.append(staging)
 
     def _by_ipc(self, job: Job, ranges: Ranges, start: int, pages: list[int], *, load: bool) -> Generator[int, None, int | None]:
         """Yields counts of blocks as it goes. Returns how many precede those that must be staged, if any must."""
@@ -182,18 +210,21 @@ class Copier:
                 return cache.load_pages(job.keys, gpu, job.using, at, timeout=job.time_left())
             return cache.store_pages(job.keys[: at + len(job.using)], gpu, job.using, at, ttl=job.ttl, timeout=job.time_left())
 
+        if not all(memory in self._ipc and self._ipc[memory].is_usable() for _, memory in ranges):
+            return 0
+        # The node cannot wait for the engine's stream.
+        job.wait_for_model()
         size = max(1, _IPC_SLICE_BYTES // (len(ranges) * ranges[0][1].block_bytes))
         for at in range(0, len(pages), size):
-            job.using = pages[at : at + size]
-            count = wanted = len(job.using)
-            for cache, memory in ranges:
-                moved = self._ipc[memory].run(functools.partial(move, cache, start + at), job.fence) if memory in self._ipc else None
-                if moved is None:
-                    job.using = []
-                    return at
-                count = min(count, moved)
-            yield count
-            if count < wanted:
+            job.using, pool = pages[at : at + size], self._loading if load else self.storing
+            moves = [functools.partial(self._ipc[memory].run, functools.partial(move, cache, start + at)) for cache, memory in ranges]
+            job.awaited += len(job.using)
+            counts = side_by_side(pool, moves)
+            if None in counts:
+                job.using = []
+                return at
+            yield (count := min(count or 0 for count in counts))
+            if count < len(job.using):
                 break
         return None
 
@@ -204,31 +235,38 @@ class Copier:
                 yield from (self._load if load else self._store)(job, ranges, start + done, pages[done:], staging, calls)
 
     def _load(self, job: Job, ranges: Ranges, start: int, pages: list[int], staging: _Staging, calls: _Calls) -> Iterator[int]:
-        job.using, size = pages, staging.chunk_pages(ranges)
-        shared = [found for _, memory in ranges if (found := memory.shared(pages))]
+        shared, size = [found for _, memory in ranges if (found := memory.shared(pages))], staging.chunk_pages(ranges)
         if is_direct := len(shared) == len(ranges):
-            size = max(1, min(size, _CHUNK_SEGMENTS_MAX // sum(len(segments) for _, segments in shared)))
+            job.using, size = pages, max(1, min(size, _CHUNK_SEGMENTS_MAX // sum(len(segments) for _, segments in shared)))
+        # The first page of a load comes alone, so that a stalled link shows early.
+        ends = sorted({0, *range(0 if job.awaited else 1, len(pages), size), len(pages)})
+        chunks = [slice(*bounds) for bounds in itertools.pairwise(ends)]
 
-        def buffers(at: int) -> list[list[memoryview]]:
+        def buffers(number: int) -> list[list[memoryview]]:
             if is_direct:
-                return [direct[at : at + size] for direct, _ in shared]
-            return staging.blocks(at // size, ranges, len(pages[at : at + size]))
+                return [direct[chunks[number]] for direct, _ in shared]
+            return staging.blocks(number, ranges, len(pages[chunks[number]]))
 
         segments = shared[0][1] if is_direct else ()
-        for at in range(0, len(pages), size):
-            for ahead in range(at + len(calls) * size, min(at + _CHUNKS * size, len(pages)), size):
+        for number, chunk in enumerate(chunks):
+            for ahead in range(number + len(calls), min(number + _CHUNKS, len(chunks))):
                 calls.append([])
                 for (cache, _), blocks in zip(ranges, buffers(ahead), strict=True):
-                    calls[-1].append(cache.load_async(job.keys, blocks, start + ahead, segments=segments, timeout=job.time_left()))
+                    first = start + chunks[ahead].start
+                    calls[-1].append(cache.load_async(job.keys, blocks, first, segments=segments, timeout=job.time_left()))
+            job.awaited += len(pages[chunk])
             count = _finish(calls)
             # A GPU would read the pinned pages, not their private copies.
             if staging.is_detached():
                 return
             if not is_direct:
-                for (_, memory), blocks in zip(ranges, buffers(at), strict=True):
-                    memory.copy(pages[at : at + count], blocks[:count], job.fence, load=True)
+                job.using = pages[chunk][:count]
+                job.check()
+                for (_, memory), blocks in zip(ranges, buffers(number), strict=True):
+                    memory.copy(job.using, blocks[:count], job.fence, load=True)
+                job.using = []
             yield count
-            if count < size:
+            if count < len(pages[chunk]):
                 return
 
     def _store(self, job: Job, ranges: Ranges, start: int, pages: list[int], staging: _Staging, calls: _Calls) -> Iterator[int]:
@@ -243,11 +281,11 @@ class Copier:
                 yield (count := _finish(calls))
                 if count < size:
                     return
-            # The deadline is checked after the copy, because vLLM reuses the pages of an abandoned save.
+            # The job is checked after the copy, because vLLM reuses the pages of an abandoned save.
             keys, timeout = job.keys[: start + at + len(chunk)], job.time_left()
             calls.append([])
             for (cache, _), blocks in zip(ranges, buffers, strict=True):
-                calls[-1].append(cache.store_async(keys, blocks, start + at, ttl=job.ttl, timeout=timeout))
+                calls[-1].append(self.storing.submit(cache.store, keys, blocks, start + at, ttl=job.ttl, timeout=timeout))
         if calls:
             yield _finish(calls)
 

@@ -16,12 +16,14 @@ from ._messages import Report
 
 logger = logging.getLogger("vllm.ultrakv")
 
+# The codes of the errors that mean that no node responds.
+OUTAGES = ("timeout", "unreachable")
 # The first probe follows after this pause, which grows while faults return soon after a recovery.
 _PAUSE_SECONDS_MIN, _PAUSE_SECONDS_MAX = 0.1, 30.0
 _RELAPSE_SECONDS = 60.0
 _SAMPLES = 9
-# Until a prefill has been timed, it is taken to fill pages as slowly as on a small CPU.
-_PREFILL_BYTES_PER_SECOND = 16e6
+# Until a prefill has been timed, it is taken to fill a worker's pages this slowly.
+_CPU_BYTES_PER_SECOND, _GPU_BYTES_PER_SECOND = 16e6, 200e6
 # A transfer takes this many round trips besides its bytes: to connect, to locate and to move.
 _ROUND_TRIPS = 3
 # The weight of the earlier loads, against that of the last.
@@ -57,7 +59,7 @@ class Breaker:
                     break
             except UltraKVError as error:
                 # Any other error comes quickly, so the requests can find out for themselves.
-                if error.code != "timeout":
+                if error.code not in OUTAGES:
                     break
             pause = min(2 * pause, self._interval_max)
         logger.info("UltraKV resumes %s", self._effect)
@@ -66,13 +68,13 @@ class Breaker:
 
 
 class Health:
-    def __init__(self, options: Options, token_bytes: float) -> None:
+    def __init__(self, options: Options, token_bytes: float, device: str) -> None:
         self._options, self._stopped = options, threading.Event()
-        self.silent = Breaker("loads and saves", 0.25, self._stopped)
+        self.down = Breaker("loads and saves", 0.25, self._stopped)
         self.slow = Breaker("loads", 8.0, self._stopped)
         # A load runs while other requests compute, so it may take this much longer than the prefill that it replaces.
         self._margin = options.lookup_timeout / 10
-        self._unmeasured = token_bytes / _PREFILL_BYTES_PER_SECOND
+        self._unmeasured = token_bytes / (_CPU_BYTES_PER_SECOND if device == "cpu" else _GPU_BYTES_PER_SECOND)
         # Recent seconds of a prefilled token, and of a lookup.
         self._prefills: deque[float] = deque(maxlen=_SAMPLES)
         self._lookups: deque[float] = deque(maxlen=_SAMPLES)
@@ -91,7 +93,7 @@ class Health:
 
     def round_trips(self) -> float:
         """The seconds that a transfer takes whatever its size."""
-        return _ROUND_TRIPS * min(self._lookups.copy(), default=0.0)
+        return min(_ROUND_TRIPS * min(self._lookups.copy(), default=0.0), 2 * self._margin)
 
     def fair_seconds(self, tokens: int) -> float:
         """The time within which the bytes of a load must arrive, for it to be the better choice."""
@@ -99,11 +101,11 @@ class Health:
 
     def is_near(self, tokens: int) -> bool:
         """Whether a lookup takes less time than a hit would save."""
-        return self.round_trips() < _ROUND_TRIPS * self.fair_seconds(tokens)
+        return min(self._lookups.copy(), default=0.0) < self.fair_seconds(tokens)
 
     def time_limit(self, tokens: int) -> float:
-        """The seconds after which the engine stops waiting for a transfer. Giving up wastes what has been spent, so this is generous."""
-        return min(self._options.patience + self.round_trips() + 2 * self._prefill_seconds(tokens), self._options.timeout)
+        """The seconds after which the engine stops waiting for a transfer."""
+        return min(self._options.patience + self.round_trips() + self._prefill_seconds(tokens), self._options.timeout)
 
     def looked_up(self, seconds: float) -> None:
         self._lookups.append(seconds)
@@ -142,8 +144,6 @@ class Health:
             if (seconds := now - max(began, self._reported_at) - handover) > 0:
                 self._prefills.append(seconds / tokens)
         self._reported_at = now
-        if handover == math.inf:
-            self.stop_waiting_for_saves()
 
     def close(self) -> None:
         self._stopped.set()

@@ -10,7 +10,7 @@ from time import monotonic
 from ..client import Namespace
 from ..errors import UltraKVError
 from ..keys import Keys, Match
-from ._health import Health
+from ._health import OUTAGES, Health
 from ._messages import Name, Names
 from ._parts import Parts
 from ._stats import Counters
@@ -91,19 +91,19 @@ class Lookups:
         began, match = monotonic(), None
         try:
             # With less time, a healthy node could time out.
-            if (left := lookup.deadline - began) > self._timeout / 2 and not self._health.silent.is_open():
+            if (left := lookup.deadline - began) > self._timeout / 2 and not self._health.down.is_open():
                 match = self._open(name).match(keys, attachments, prefetch=prefetch, count_as=count_as, timeout=left)
                 self._health.looked_up(monotonic() - began)
         except UltraKVError as error:
             self._counters.warn("A lookup in UltraKV failed: %s", error)
-            if error.code == "timeout":
-                self.timed_out(str(error))
+            if error.code in OUTAGES:
+                self.note_outage(str(error))
         lookup.ended = monotonic()
         self._counters.add(lookups=1, lookup_seconds=lookup.ended - began, lookup_failures=match is None)
         return match
 
-    def timed_out(self, cause: str) -> None:
-        self._health.silent.trip(cause, lambda: bool(self._open(_PING).match([b"ping"], timeout=self._timeout)))
+    def note_outage(self, cause: str) -> None:
+        self._health.down.trip(cause, lambda: bool(self._open(_PING).match([b"ping"], timeout=self._timeout)))
 
     def load_probe(self, keys: list[bytes], adapter: int, tokens: int) -> Callable[[], bool]:
         """A test of whether a load of `tokens` would be quick enough now. It reads the last blocks of one of its chains."""

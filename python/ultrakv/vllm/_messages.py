@@ -44,6 +44,13 @@ class Transfer:
     ttl: float | None = None
     # The seconds that a load may run, or that the step waits for a save whose pages a decoder will request at once.
     seconds: float = 0.0
+    # The blocks of a save that the cluster probably has.
+    known: int = 0
+
+    def follows(self, earlier: Transfer) -> bool:
+        """Whether this save's chain has blocks that the earlier one may add."""
+        at = min(earlier.known, len(earlier.keys) - 1)
+        return self.keys[at : at + 1] == [earlier.keys[at]]
 
 
 @dataclass
@@ -82,10 +89,10 @@ class Report(KVConnectorWorkerMetadata):
     names: list[Names] = field(default_factory=list)
     # The request id and the seconds of each load that was complete, and infinity for one that ran out of time.
     loads: list[tuple[str, float]] = field(default_factory=list)
-    # The seconds of each wait for a decoder's saves, and infinity for one that ran out of time.
+    # The seconds of each wait for a decoder's saves.
     handovers: list[float] = field(default_factory=list)
     # The errors of requests to which no node responded.
-    timeouts: list[str] = field(default_factory=list)
+    outages: list[str] = field(default_factory=list)
     # The pages of transfers that were given up while a node may still use them, and those that it has finished with since.
     held: list[int] = field(default_factory=list)
     released: list[int] = field(default_factory=list)

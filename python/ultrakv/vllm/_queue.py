@@ -44,8 +44,10 @@ class Queue:
         self.prefilling: dict[str, RequestState] = {}
         self._step = self._admitted = 0
         self._wait_left = _LOOKUP_WAIT_SECONDS
-        # The tokens of each request that waits for its lookup in this step.
+        # The tokens of each request that waits for a lookup in this step.
         self._deferred: list[int] = []
+        # Requests beyond those. They must get no pages, which ends vLLM's walk through its queue.
+        self.refused: set[str] = set()
 
     def add(self, state: RequestState) -> None:
         self._waiting[state.request.request_id] = state
@@ -61,7 +63,7 @@ class Queue:
         return state.may_load and self._parts.last_hit(request.num_tokens) > state.local and not skips_loads(request) and not is_retry
 
     def _obstacle(self) -> str | None:
-        return "loads_skipped_timeout" if self._health.silent.is_open() else "loads_skipped_slow" if self._health.slow.is_open() else None
+        return "loads_skipped_down" if self._health.down.is_open() else "loads_skipped_slow" if self._health.slow.is_open() else None
 
     def _is_ready(self, state: RequestState) -> bool:
         return self._lookups.has_names(state.adapter, state.names_step) and state.name_media()
@@ -105,31 +107,31 @@ class Queue:
     def _refresh(self, state: RequestState) -> None:
         if self._is_fresh(state):
             return
-        if state.lookup is None:
-            state.waiting_since = 0.0
         # Further back the result would be an early one, so those requests are counted when they are admitted.
         counts = not state.is_counted and next(iter(self._waiting.values()), None) is state
         state.is_counted |= counts
         state.lookup, state.lookup_step = self._lookups.start(self._keys(state), state.adapter, self._model if counts else None), self._step
 
-    def _may_wait(self, state: RequestState, seconds: float) -> bool:
-        state.waiting_since = state.waiting_since or monotonic()
-        return monotonic() < state.waiting_since + seconds
+    def _may_wait(self, state: RequestState, cause: str, seconds: float) -> bool:
+        return monotonic() < state.waiting_since.setdefault(cause, monotonic()) + seconds
 
     def matched_tokens(self, state: RequestState) -> int | None:
         """Cached tokens beyond those of vLLM's own cache, or `None` if the request must wait."""
         request, deferred = state.request, self._deferred
         tokens = request.num_tokens - state.local * self._size
+        if len(deferred) >= (_AHEAD_MAX if sum(deferred) < self._step_tokens else _AHEAD_MIN):
+            self.refused.add(request.request_id)
+            return 0
         if deferred:
-            if len(deferred) < (_AHEAD_MAX if sum(deferred) < self._step_tokens else _AHEAD_MIN) and self._can_look_up(state):
-                deferred.append(tokens)
+            deferred.append(tokens)
+            if self._can_look_up(state):
                 self._refresh(state)
             return None
         state.skipped = self._obstacle() if self._wants_load(state) else None
         if state.skipped or not self._wants_load(state):
             return 0
         if not self._is_ready(state):
-            return None if self._may_wait(state, self._timeout) else 0
+            return None if self._may_wait(state, "names", self._timeout) else 0
         self._refresh(state)
         assert state.lookup
         began = monotonic()
@@ -142,14 +144,17 @@ class Queue:
             deferred.append(tokens)
             return None
         cached, end = self._hit(state, matches)
+        state.cached = max(cached, 0)
         if self._parts.attachments and cached > state.local:
             # Prompts diverge here, so vLLM keeps the window and the state, and the next prompt that diverges here can hit.
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, cached * self._size)
-        if end > state.local and self._is_being_loaded(state, end) and self._may_wait(state, self._timeout):
+        if end > state.local and self._is_being_loaded(state, end) and self._may_wait(state, "load", self._timeout):
             return None
-        if matches and self._health.may_wait_for_saves() and self._stored_at(state, cached, end) == math.inf:
-            if self._may_wait(state, self._health.time_limit(tokens)):
-                return None
+        if not matches or not self._health.may_wait_for_saves() or self._stored_at(state, cached, end) < math.inf:
+            state.waiting_since.pop("save", None)
+        elif self._may_wait(state, "save", self._health.time_limit(tokens)):
+            return None
+        else:
             self._health.stop_waiting_for_saves()
         return (end - state.local) * self._size
 
@@ -172,7 +177,7 @@ class Queue:
             self._counters.add(missed_tokens=max(0, self._parts.last_hit(request.num_tokens) - end) * self._size)
             if not state.is_counted:
                 self._lookups.count(self._keys(state), state.adapter, self._model)
-        state.lookup, state.skipped, state.waiting_since, state.is_counted = None, None, 0.0, False
+        state.lookup, state.skipped, state.waiting_since, state.is_counted = None, None, {}, False
         # vLLM's own cache would give the pages to the next request.
         if state.may_save and not self._has_own_cache:
             self.prefilling[request.request_id] = state
@@ -189,4 +194,4 @@ class Queue:
                 if prefetches:
                     state.is_prefetched = True
                     self._lookups.start(self._keys(state), state.adapter, prefetch=True)
-        self._admitted, self._deferred, self._wait_left = 0, [], _LOOKUP_WAIT_SECONDS
+        self._admitted, self._deferred, self.refused, self._wait_left = 0, [], set(), _LOOKUP_WAIT_SECONDS

@@ -44,15 +44,16 @@ class RequestState:
     lookup: Lookup | None = None
     # The last step in which that lookup was seen running.
     lookup_step: int = 0
-    # When it began to wait for the names, or for another request's load or save.
-    waiting_since: float = 0.0
+    # When it began to wait for the names, for another request's load, and for a save.
+    waiting_since: dict[str, float] = field(default_factory=dict)
     is_prefetched: bool = False
     is_counted: bool = False
     # The counter of the reason for which it is computed without a lookup.
     skipped: str | None = None
 
-    # Blocks that vLLM's own prefix cache had at the last lookup, and the end of a load that is not counted yet.
+    # Blocks that vLLM's own prefix cache and the cluster had at the last lookup, and the end of a load that is not counted yet.
     local: int = 0
+    cached: int = 0
     loaded: int = 0
     # Blocks from that cache and from this connector's load together.
     restored: int = 0
@@ -77,7 +78,7 @@ class RequestState:
 
     def name_media(self) -> bool:
         """Starts to name the request's media, and returns whether `hashed` would return at once."""
-        self._media_names = [self.media.name(feature) for feature in self.request.mm_features or ()]
+        self._media_names += map(self.media.name, (self.request.mm_features or [])[len(self._media_names) :])
         return all(name.done() for name in self._media_names)
 
     def hashed(self) -> Any:
@@ -95,7 +96,7 @@ class RequestState:
             self._renamed = renamed = copy.copy(request)
             renamed.lora_request, renamed.block_hashes = None, []
             renamed.mm_features = [copy.copy(feature) for feature in request.mm_features or ()]
-            for feature, name in zip(renamed.mm_features, self._media_names, strict=True):
+            for feature, name in zip(renamed.mm_features, self._media_names, strict=False):
                 feature.identifier, feature.data = name.result(), None
         self._renamed.update_block_hashes()
         self._last_hash = request.block_hashes[-1]

@@ -26,6 +26,8 @@ from ._stats import Counters
 
 # When pages run out, this share of the running requests, and at least this many, are taken to be the next that vLLM preempts.
 _VICTIMS_SHARE, _VICTIMS_MIN = 1 / 16, 2
+# Smaller parts of a prompt are saved with the next, because a save has a fixed cost.
+_SAVE_TOKENS_MIN = 1024
 
 
 class Scheduler:
@@ -38,7 +40,7 @@ class Scheduler:
         self._caches_media, self._speculates = hashes_cover_media(config), bool(config.speculative_config)
         self._retention, self._has_events = manager.kv_cache_config.prefix_cache_retention_interval, manager.enable_kv_cache_events
         token_bytes = sum(spec.page_size_bytes / group.page_tokens for group in parts.groups for spec in group.specs.values())
-        self._health, self._media = Health(options, token_bytes), Media()
+        self._health, self._media = Health(options, token_bytes, config.device_config.device_type), Media()
         self._lookups = Lookups(parts, open_cache, workers, options.lookup_timeout, self._health, counters)
         self.saves = Saves(self._pool, workers)
         self._queue = Queue(config, options.timeout, parts, self._lookups, self.saves, self._health, counters)
@@ -68,7 +70,7 @@ class Scheduler:
         return state
 
     def _request_names(self, state: RequestState) -> None:
-        state.names_step, state.lookup, state.waiting_since = self._step.number, None, 0.0
+        state.names_step, state.lookup, state.waiting_since = self._step.number, None, {}
         self._step.adapters[state.adapter] = state.request.lora_request
 
     def matched_tokens(self, request: Any, local_tokens: int) -> int | None:
@@ -84,9 +86,11 @@ class Scheduler:
             self._counters.add(hit_tokens=(end - state.local) * self._size, missed_tokens=(state.loaded - end) * self._size)
             state.loaded = 0
 
-    def allocate(self, allocate_slots: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        """Notices when a request must wait for pages, which vLLM tells a connector only about running ones."""
-        blocks = allocate_slots(*arguments, **options)
+    def allocate(self, allocate_slots: Callable[..., Any], request: Any, *arguments: Any, **options: Any) -> Any:
+        """Also notices when a request must wait for pages, which vLLM tells a connector only about running ones."""
+        if request.request_id in self._queue.refused:
+            return None
+        blocks = allocate_slots(request, *arguments, **options)
         self._lacks_pages |= blocks is None
         return blocks
 
@@ -147,6 +151,7 @@ class Scheduler:
             if tables and self._requests[request_id].is_running:
                 self._mark(self._requests[request_id], tables)
         loss, victims, prefill_tokens = self._yield_pages(len(scheduled)), self._victims(scheduled), 0
+        handover_tokens = 0
         # A request is not scheduled while it loads, and vLLM recomputes what failed
         # to load. So the pages of a scheduled request are valid after the step.
         for request_id, tokens in scheduled.items():
@@ -157,17 +162,21 @@ class Scheduler:
             state.computed = min(end // self._size, self._parts.hashed_blocks(request))
             in_prompt = request.num_computed_tokens < request.num_prompt_tokens
             prefill_tokens += tokens * in_prompt
-            if ends_prompt := in_prompt and end >= request.num_prompt_tokens:
+            ends_prompt = in_prompt and end >= request.num_prompt_tokens
+            if end >= request.num_prompt_tokens:
                 self._queue.prefilling.pop(request_id, None)
-            is_handover = ends_prompt and state.is_prefill and self._options.handover
+            if is_handover := ends_prompt and state.is_prefill and self._options.handover:
+                handover_tokens += request.num_prompt_tokens
             # With speculation, a generated state can be settled after the step that offers it.
             if in_prompt or not self._speculates:
                 states += blocks.boundary_state_offloads.get(request_id, ())
             # Generated blocks are saved together when the request finishes, unless it may lose them before that.
-            is_victim = request_id in victims and not in_prompt
-            if states or is_handover or ((in_prompt or is_victim) and state.computed > state.saved):
+            is_victim, new_tokens = request_id in victims and not in_prompt, (state.computed - state.saved) * self._size
+            is_due = is_victim or ends_prompt or (in_prompt and (new_tokens >= _SAVE_TOKENS_MIN or self._parts.attachments))
+            if states or is_handover or (is_due and new_tokens > 0):
                 ends = self._boundaries(state) | ({state.computed - self._parts.dropped} if is_victim else set())
-                self._save(state, blocks.get_block_ids(request_id), ends, states, is_handover=is_handover)
+                seconds = self._health.time_limit(handover_tokens) if is_handover else 0.0
+                self._save(state, blocks.get_block_ids(request_id), ends, states, seconds)
         total, step.is_idle = sum(scheduled.values()), not scheduled
         self._health.begin_step(step.number, total if prefill_tokens >= max(self._size, total / 2) else 0, loss)
         self._queue.end_step(is_idle=step.is_idle)
@@ -178,7 +187,7 @@ class Scheduler:
         """Gives up the saves that keep pages from the engine, once it has waited enough. Returns the share of it that waits for them."""
         if not self._lacks_pages or not (pinned := self.saves.pinned()):
             return 0.0
-        if not self._health.may_wait_for_saves() or self._health.silent.is_open():
+        if not self._health.may_wait_for_saves() or self._health.down.is_open():
             for number in self.saves.give_up(pinned):
                 if self._step.saves.pop(number, None) is None:
                     self._step.given_up.append(number)
@@ -208,13 +217,13 @@ class Scheduler:
         if state is not None and request.num_computed_tokens >= state.computed * self._size > state.saved * self._size:
             self._save(state, tables, {state.computed - self._parts.dropped})
 
-    def _save(self, state: RequestState, tables: Any, ends: set[int], states: Any = (), *, is_handover: bool = False) -> None:
+    def _save(self, state: RequestState, tables: Any, ends: set[int], states: Any = (), seconds: float = 0.0) -> None:
         """Saves the chains from block 0, which also fills holes in the cache, the windows before `ends`, and vLLM's offered states."""
         if not state.may_save or state.since == SUSPECT or not state.computed:
             return
-        if (is_silent := self._health.silent.is_open()) or self.saves.is_full():
+        if (is_down := self._health.down.is_open()) or self.saves.is_full():
             if state.unsaved != state.computed:
-                self._counters.skip("saves_skipped_timeout" if is_silent else "saves_skipped_backlog")
+                self._counters.skip("saves_skipped_down" if is_down else "saves_skipped_backlog")
             state.unsaved = state.computed
             return
         request, parts, runs, start = state.request, self._parts, [], state.saved
@@ -237,9 +246,8 @@ class Scheduler:
         def announce(end: int) -> None:
             self.events += stored_events(parts, self._manager, request, start, end)
 
-        transfer = Transfer(parts.keys(state.hashed(), state.computed), runs, request.lora_request, state.since, state.ttl)
-        if is_handover and self._health.may_wait_for_saves():
-            transfer.seconds = self._health.time_limit(request.num_prompt_tokens)
+        keys = parts.keys(state.hashed(), state.computed)
+        transfer = Transfer(keys, runs, request.lora_request, state.since, state.ttl, seconds, max(start, state.cached))
         self._step.saves[self.saves.add(transfer, announce if self._has_events else None)], state.saved = transfer, state.computed
 
     def update(self, output: Any) -> None:
@@ -250,8 +258,8 @@ class Scheduler:
                 self.saves.finished(number, blocks)
             for names in report.names:
                 self._lookups.learn(names)
-            for cause in report.timeouts:
-                self._lookups.timed_out(cause)
+            for cause in report.outages:
+                self._lookups.note_outage(cause)
             # A load takes as long as its slowest worker, whose time replaces the others.
             for request_id, seconds in dict(sorted(report.loads)).items():
                 keys, adapter, tokens = self._loads[request_id]

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from .._checkpoint import digest_of
 from ..client import Namespace
-from ._copier import Copier, Job
+from ._copier import Copier, Job, side_by_side
 from ._messages import Chains, Name, Run
 from ._pages import Pages
 from ._parts import Part, Parts
 from ._weights import Identity
-
-_MATCH_THREADS = 8
 
 
 @dataclass
@@ -30,7 +27,6 @@ class Shard:
     wants_layout: Callable[[], bool]
     open: Callable[[Name], Namespace]
     copier: Copier
-    _matcher: ThreadPoolExecutor = field(default_factory=functools.partial(ThreadPoolExecutor, _MATCH_THREADS, "ultrakv-match"))
 
     def select_device(self) -> None:
         next(iter(self.groups.values()))[0].select_device()
@@ -82,8 +78,8 @@ class Shard:
             part, caches = self.parts.all[number], self._caches(names, number)
             if part.attachment is None:
                 wanted = self.parts.attachments if number == 0 and len(runs) > len(self.parts.chains) else ()
-                calls = [self._matcher.submit(cache.match, job.keys, wanted, timeout=job.time_left()) for cache in caches[1:]]
-                found = [caches[0].match(job.keys, wanted, timeout=job.time_left()), *(call.result() for call in calls)]
+                matches = [functools.partial(cache.match, job.keys, wanted, timeout=job.time_left()) for cache in caches]
+                found = side_by_side(self.copier.storing, matches)
                 attached += [match.attached for match in found if wanted]
                 first, end = min(match.blocks for match in found), blocks
             else:
@@ -99,7 +95,3 @@ class Shard:
             if part.attachment is None:
                 blocks = first + stored
         return blocks
-
-    def close(self) -> None:
-        self._matcher.shutdown()
-        self.copier.close()

@@ -14,11 +14,12 @@ logger = logging.getLogger("vllm.ultrakv")
 
 _WARNING_INTERVAL_SECONDS = 30.0
 _SKIPS = {
-    "loads_skipped_timeout": "Requests that were computed without a lookup, because no node responds.",
+    "loads_skipped_down": "Requests that were computed without a lookup, because no node responds.",
     "loads_skipped_slow": "Requests that were computed without a lookup, because that is quicker than loading.",
-    "saves_skipped_timeout": "Saves that were skipped, because no node responds.",
+    "saves_skipped_down": "Saves that were skipped, because no node responds.",
     "saves_skipped_backlog": "Saves that were skipped, because earlier ones had not ended.",
     "saves_given_up": "Saves that were given up, because the engine needed their pages.",
+    "handovers_skipped": "Steps that ended before their prompts were stored for a decoder, because saves take too long.",
 }
 _COUNTERS = {
     "hit_tokens": "Prompt tokens that were loaded from UltraKV.",

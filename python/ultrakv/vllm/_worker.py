@@ -14,6 +14,7 @@ from ..errors import UltraKVError
 from ..keys import Keys
 from ._config import Options
 from ._copier import Job
+from ._health import OUTAGES
 from ._messages import Chains, Names, Report, Step, Transfer
 from ._shard import Shard
 from ._stats import Counters
@@ -22,6 +23,8 @@ from ._weights import Identity, Weights
 logger = logging.getLogger("vllm.ultrakv")
 
 LOAD_THREADS = 2
+# Saves of different prompts run side by side, because each spends round trips waiting.
+_SAVE_THREADS = 4
 # An idle engine polls in a tight loop, which would take the GIL from the transfers.
 _IDLE_WAIT_SECONDS = 0.005
 # A load that has not ended this long after its deadline is given up.
@@ -34,6 +37,7 @@ class _Task:
 
     future: Future[Any]
     job: Job
+    transfer: Transfer
     # Set when it is given up.
     held: list[int] | None = None
 
@@ -43,7 +47,7 @@ class Worker:
         self._shard, self._weights, self._options, self._counters = shard, weights, options, counters
         self._rank, self._is_writer = rank, is_writer
         self._loader = ThreadPoolExecutor(LOAD_THREADS, "ultrakv-load", shard.select_device)
-        self._saver = ThreadPoolExecutor(1, "ultrakv-save", shard.select_device)
+        self._saver = ThreadPoolExecutor(_SAVE_THREADS, "ultrakv-save", shard.select_device)
         self._namer = ThreadPoolExecutor(1, "ultrakv-name", shard.select_device)
         self._loads: dict[str, _Task] = {}
         self._saves: dict[int, _Task] = {}
@@ -54,8 +58,10 @@ class Worker:
         self._step, self._report = Step(), Report()
         self._warned_since = self._discarded_before = 0
         # Other threads set these: the last error of a request to which no node responded, and when a load last ran out of time.
-        self._timeouts: deque[str] = deque(maxlen=1)
+        self._outages: deque[str] = deque(maxlen=1)
         self._late_at = -math.inf
+        # A hand-over has run out of time, and none has been stored in time since.
+        self._is_behind = False
 
     def begin(self, step: Step) -> None:
         self._step = step
@@ -78,7 +84,7 @@ class Worker:
             job, weights = self._job(load), self._weights.identity(load.adapter)
             if sum(stalled.future.running() for stalled in self._stalled_loads) >= LOAD_THREADS:
                 job.deadline = 0
-            self._loads[request_id] = _Task(self._loader.submit(self._load, job, load, weights, monotonic()), job)
+            self._loads[request_id] = _Task(self._loader.submit(self._load, job, load, weights), job, load)
 
     def _job(self, transfer: Transfer) -> Job:
         return Job(Keys(transfer.keys), self._shard.fence(), monotonic() + self._options.timeout, transfer.ttl)
@@ -89,17 +95,18 @@ class Worker:
         except UltraKVError as error:
             self._counters.warn("A lookup in UltraKV failed: %s", error)
             self._counters.add(lookups=1, lookup_failures=1)
-            if error.code == "timeout":
-                self._timeouts.append(str(error))
+            if error.code in OUTAGES:
+                self._outages.append(str(error))
             return ()
 
-    def _load(self, job: Job, load: Transfer, weights: Identity, queued_at: float) -> tuple[list[int], float | None]:
+    def _load(self, job: Job, load: Transfer, weights: Identity) -> tuple[list[int], float | None]:
         """The pages that were not filled, and the seconds for the report."""
+        job.wait_for_model()
         began, loaded, runs = monotonic(), 0, self._shard.own_runs(load.runs)
         try:
             # Loads that wait behind a late one would be late too.
-            if queued_at > self._late_at:
-                job.deadline = min(job.deadline, began + load.seconds)
+            if job.created > self._late_at:
+                job.began, job.deadline = began, min(job.deadline, began + load.seconds)
                 for count in self._shard.load(job, runs, weights):
                     loaded += count
         except Exception as error:  # vLLM recomputes, whatever went wrong.
@@ -109,12 +116,13 @@ class Worker:
         if not missing:
             return missing, seconds
         # A node ends a slow request a little before its deadline.
-        if seconds < 0.8 * load.seconds:
+        if seconds < 0.8 * load.seconds or job.is_abandoned:
             return missing, None
         self._late_at = monotonic()
         return missing, math.inf
 
-    def _save(self, job: Job, save: Transfer, weights: Identity) -> int:
+    def _save(self, job: Job, save: Transfer, weights: Identity, earlier: list[Future[Any]]) -> int:
+        wait(earlier, max(job.deadline - monotonic(), 0))
         began, blocks = monotonic(), 0
         if job.deadline - began < self._options.timeout / 2:
             self._counters.skip("saves_skipped_backlog")
@@ -127,8 +135,11 @@ class Worker:
             if not job.is_abandoned:
                 self._counters.warn("A save to UltraKV failed: %s", error)
                 self._counters.add(save_failures=1)
-            if getattr(error, "code", None) == "timeout" and not job.moved_bytes and monotonic() > began + self._options.patience:
-                self._timeouts.append(str(error))
+            code, has_waited = getattr(error, "code", None), monotonic() > began + self._options.patience
+            if not job.moved_bytes and (code == "unreachable" or (code == "timeout" and has_waited)):
+                self._outages.append(str(error))
+        if job.moved_bytes and blocks == len(save.keys) and monotonic() < job.created + save.seconds:
+            self._is_behind = False
         self._counters.add(saves=1, save_bytes=job.moved_bytes, save_seconds=monotonic() - began)
         return blocks
 
@@ -143,11 +154,20 @@ class Worker:
                 logger.warning("UltraKV saves no pages that depend on earlier weights; reset vLLM's prefix cache after an update")
             if save.since < max(weights.since, self._discarded_before):
                 weights = Identity((), 0)
-            self._saves[number] = _Task(self._saver.submit(self._save, job, save, weights), job)
+            earlier = [task.future for task in self._saves.values() if save.follows(task.transfer)]
+            self._saves[number] = _Task(self._saver.submit(self._save, job, save, weights, earlier), job, save)
         self._weights.step = step.number + 1
-        if handovers := [self._saves[number].future for number, save in step.saves.items() if save.seconds and self._is_writer]:
-            began, seconds = monotonic(), min(sum(save.seconds for save in step.saves.values()), self._options.timeout)
-            self._report.handovers.append(math.inf if wait(handovers, seconds).not_done else monotonic() - began)
+        if handovers := [self._saves[number] for number, save in step.saves.items() if save.seconds and self._is_writer]:
+            self._hand_over(handovers)
+
+    def _hand_over(self, saves: list[_Task]) -> None:
+        if not self._is_behind:
+            saves[-1].job.wait_for_model()
+            began = monotonic()
+            self._is_behind = bool(wait([save.future for save in saves], max(save.transfer.seconds for save in saves)).not_done)
+            self._report.handovers.append(monotonic() - began)
+        if self._is_behind:
+            self._counters.skip("handovers_skipped")
 
     def discard_pages(self) -> None:
         """Gives the saves a moment to finish, and abandons the rest. Afterwards none reads a page that exists now."""
@@ -180,6 +200,14 @@ class Worker:
             stalled.append(task)
             self._report.held += task.held
 
+    def _is_late(self, load: _Task) -> bool:
+        """Whether a load has fallen behind the pace that its time limit sets, or waits behind one that has."""
+        job, patience = load.job, self._options.patience
+        if job.began == math.inf:
+            return job.created < self._late_at or monotonic() > job.deadline
+        share = job.awaited / max(1, sum(len(run.pages) for run in self._shard.own_runs(load.transfer.runs)))
+        return monotonic() > min(job.began + max(patience, share * load.transfer.seconds), job.deadline + _GRACE_SECONDS)
+
     def report(self) -> Report:
         report = self._report
         for stalled in (self._stalled_loads, self._stalled_saves):
@@ -188,20 +216,21 @@ class Worker:
                 report.released += task.held or ()
         # The scheduler reserves the pages before it learns, in the next step, that their load has failed.
         for load in self._loads.values():
-            if load.held is None and not load.future.done() and monotonic() > load.job.deadline + _GRACE_SECONDS:
+            if load.held is None and not load.future.done() and self._is_late(load):
                 self._give_up(load, self._stalled_loads)
+                self._late_at = monotonic()
                 if load.future.cancelled():
                     self._counters.add(loads=1, load_failures=1)
-                else:
-                    self._counters.warn("A load from UltraKV has stalled; its pages stay reserved until it ends")
+                elif load.held:
+                    self._counters.warn("A load from UltraKV has stalled; %d pages stay reserved until it ends", len(load.held))
         for number in [number for number, save in self._saves.items() if save.future.done()]:
             report.saves.append((number, self._saves.pop(number).future.result()))
         for adapter, (step, naming) in list(self._names.items()):
             if naming.done():
                 del self._names[adapter]
                 report.names.append(Names(self._rank, adapter, step, naming.result()))
-        while self._timeouts:
-            report.timeouts.append(self._timeouts.pop())
+        while self._outages:
+            report.outages.append(self._outages.pop())
         report.step, self._report = self._step.number, Report()
         return report
 
@@ -209,4 +238,4 @@ class Worker:
         self._namer.shutdown(cancel_futures=True)
         self._loader.shutdown(wait=not self._stalled_loads, cancel_futures=True)
         self._saver.shutdown()
-        self._shard.close()
+        self._shard.copier.close()

@@ -153,7 +153,7 @@ def test_a_hung_node_gets_no_pages_that_answers_need(own_node, model, alone):
         with testbed.paused(own_node):
             assert served.generate(engine.PROMPTS, drain=False).tokens == alone.generate(engine.PROMPTS).tokens
         counted = served.run(counters)
-        assert counted["vllm:ultrakv_saves_given_up"] + counted["vllm:ultrakv_saves_skipped_timeout"] > 0
+        assert counted["vllm:ultrakv_saves_given_up"] + counted["vllm:ultrakv_saves_skipped_down"] > 0
 
 
 def test_stored_blocks_are_announced_as_vllm_announces_its_own(own_node, model):

@@ -15,9 +15,15 @@ def options_of(family):
     return {"dtype": "bfloat16"} if family.startswith("qwen") else {}
 
 
+def release(_):
+    import vllm
+
+    return vllm.__version_tuple__[:2]
+
+
 def capacity(llm):
     config = scheduler(llm).kv_cache_config
-    return config.num_blocks, [str(group.kv_cache_spec) for group in config.kv_cache_groups]
+    return config.num_blocks, [str(group) for group in config.kv_cache_groups]
 
 
 @pytest.mark.parametrize("setup", SETUPS)
@@ -103,7 +109,9 @@ def test_with_a_draft_model_or_a_pipeline(node, tmp_path, setup):
         expected = alone.generate([PROMPT]).tokens
         if setup == "eagle":
             alone.run(lambda _: write_eagle(model, tmp_path / "draft"))
-            options["speculative_config"], hit = {"method": "eagle", "model": str(tmp_path / "draft"), "num_speculative_tokens": 2}, 544
+            options["speculative_config"] = {"method": "eagle", "model": str(tmp_path / "draft"), "num_speculative_tokens": 2}
+            # Before 0.34 the last block is recomputed.
+            hit = 544 if alone.run(release) < (0, 34) else 576
         else:
             options["pipeline_parallel_size"] = 2
     for cached in (0, hit):

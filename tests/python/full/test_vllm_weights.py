@@ -148,11 +148,11 @@ def test_pushed_weights_are_shared_under_their_version(models, connector, ranks)
 
 
 def test_an_image_hits_whatever_the_path_of_the_model(connector, tmp_path):
-    def ask(llm, colour):
+    def ask(llm, colour, **fields):
         from PIL import Image
 
         text = [small_models.IMAGE_TOKEN, *(min(token, small_models.IMAGE_TOKEN - 1) for token in PROMPTS[0])]
-        result = generate(llm, [text], multi_modal_data={"image": Image.new("RGB", (32, 32), colour)})
+        result = generate(llm, [text], multi_modal_data={"image": Image.new("RGB", (32, 32), colour)}, **fields)
         return result.tokens, result.cached[0]
 
     with Engine() as process:
@@ -163,3 +163,8 @@ def test_an_image_hits_whatever_the_path_of_the_model(connector, tmp_path):
         assert engine.run(lambda llm: ask(llm, "red")) == (red, 288)
         blue, cached = engine.run(lambda llm: ask(llm, "blue"))
         assert blue != red and cached == 0
+    # A client gives a second image the identifier of a first.
+    with Engine(first, connector, skip_tokenizer_init=False) as engine:
+        engine.run(lambda llm: ask(llm, "red", multi_modal_uuids={"image": ["1"]}))
+        engine.run(lambda llm: (llm.reset_prefix_cache(), llm.reset_mm_cache(), llm.llm_engine.reset_encoder_cache()))
+        assert engine.run(lambda llm: ask(llm, "blue", multi_modal_uuids={"image": ["1"]})) == (blue, 0)

@@ -3,6 +3,7 @@
 import hashlib
 import os
 import pathlib
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from ultrakv import Match
@@ -25,17 +26,15 @@ class Files:
                 assert file.readinto(buffer) == len(buffer)
         return len(buffers)
 
-    def store(self, keys, buffers):
-        for key, buffer in zip(keys, buffers, strict=True):
-            (self.folder / "partial").write_bytes(buffer)
-            (self.folder / "partial").rename(self.folder / key.hex())
+    def store(self, keys, buffers, start, **_):
+        partial = self.folder / f"partial-{threading.get_ident()}"
+        for key, buffer in zip(keys[start:], buffers, strict=True):
+            partial.write_bytes(buffer)
+            partial.rename(self.folder / key.hex())
         return len(buffers)
 
     def load_async(self, keys, buffers, start, **_):
         return self.pool.submit(self.load, keys[start:], buffers)
-
-    def store_async(self, keys, buffers, start, **_):
-        return self.pool.submit(self.store, keys[start:], buffers)
 
 
 class FilesConnector(UltraKVConnector):
