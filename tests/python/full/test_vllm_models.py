@@ -5,7 +5,7 @@ from engine import Engine, generate, prompt, scheduler, write_model
 from harness import testbed, vllm_servers
 from small_models import write_eagle
 
-# A block of every family ends one token before this does, so a wrong convolution state shows too.
+# A block of up to 64 tokens ends one token before this does, so a wrong convolution state shows too.
 PROMPT = prompt(1, 577)
 FAMILIES = ["llama", "mistral", "gemma3_text", "gemma4_text", "gpt_oss", "qwen3_5_text", "qwen3_next", "granitemoehybrid", "lfm2"]
 SETUPS = {"plain": {}, "parallel and asynchronous": {"tensor_parallel_size": 2, "async_scheduling": True}}
@@ -31,8 +31,8 @@ def capacity(llm):
 def test_a_second_engine_loads_the_prompt_and_gives_the_same_tokens(cluster, tmp_path, family, setup):
     model, options = write_model(family, tmp_path), options_of(family) | SETUPS[setup]
     with Engine(model, **options) as alone:
-        expected, pages = alone.generate([PROMPT]), alone.run(capacity)
-    for node, cached in zip(cluster.nodes, (0, 576), strict=False):
+        expected, pages, block = alone.generate([PROMPT]), alone.run(capacity), alone.run(lambda llm: scheduler(llm).block_size)
+    for node, cached in zip(cluster.nodes, (0, 576 // block * block), strict=False):
         with Engine(model, vllm_servers.connector(testbed.url(node), lookup_timeout=30), **options) as engine:
             result = engine.generate([PROMPT])
             assert (result.tokens, result.cached, engine.run(capacity)) == (expected.tokens, [cached], pages)
