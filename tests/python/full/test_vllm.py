@@ -158,7 +158,10 @@ def test_a_hung_node_gets_no_pages_that_answers_need(own_node, model, alone):
 
 def test_stored_blocks_are_announced_as_vllm_announces_its_own(own_node, model):
     def events(llm):
-        batches = []
+        from ultrakv.vllm import _scheduler
+
+        # A save for each step, as vLLM has an event for each.
+        batches, _scheduler._SAVE_TOKENS_MIN = [], 0
         scheduler(llm).kv_event_publisher.publish = batches.append
         generate(llm, PROMPTS, cache_salt="salt")
         fields = ("block_hashes", "parent_block_hash", "token_ids", "extra_keys", "block_size", "group_idx", "kv_cache_spec_kind")
