@@ -1,4 +1,5 @@
-//! The phases of a run: periods of faults alternate with calm ones, in which the cluster must recover within a deadline.
+//! The phases of a run: periods of faults alternate with calm ones, in which the cluster must recover within a deadline and
+//! then stay quiet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -116,7 +117,9 @@ impl World {
         };
         self.wait(RESPONSE_US, is_busy)?;
         // Lets all messages in flight arrive, so that no write with an unknown outcome can take effect later.
-        self.run_for(QUIET_US);
+        self.run_for(QUIET_US / 2);
+        let settled = self.roles();
+        self.run_for(QUIET_US / 2);
         // The first reads only refresh the routes: a write to a departed node would have an unknown outcome.
         for _ in 0..FINDS_MAX {
             let first_call = self.history.calls().len();
@@ -154,8 +157,21 @@ impl World {
             failure.is_missing = true;
             return Err(failure);
         }
+        if self.roles() != settled {
+            let what = "the leader or a member's state changed although no fault is active";
+            let mut failure = InvariantFailure::anywhere(what.to_owned());
+            failure.is_missing = true;
+            return Err(failure);
+        }
         self.check_expiry()?;
         self.check_history()
+    }
+
+    /// The leader, and the log index of each member's last change of state. Neither changes in a cluster that has become quiet.
+    fn roles(&self) -> impl PartialEq + use<> {
+        let members = self.reference.members();
+        let changes: Vec<u64> = members.map(|(_, member)| member.changed_index).collect();
+        (self.leader(), changes)
     }
 
     /// Checks that the history since the last fault-free period is linearizable. The next history begins with the last values read.

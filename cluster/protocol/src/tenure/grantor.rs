@@ -271,6 +271,7 @@ impl Grantor {
     /// later, it may be granted again and gets the full timeout for its first request.
     pub fn decided(&mut self, node: Incarnation) {
         self.states.remove(&node);
+        self.former.take_if(|former| *former == node);
     }
 
     /// Forgets nodes that are not in the applied state any more, so that the table stays as small as the cluster.

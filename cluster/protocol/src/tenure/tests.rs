@@ -70,6 +70,18 @@ fn former_leader_has_a_shorter_timeout_until_it_renews() {
 }
 
 #[test]
+fn former_leader_that_was_declared_down_has_the_full_timeout_when_it_returns() {
+    let mut grantor = Grantor::new(timing()).after(Some(node(2)));
+    grantor.overdue([node(2)], 0);
+    assert_eq!(grantor.overdue([node(2)], 100 * MS), [node(2)]);
+    grantor.declare_down(node(2), 100 * MS).unwrap();
+    grantor.decided(node(2));
+    grantor.overdue([node(2)], 3_000 * MS);
+    assert_eq!(grantor.overdue([node(2)], 3_399 * MS), []);
+    assert_eq!(grantor.overdue([node(2)], 3_400 * MS), [node(2)]);
+}
+
+#[test]
 fn round_in_progress_serves_no_later_request() {
     let mut grantor = Grantor::new(timing());
     let mut holder = holder();
