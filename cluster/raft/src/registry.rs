@@ -11,6 +11,9 @@ use ultrakv_cluster_protocol::metadata::{Entry, Outcome, Rebuild, State, View};
 
 use super::machine::{Frozen, Machine};
 
+/// What a log entry takes in the store besides its commands. Without it, a log of small entries would outgrow its limit severalfold.
+const ENTRY_OVERHEAD_BYTES: usize = 256;
+
 /// The metadata as published to readers: the newest view and the applied index.
 pub struct Published {
     view: ArcSwap<View>,
@@ -100,7 +103,7 @@ impl Machine for Registry {
     fn apply(&mut self, index: u64, batch: &Bytes) -> io::Result<Bytes> {
         let entry = Entry::decode(batch).map_err(invalid_data)?;
         let outcomes = self.state.apply_entry(index, &entry);
-        let logged_bytes = u64::try_from(batch.len()).unwrap_or(u64::MAX);
+        let logged_bytes = u64::try_from(batch.len() + ENTRY_OVERHEAD_BYTES).unwrap_or(u64::MAX);
         let counted = &self.published.logged_bytes;
         counted.fetch_add(logged_bytes, Ordering::Relaxed);
         let outcomes = rmp_serde::to_vec(&outcomes).map_err(io::Error::other)?;

@@ -41,8 +41,9 @@ pub struct SnapshotRules {
 impl Default for SnapshotRules {
     fn default() -> Self {
         Self {
-            log_bytes_min: 256 << 20,
-            keep_logs: 20_000,
+            log_bytes_min: 8 << 20,
+            // At most 16 MiB, since a log entry is limited to 64 KiB.
+            keep_logs: 256,
         }
     }
 }
