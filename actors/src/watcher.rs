@@ -16,6 +16,17 @@ pub trait BlockWatcher: fmt::Debug + Send + Sync {
     /// A block with this codec has become readable in the current incarnation.
     fn appeared(&self, shard: usize, key: &BlockKey, run: &BlockKey, codec: Codec);
 
+    /// Takes the place of [`Self::appeared`] for a block that readers can find without a record of its own: one inside a chain, or
+    /// a GPU's copy.
+    fn continued(&self, shard: usize, key: &BlockKey, run: &BlockKey, codec: Codec) {
+        self.appeared(shard, key, run, codec);
+    }
+
+    /// Whether this watcher keeps a record of a block. The disk tier stores the answer, and reports only such blocks.
+    fn is_listed(&self, _key: &BlockKey) -> bool {
+        true
+    }
+
     /// A block that had appeared is no longer readable. `slot` is the slot of its run's first block.
     fn vanished(&self, shard: usize, key: &BlockKey, slot: u16);
 

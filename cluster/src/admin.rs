@@ -1,6 +1,7 @@
 //! The operator's methods of the cluster handle: status, membership changes, tokens, quotas, pins, purges and cache tuning.
 
 pub(crate) mod access;
+pub(crate) mod limits;
 pub(crate) mod lookups;
 pub(crate) mod operate;
 pub(crate) mod pins;

@@ -40,6 +40,7 @@ pub use ultrakv_cluster_transport::{self as transport, peer, trace};
 pub use ultrakv_wire::{Incarnation, NodeId, frame as wire};
 
 pub use admin::access::{AccessError, TokenGrant, TokenStatus};
+pub use admin::limits::Limit;
 pub use admin::lookups::ModelLookups;
 pub use admin::operate::{
     JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,

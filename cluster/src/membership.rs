@@ -32,14 +32,15 @@ use tokio::time::MissedTickBehavior;
 use ultrakv_actors::{BootId, CacheHandle, Clock, Entropy};
 use ultrakv_cache::{Quota, SLOT_COUNT};
 use ultrakv_cluster_protocol::metadata::{
-    Command, JobKind, JobState, JobUpdate, MemberJoin, MemberRecord, MemberState, Slots, View,
+    BRANCHES_SINCE, Command, JobKind, JobState, JobUpdate, MemberJoin, MemberRecord, MemberState,
+    Slots, View,
 };
 use ultrakv_cluster_protocol::rebalance::DRAIN_BLOCKS;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_wire::{Incarnation, NodeId};
 
-use crate::block::{BlockMover, Progress};
+use crate::block::{BlockMover, BlockReports, Progress};
 use crate::domains::Domains;
 use crate::entry::{EntryHost, LiveMembers, SlotState};
 use crate::membership::layout::ClusterView;
@@ -82,6 +83,8 @@ pub(crate) struct ReconcilerShared {
     pub(crate) domains: Arc<ArcSwap<Domains>>,
     pub(crate) cluster_view: ClusterView,
     pub(crate) mover: Option<BlockMover>,
+    /// The shards' reports to the directory; `None` on a standalone node.
+    pub(crate) reports: Option<Arc<BlockReports>>,
     /// The rate limit that jobs set on this node's transfers.
     pub(crate) throttle: Arc<Throttle>,
     /// The actor mesh between the nodes; `None` on a standalone node.
@@ -187,6 +190,11 @@ impl Reconciler {
         self.shared.enter(&view).await;
         if !is_in_cluster {
             return;
+        }
+        if let Some(reports) = &self.shared.reports
+            && view.version() >= BRANCHES_SINCE
+        {
+            reports.set_sparse();
         }
         self.follow_domains(&view);
         self.follow_disk(&view);

@@ -428,6 +428,7 @@ fn reconciler_shared(
         domains: Arc::clone(&cluster_view.domains),
         cluster_view,
         mover,
+        reports: member.and(plan.reports.clone()),
         throttle: network.throttle,
         mesh: None,
         phase: watch::Sender::new(Phase::Starting),

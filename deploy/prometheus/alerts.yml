@@ -100,6 +100,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "A model server, another target or the database cannot be used."}
+      - alert: ClusterLimitNear
+        expr: ultrakv_cluster_limit_used >= 0.9 * ultrakv_cluster_limit_max
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The directory, the members or the connections are near their limit; `ultrakv doctor` says what to do."}
       - alert: CertificateExpiring
         expr: ultrakv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}

@@ -153,7 +153,7 @@ pub struct Record {
     pub run: Option<BlockKey>,
     /// The preceding block in the chain, if known.
     pub parent: Option<BlockKey>,
-    /// The slot of the block's run.
+    /// The slot of the block's run, and the flag [`Self::UNLISTED`].
     pub slot: u16,
     /// The number of blocks before this block in its chain.
     pub depth: u16,
@@ -166,6 +166,10 @@ pub struct Record {
 }
 
 impl Record {
+    /// The bit of `slot` that marks a block which a cluster's directory does not list. A row with it is of version 2, which is only
+    /// written once every member can read it; a reader of version 1 takes the row for damaged.
+    pub const UNLISTED: u16 = 1 << 15;
+
     /// The row of this block, whose payload is at `offset` of the blocks file.
     pub(crate) fn encode(&self, position: Position, offset: u32) -> Vec<u8> {
         let mut row = Vec::with_capacity(ROW_BYTES);
@@ -199,7 +203,7 @@ impl Record {
             expires_unix_ms,
             header,
         };
-        let is_valid = record.slot < SLOT_COUNT
+        let is_valid = record.slot & !Self::UNLISTED < SLOT_COUNT
             && header.is_consistent()
             && header.payload_bytes <= PAYLOAD_BYTES_MAX;
         is_valid.then_some((record, offset))

@@ -281,3 +281,19 @@ fn version_1_is_read_and_written_as_its_golden_files() {
     assert_eq!(store.read(&key(3), NOW), None);
     assert_eq!(store.saved_state().unwrap(), b"state");
 }
+
+/// The files in `golden/rows-v2` must never change either.
+#[test]
+fn an_unlisted_block_is_read_and_written_as_its_golden_files() {
+    let (mut unlisted, written) = (block(1, 0, 30), Arc::new(Simulated::default()));
+    unlisted.0.slot |= Record::UNLISTED;
+    write(&start(&written, MIB), unlisted.clone());
+    let golden = Arc::new(Simulated::default());
+    for (name, _) in written.list().unwrap() {
+        let path = format!("{}/golden/rows-v2/{name}", env!("CARGO_MANIFEST_DIR"));
+        let expected = fs::read(path).unwrap();
+        written.damage(&name, |bytes| assert_eq!(*bytes, expected, "{name}"));
+        golden.write(&name, 0, &[&expected]).unwrap();
+    }
+    assert_eq!(start(&golden, MIB).read(&key(1), NOW), Some(unlisted));
+}

@@ -27,6 +27,8 @@ HEALTHY = {
     "ultrakv_ready": f"1x{N}",
     'ultrakv_http_requests_total{status="503",route="/readyz"}': f"0+60x{N}",
     "ultrakv_raft_is_leader": f"1x{N}",
+    'ultrakv_cluster_limit_used{limit="members"}': f"900x{N}",
+    'ultrakv_cluster_limit_max{limit="members"}': f"1024x{N}",
     "ultrakv_disk_ready": f"1x{N}",
     "ultrakv_entry_log_ready": f"1x{N}",
     "ultrakv_certificate_expiry_timestamp_seconds": f"{365 * 86400}x{N}",
@@ -57,6 +59,7 @@ SYMPTOMS = [
     ("GpuFailing", 10, "ultrakv_gpu_damaged_blocks_total", "0x5 1x25"),
     ("UpstreamDown", 6, "ultrakv_outbound_circuit_open", "1x30"),
     ("UpstreamDown", 6, "ultrakv_database_up", "0x30"),
+    ("ClusterLimitNear", 6, 'ultrakv_cluster_limit_used{limit="members"}', "930x30"),
     ("CertificateExpiring", 1, "ultrakv_certificate_expiry_timestamp_seconds", f"{29 * 86400}x30"),
 ]
 

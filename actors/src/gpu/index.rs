@@ -96,7 +96,7 @@ impl Index {
         let BlockAddress { key, run } = block.address;
         self.remove(&key);
         if let Some(watcher) = &self.watcher {
-            watcher.appeared(block.part, &key, &run, block.header.codec);
+            watcher.continued(block.part, &key, &run, block.header.codec);
         }
         self.uses += 1;
         self.bytes += paged(block.header.payload_bytes);

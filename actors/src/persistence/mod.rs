@@ -68,15 +68,23 @@ struct Announcer {
     incarnation: BootId,
 }
 
+impl Announcer {
+    /// The watcher, unless a record's `slot` says that it need not know of the block.
+    fn watcher_for(&self, slot: u16) -> Option<&dyn BlockWatcher> {
+        let watcher = self.watcher.as_deref();
+        watcher.filter(|_| slot & Record::UNLISTED == 0)
+    }
+}
+
 impl Observer for Announcer {
     fn added(&self, key: &BlockKey, slot: u16, codec: Codec) {
-        if let Some(watcher) = &self.watcher {
+        if let Some(watcher) = self.watcher_for(slot) {
             watcher.listed(self.shard, key, slot, codec);
         }
     }
 
     fn removed(&self, key: &BlockKey, slot: u16) {
-        if let Some(watcher) = &self.watcher {
+        if let Some(watcher) = self.watcher_for(slot) {
             watcher.vanished(self.shard, key, slot);
         }
     }
@@ -271,12 +279,14 @@ impl Disk {
         let Some(domain) = self.inner.domains.load().get(&block.arena).copied() else {
             return;
         };
-        let now = self.now();
+        let (now, announcer) = (self.now(), self.inner.announcer.load());
+        let watcher = announcer.as_ref().and_then(|it| it.watcher.as_ref());
+        let is_listed = watcher.is_none_or(|watcher| watcher.is_listed(&block.key));
         let record = Record {
             key: block.key,
             run: block.run,
             parent: block.parent,
-            slot: block.slot,
+            slot: block.slot | if is_listed { 0 } else { Record::UNLISTED },
             depth: block.depth,
             domain,
             expires_unix_ms: lease.ttl_ms.map_or(u64::MAX, |ms| now.saturating_add(ms)),
@@ -371,7 +381,7 @@ impl Disk {
         let domains = self.inner.domains.load();
         Some(Listed {
             key: record.key,
-            slot: record.slot,
+            slot: record.slot & !Record::UNLISTED,
             run: record.run,
             parent: record.parent,
             depth: record.depth,

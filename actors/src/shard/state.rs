@@ -217,8 +217,13 @@ impl ShardState {
                 Effect::ArenaClosed { arena } => self.close(arena),
                 Effect::Pressure { .. } => self.signal_pressure(),
                 Effect::Appeared { key, run, codec } => {
-                    if let Some(watcher) = &self.link.watcher {
-                        watcher.appeared(self.link.port.index, &key, &run, codec);
+                    let index = self.link.port.index;
+                    match &self.link.watcher {
+                        Some(watcher) if self.shard.is_inside_chain(&key) => {
+                            watcher.continued(index, &key, &run, codec);
+                        }
+                        Some(watcher) => watcher.appeared(index, &key, &run, codec),
+                        None => {}
                     }
                 }
                 // Reported as a listing: the block was already present and has a new encoding.

@@ -47,6 +47,14 @@ impl Shard {
         self.find_live(key).map_or(0, |id| self.forest.children(id))
     }
 
+    /// Whether a block is known to lie inside a chain that has runs. A root does not, nor a block that was stored by name: each of
+    /// those is a run of its own, and so is its parent.
+    pub fn is_inside_chain(&self, key: &BlockKey) -> bool {
+        let follows_head = |id: BlockId| !self.table.records[id.0].is_head();
+        let found = self.forest.find(key);
+        found.is_some_and(|id| follows_head(id) || self.forest.parent(id).is_some_and(follows_head))
+    }
+
     pub(super) fn listed(&self, id: BlockId) -> Listed {
         let record = &self.table.records[id.0];
         let parent = self.forest.parent(id);

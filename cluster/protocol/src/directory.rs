@@ -1,4 +1,4 @@
-//! The block directory: a replicated map from each block to the shards that hold it.
+//! The block directory: a replicated map from the blocks that shards report to the shards that hold them.
 //!
 //! Batches from the Raft log update it while many threads read it. It keeps the records in memory and in order, finds the longest
 //! cached prefix of a chain, and makes snapshots. It is only a hint: a stale record costs one network hop and is then corrected.
@@ -105,6 +105,11 @@ impl Directory {
             Writer::new(bytes_max),
             |_| Partition::new(),
         ))
+    }
+
+    /// Changes the limit. All replicas must do so at the same log entry. Records beyond a lower limit stay.
+    pub(crate) fn set_bytes_max(&self, bytes_max: u64) {
+        self.writer.lock().bytes_max = bytes_max;
     }
 
     fn from_parts(

@@ -41,8 +41,12 @@ pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Versions 4 and 5 add no command: they are [`crate::replica::GROUPS_SINCE`] and [`crate::replica::GUARDS_SINCE`].
-pub const COMMANDS_VERSION: u16 = 5;
+/// ([`Command::since`]). Versions 4 to 6 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`]
+/// and [`BRANCHES_SINCE`].
+pub const COMMANDS_VERSION: u16 = 6;
+
+/// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
+pub const BRANCHES_SINCE: u16 = 6;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -15,16 +15,16 @@
 mod jobs;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use jobs::DRAIN_BLOCKS;
 use ultrakv_cache::Now;
 use ultrakv_wire::{Incarnation, NodeId};
+pub use upkeep::Upkeep;
 
-use crate::metadata::{
-    COMMANDS_VERSION, Command, JobId, JobKind, JobState, MemberRecord, MemberState, View,
-};
+use crate::metadata::{Command, JobId, JobKind, JobState, MemberRecord, MemberState, View};
 use crate::placement::{self, PlanNode, Share};
 
 #[doc(hidden)]
@@ -68,6 +68,7 @@ pub struct RebalancerContext<'a> {
 #[derive(Debug)]
 pub struct Rebalancer {
     rules: RebalancerRules,
+    upkeep: Option<Upkeep>,
     /// When this rebalancer first saw each incarnation not up.
     away: BTreeMap<Incarnation, Now>,
     /// When this rebalancer first saw each incarnation down.
@@ -85,6 +86,7 @@ impl Rebalancer {
     pub const fn new(rules: RebalancerRules) -> Self {
         Self {
             rules,
+            upkeep: None,
             away: BTreeMap::new(),
             down: BTreeMap::new(),
             reported: BTreeMap::new(),
@@ -102,7 +104,7 @@ impl Rebalancer {
         self.is_planning = !commands.is_empty();
         Self::create_join_jobs(view, context, &mut commands);
         self.advance_jobs(view, context, &mut commands);
-        commands.extend(raise(view));
+        self.keep_up(view, context.now, &mut commands);
         commands
     }
 
@@ -207,15 +209,4 @@ fn track_since(
     for incarnation in incarnations {
         known.entry(*incarnation).or_insert(now);
     }
-}
-
-/// Returns the command that raises the cluster's version, once every member's binary supports the next one. Commands of that
-/// version are refused until then.
-fn raise(view: &View) -> Option<Command> {
-    let (from, to) = (view.version(), view.version().checked_add(1)?);
-    let mut members = view.members().present();
-    let is_due = from > 0
-        && to <= COMMANDS_VERSION
-        && members.all(|(_, record)| record.versions.contains(to));
-    is_due.then_some(Command::VersionRaise { from, to })
 }

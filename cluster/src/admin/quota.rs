@@ -86,8 +86,7 @@ impl ReconcilerShared {
     /// Applies the current quotas to this node's shards.
     pub(crate) fn apply_quotas(&self, view: &View) {
         let domains = self.domains.load();
-        let nodes = view.members().present().count();
-        let nodes = u64::try_from(nodes).unwrap_or(u64::MAX).max(1);
+        let nodes = u64::try_from(view.quota_parts()).unwrap_or(u64::MAX);
         let shares = shares(&domains, &self.quotas, view);
         let policy_of =
             |service: &String| match view.services().strategy(service).and_then(Strategy::named) {
@@ -126,9 +125,7 @@ impl ClusterHandle {
     #[must_use]
     pub fn quota_parts(&self) -> u64 {
         let view = self.inner.reconciler.consensus.view();
-        u64::try_from(view.members().present().count())
-            .unwrap_or(u64::MAX)
-            .max(1)
+        u64::try_from(view.quota_parts()).unwrap_or(u64::MAX)
     }
 
     /// Returns each service's cluster-wide quota and its usage on this node.

@@ -10,16 +10,16 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::placement::{self, Affinity};
 use ultrakv_cache::{BlockAddress, Pin, PutRefusal};
-use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 
 use super::fetch::WantedBlock;
 use super::loads::Load;
+use super::local::Listing;
 use super::message::Code;
 use super::router::Inner;
 use super::serve::code_of;
-use super::survey::Survey;
+use super::survey::{HOLDER_TIMEOUT, PROBE_TIMEOUT, Survey};
 use super::telemetry;
 use super::write::count_offered;
 
@@ -38,6 +38,14 @@ pub(crate) struct Branch {
     span: Range<usize>,
     /// Whether the next block's parent is on the first of the branch's nodes.
     has_parent: bool,
+    /// Whether the records before the first block lead to the branch's nodes and to no others.
+    is_found: bool,
+    /// Whether the parent has other children. Other nodes are then likely to copy it, and its record no longer leads here.
+    pub(super) is_fork: bool,
+    /// Whether the blocks are read by name, and so are of use on any node.
+    pub(super) is_named: bool,
+    /// Whether each write waits until its record is committed.
+    pub(super) is_committed: bool,
     announcement: Option<JoinHandle<()>>,
 }
 
@@ -59,13 +67,10 @@ impl Branch {
             .unwrap_or_default();
         let is_here = router.parts.cache.contains(near, deadline).await?;
         let mut branch = Self {
-            router: Arc::clone(router),
-            domain: *domain,
             first: chain.get(first).copied(),
-            nodes: vec![me],
             span: 0..usize::MAX,
             has_parent: first > 0 && is_here.first() == Some(&true),
-            announcement: None,
+            ..Self::at(router, domain, vec![me])
         };
         if router.is_alone() {
             return Ok(branch);
@@ -85,38 +90,68 @@ impl Branch {
                 .for_each(|node| survey.set(node, parent, true));
         }
         let ranked = router
-            .choose(domain, chain, first, &survey, affinity, deadline)
+            .choose(domain, chain, first, &mut survey, affinity, deadline)
             .await?;
         branch.select(ranked, &survey, first, block_bytes);
         let deadline = clock.deadline(clock.remaining(deadline) / 2);
-        let holder = survey
-            .parent_holders(first)
-            .find(|node| router.is_writable(*node));
-        let has_head = survey.parent_holders(first).next().is_some();
-        let wanted = std::mem::take(&mut branch.nodes);
+        branch.settle(chain, survey, deadline).await;
+        Ok(branch)
+    }
+
+    /// A branch on these nodes that covers no depth, for storing a block again where it is.
+    pub(super) fn at(router: &Arc<Inner>, domain: &Domain, nodes: Vec<NodeId>) -> Self {
+        Self {
+            router: Arc::clone(router),
+            domain: *domain,
+            first: None,
+            nodes,
+            span: 0..0,
+            has_parent: false,
+            is_found: true,
+            is_fork: false,
+            is_named: false,
+            is_committed: false,
+            announcement: None,
+        }
+    }
+
+    /// Keeps the selected nodes that get the head of `chain`, which ends with the branch's first block, and makes sure that lookups
+    /// find them.
+    async fn settle(&mut self, chain: &[BlockAddress], mut survey: Survey, deadline: Deadline) {
+        let (router, first) = (Arc::clone(&self.router), chain.len().saturating_sub(1));
+        let holders: Vec<NodeId> = survey.parent_holders(first).collect();
+        let wanted = std::mem::take(&mut self.nodes);
         for &node in &wanted {
-            if !has_head || branch.copy_head(node, chain, &mut survey, deadline).await {
-                branch.nodes.push(node);
+            if holders.is_empty() || self.copy_head(node, chain, &mut survey, deadline).await {
+                self.nodes.push(node);
             }
         }
-        if branch.nodes.is_empty() {
-            branch
-                .nodes
-                .push(holder.or(wanted.first().copied()).unwrap_or(me));
+        if self.nodes.is_empty() {
+            let holder = holders.iter().find(|node| router.is_writable(**node));
+            let node = holder.or(wanted.first()).copied();
+            self.nodes.push(node.unwrap_or(router.parts.me));
         }
-        branch.has_parent &= branch.is_local();
-        // A lookup probes the parent's holder anyway, if there is only one and the directory lists it.
-        let parent = first.checked_sub(1).and_then(|parent| chain.get(parent));
-        let listed =
-            parent.map(|parent| (router.parts.directory)().holders(RecordLocation::of(parent)));
-        if listed.is_none_or(|holders| holders.is_empty())
-            || !survey
-                .parent_holders(first)
-                .eq(branch.nodes.first().copied())
-        {
-            branch.announce();
+        self.has_parent &= self.is_local();
+        let listed = &survey.listed_before;
+        let is_holder = |node: &NodeId| holders.contains(node) && listed.contains(node);
+        self.is_found = listed.len() == self.nodes.len() && self.nodes.iter().all(is_holder);
+        let children = first.checked_sub(1).and_then(|at| survey.children.get(&at));
+        self.is_fork = children.is_some_and(|children| *children > 0);
+        if !self.is_found || survey.is_listed_late {
+            self.announce();
         }
-        Ok(branch)
+    }
+
+    /// What the directory must do for a run.
+    fn listing(&self, run: &[BlockPut]) -> Listing {
+        let is_first = run.first().map(|put| put.address) == self.first;
+        if self.is_committed {
+            Listing::Committed
+        } else if is_first && (self.is_fork || !self.is_found) {
+            Listing::Required
+        } else {
+            Listing::Optional
+        }
     }
 
     /// Selects the best-ranked nodes, one per copy, from different zones where possible.
@@ -170,9 +205,14 @@ impl Branch {
         deadline: Deadline,
     ) -> bool {
         let (router, first) = (&self.router, chain.len() - 1);
-        let holder = survey
-            .parent_holders(first)
-            .find(|holder| *holder != router.parts.me);
+        let mut holders: Vec<NodeId> = survey.parent_holders(first).collect();
+        holders.sort_by_key(|holder| router.is_slow(*holder));
+        if node != router.parts.me && !holders.contains(&node) {
+            let probes = vec![(node, self.span.start..first, HOLDER_TIMEOUT)];
+            router
+                .send_probes(&self.domain, chain, survey, probes, deadline)
+                .await;
+        }
         // Only leaves are evicted, so a node that holds a block also holds all blocks before it.
         let held = (self.span.start..first).rev().find(|depth| {
             router.read_directory(survey, chain, *depth);
@@ -181,13 +221,13 @@ impl Branch {
         let (mut depth, mut count) = (held.map_or(self.span.start, |depth| depth + 1), 1);
         while let Some(addresses @ [_, ..]) = chain.get(depth..first.min(depth + count)) {
             let Some(run) = self
-                .read(chain, depth..depth + addresses.len(), holder, deadline)
+                .read(chain, depth..depth + addresses.len(), &holders, deadline)
                 .await
             else {
                 return false;
             };
             if !self
-                .write(node, &run, deadline)
+                .write(node, &run, Listing::Optional, deadline)
                 .await
                 .iter()
                 .all(Code::is_stored)
@@ -219,7 +259,7 @@ impl Branch {
         &self,
         chain: &[BlockAddress],
         depths: Range<usize>,
-        holder: Option<NodeId>,
+        holders: &[NodeId],
         deadline: Deadline,
     ) -> Option<Vec<BlockPut>> {
         let (router, addresses) = (&self.router, chain.get(depths.clone())?);
@@ -233,11 +273,7 @@ impl Branch {
             .iter()
             .zip(&here)
             .filter(|(_, block)| block.is_none());
-        let wants = missing.map(|(address, _)| WantedBlock {
-            address: *address,
-            holders: router.other_holders(address),
-            written_to: holder,
-        });
+        let wants = missing.map(|(address, _)| router.want(address, holders.iter().copied()));
         let wants: Vec<WantedBlock> = wants.collect();
         let mut fetched = router
             .fetcher
@@ -282,8 +318,8 @@ impl Branch {
         self.announcement = owner.map(|owner| {
             // The probe's own timeout bounds this task.
             tokio::spawn(trace::propagate(async move {
-                let deadline = router.parts.clock.deadline(Duration::MAX);
-                router
+                let deadline = router.parts.clock.deadline(PROBE_TIMEOUT);
+                let _announced = router
                     .probe(owner, &domain, &[first], Some(node), deadline)
                     .await;
             }))
@@ -310,7 +346,9 @@ impl Branch {
         run: &[BlockPut],
         deadline: Deadline,
     ) -> Result<Option<Vec<Admission>>, PutError> {
-        if !self.is_local() {
+        // Only a put pins a block that is in another tier.
+        let is_pinned = run.iter().any(|put| put.pin != Pin::None);
+        if !self.is_local() || self.is_committed || is_pinned {
             return Ok(None);
         }
         let cache = &self.router.parts.cache;
@@ -336,9 +374,13 @@ impl Branch {
             Admission::Settled(stored) => Some(stored),
         });
         let settled: Vec<Option<Stored>> = settled.collect();
-        let mut committed = BlockWriter::commit_run(writers, deadline)
-            .await?
-            .into_iter();
+        let is_listed = self.listing(run) != Listing::Optional;
+        let listed = run.first().filter(|_| is_listed).map(|put| &put.address);
+        let (local, commit) = (
+            &self.router.writer.local,
+            BlockWriter::commit_run(writers, deadline),
+        );
+        let mut committed = local.listing(listed, commit, deadline).await?.into_iter();
         let outcomes = settled
             .into_iter()
             .map(|settled| settled.or_else(|| committed.next()?.ok()));
@@ -372,6 +414,11 @@ impl Branch {
             self.write_all(others, &copies.collect::<Vec<_>>(), deadline)
                 .await;
         }
+        for stored in &mut outcomes {
+            if let Stored::Copies(copies) = stored {
+                *copies = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
+            }
+        }
         outcomes.resize(run.len(), Stored::NotAdmitted);
         Ok(outcomes)
     }
@@ -395,10 +442,15 @@ impl Branch {
         if self.nodes.is_empty() {
             // The caller may try again.
             self.nodes.clone_from(&nodes);
-            if !nodes.contains(&me) && codes.iter().all(|code| *code == Code::Unsure) {
+            let may_stay = |code: &Code| match code {
+                Code::NoCapacity | Code::Quota => self.is_named,
+                code => *code == Code::Unsure,
+            };
+            if !nodes.contains(&me) && codes.iter().all(may_stay) {
                 (self.nodes, self.first) = (vec![me], run.first().map(|put| put.address));
+                self.is_found = false;
                 self.announce();
-                codes = self.write(me, run, deadline).await;
+                codes = self.write(me, run, self.listing(run), deadline).await;
                 let stored = codes.iter().filter(|code| **code == Code::Done).count();
                 telemetry::count(
                     telemetry::STORED_OFF_TARGET,
@@ -428,7 +480,9 @@ impl Branch {
         run: &[BlockPut],
         deadline: Deadline,
     ) -> Vec<Code> {
-        let results = join_all(nodes.iter().map(|node| self.write(*node, run, deadline))).await;
+        let listing = self.listing(run);
+        let write = |node: &NodeId| self.write(*node, run, listing, deadline);
+        let results = join_all(nodes.iter().map(write)).await;
         let taken = |codes: &Vec<Code>| codes.iter().take_while(|code| code.is_stored()).count();
         for (node, codes) in nodes.iter().zip(&results) {
             self.nodes
@@ -447,12 +501,18 @@ impl Branch {
     }
 
     /// Writes a run to one node, and returns a code for each block.
-    async fn write(&self, node: NodeId, run: &[BlockPut], deadline: Deadline) -> Vec<Code> {
+    async fn write(
+        &self,
+        node: NodeId,
+        run: &[BlockPut],
+        listing: Listing,
+        deadline: Deadline,
+    ) -> Vec<Code> {
         let router = &self.router;
         if node != router.parts.me && !run.is_empty() {
             let sent = router
                 .writer
-                .send_with_timeout(node, &self.domain, run, false, deadline)
+                .send_with_timeout(node, &self.domain, run, listing, deadline)
                 .await;
             let bytes = run.iter().map(|put| put.header.payload_bytes).sum();
             router
@@ -465,17 +525,16 @@ impl Branch {
         }
         let mut codes: Vec<Code> = Vec::with_capacity(run.len());
         for put in run {
-            codes.push(match codes.last() {
-                Some(code) if !code.is_stored() => Code::NotAdmitted,
-                _ => code_of(
-                    &router
-                        .parts
-                        .cache
-                        .put(&self.domain, put.clone(), deadline)
-                        .await,
-                ),
-            });
+            let listing = match codes.last() {
+                Some(code) if !code.is_stored() => break,
+                Some(_) => Listing::Optional,
+                None => listing,
+            };
+            let local = &router.writer.local;
+            let stored = local.put(&self.domain, put.clone(), listing, deadline);
+            codes.push(code_of(&stored.await));
         }
+        codes.resize(run.len(), Code::NotAdmitted);
         count_offered(
             &router.parts.cache,
             &router.parts.reports,

@@ -1,19 +1,19 @@
 //! Chains of blocks on the cluster handle: where they are, and storing their new blocks by branch.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, Domain, Encoding, PutError, RequestError, Stored};
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockKey};
-use ultrakv_cluster_protocol::directory::{DirectoryKey, RecordLocation};
 use ultrakv_wire::NodeId;
 
 use super::branch::Branch;
-use super::router::Inner;
-use super::survey::Survey;
+use super::router::{BlockRouter, Inner};
+use super::serve::domain_of;
+use super::survey::{HOLDER_TIMEOUT, Survey};
 use crate::handle::ClusterHandle;
 
 /// The nodes that hold a chain's blocks.
@@ -40,8 +40,8 @@ pub struct ChainPart {
 
 /// Stores consecutive blocks of one chain, so that the chain stays whole. See [`ultrakv_cache::placement`].
 pub struct ChainWriter {
-    cluster: ClusterHandle,
-    branch: Branch,
+    pub(super) cluster: ClusterHandle,
+    pub(super) branch: Branch,
 }
 
 impl Inner {
@@ -53,14 +53,14 @@ impl Inner {
         affinity: Affinity,
         deadline: Deadline,
     ) -> Result<ChainLocation, RequestError> {
-        let survey = self.survey(domain, chain, start, deadline).await?;
+        let mut survey = self.survey(domain, chain, start, deadline).await?;
         let mut location = ChainLocation {
             holders: self.fewest_holders(&survey, start),
             target: (survey.end < chain.len()).then_some(self.parts.me),
         };
         if location.target.is_some() && !self.is_alone() {
             let ranked = self
-                .choose(domain, chain, survey.end, &survey, affinity, deadline)
+                .choose(domain, chain, survey.end, &mut survey, affinity, deadline)
                 .await?;
             if let Some((node, load)) = ranked.first() {
                 let blocks = u64::try_from(chain.len() - survey.end).unwrap_or(u64::MAX);
@@ -84,6 +84,7 @@ impl Inner {
             (
                 *node != me,
                 self.parts.layout.standing(*node),
+                self.is_slow(*node),
                 node.to_u128().wrapping_sub(me.to_u128()),
             )
         };
@@ -100,6 +101,55 @@ impl Inner {
         }
         holders.reverse();
         holders
+    }
+}
+
+impl BlockRouter {
+    /// As [`ClusterHandle::locate_chain`], from the root.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
+    pub async fn locate_chain(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        affinity: Affinity,
+        deadline: Deadline,
+    ) -> Result<ChainLocation, RequestError> {
+        let found = self
+            .inner
+            .locate_chain(domain, chain, 0, affinity, deadline);
+        found.await
+    }
+
+    /// Stores `puts`, the last blocks of a chain, as a [`ChainWriter`] does but without encoding them.
+    ///
+    /// # Errors
+    /// As [`ChainWriter::put`].
+    pub async fn store_chain(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        mut puts: &[BlockPut],
+        affinity: Affinity,
+        deadline: Deadline,
+    ) -> Result<Vec<Stored>, PutError> {
+        let (router, mut outcomes) = (&self.inner, Vec::new());
+        while let Some(put) = puts.first() {
+            let (first, bytes) = (
+                chain.len().saturating_sub(puts.len()),
+                put.header.payload_bytes,
+            );
+            let branch = Branch::open(router, domain, chain, first, bytes, affinity, deadline);
+            let mut branch = branch.await?;
+            let part;
+            (part, puts) = puts.split_at(puts.len().min(branch.end() - first));
+            for run in part.chunks(router.parts.options.frame_blocks_max.max(1)) {
+                outcomes.extend(branch.put(run, deadline).await?);
+            }
+            branch.publish().await;
+        }
+        Ok(outcomes)
     }
 }
 
@@ -122,8 +172,8 @@ impl ClusterHandle {
             .await
     }
 
-    /// Returns the nodes that hold a local block or its local ancestors, this node first. Meant for operators: it uses only the
-    /// directory.
+    /// Returns the nodes that hold a local block or its local ancestors, this node first. Meant for operators: it probes every node
+    /// that lists one of them.
     ///
     /// # Errors
     /// If this node's cache did not respond.
@@ -132,29 +182,39 @@ impl ClusterHandle {
         key: BlockKey,
         deadline: Deadline,
     ) -> Result<Vec<ChainPart>, RequestError> {
-        let (parts, me) = (&self.inner.blocks.inner.parts, self.node_id());
-        let (mut counts, mut seen, mut next) = (BTreeMap::new(), BTreeSet::new(), Some(key));
+        let (router, me) = (&self.inner.blocks.inner, self.node_id());
+        let (mut chain, mut seen, mut next) = (Vec::new(), BTreeSet::new(), Some(key));
+        let (mut nodes, mut arena) = (BTreeSet::new(), None);
         while let Some(key) = next.filter(|key| seen.insert(*key))
-            && let Some((block, _)) = parts.cache.describe(key, deadline).await?
+            && let Some((block, _)) = router.parts.cache.describe(key, deadline).await?
         {
-            let listed = (parts.directory)().holders(RecordLocation {
-                slot: block.slot,
-                key: DirectoryKey::of(&key),
-            });
-            let nodes: BTreeSet<NodeId> = listed
-                .iter()
-                .map(|holder| holder.node())
-                .chain([me])
-                .collect();
-            nodes
-                .into_iter()
-                .for_each(|node| *counts.entry(node).or_insert(0) += 1);
-            next = block.parent;
+            let run = block.run.unwrap_or(key);
+            let address = BlockAddress { key, run };
+            nodes.extend(router.other_holders(&address).iter().map(|it| it.node()));
+            chain.push(address);
+            (next, arena) = (block.parent, Some(block.arena));
         }
+        let Some((arena, tag)) = arena.and_then(|it| Some((it, router.parts.arenas.tag(it)?)))
+        else {
+            return Ok(Vec::new());
+        };
+        nodes.retain(|node| router.is_available(*node));
+        let mut survey = Survey::of(&chain);
+        let probes = nodes.iter().map(|it| (*it, 0..chain.len(), HOLDER_TIMEOUT));
+        let domain = domain_of(tag, arena);
+        router
+            .send_probes(&domain, &chain, &mut survey, probes.collect(), deadline)
+            .await;
+        let count = |node| {
+            (0..chain.len())
+                .filter(|at| survey.holds(node, *at))
+                .count()
+        };
+        let counts = nodes.into_iter().map(|node| (node, count(node)));
         let view = self.inner.reconciler.consensus.view();
         let held = counts
-            .into_iter()
-            .filter(|(node, _)| self.inner.blocks.inner.is_available(*node));
+            .filter(|(_, blocks)| *blocks > 0)
+            .chain([(me, chain.len())]);
         let held = held.map(|(node, blocks)| ChainPart {
             node,
             name: view
@@ -203,6 +263,11 @@ impl ChainWriter {
     #[must_use]
     pub const fn end(&self) -> usize {
         self.branch.end()
+    }
+
+    /// Says that the block to store is an attachment. It needs no directory record if it stays with its chain.
+    pub const fn for_attachment(&mut self) {
+        self.branch.is_fork = false;
     }
 
     /// Reserves pages for the leading blocks of a run, as [`ultrakv_actors::CacheHandle::reserve_run`] does. It returns none for

@@ -6,11 +6,12 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, RequestError};
 use ultrakv_cache::placement::{self, Affinity, Candidate, SHARED_CHILDREN_MIN};
 use ultrakv_cache::{BlockAddress, SLOT_COUNT};
+use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_wire::NodeId;
 
 use super::loads::Load;
 use super::router::Inner;
-use super::survey::Survey;
+use super::survey::{PROBE_TIMEOUT, Survey};
 
 /// Randomly drawn candidates, in addition to this node and the parent's holders. Sampling a few keeps writers that see the same
 /// loads from all choosing one node.
@@ -42,7 +43,7 @@ impl Inner {
         domain: &Domain,
         chain: &[BlockAddress],
         first: usize,
-        survey: &Survey,
+        survey: &mut Survey,
         affinity: Affinity,
         deadline: Deadline,
     ) -> Result<Vec<(NodeId, Load)>, RequestError> {
@@ -51,8 +52,9 @@ impl Inner {
         let announced = |first: &BlockAddress| self.parts.reports.announced.lock().node(&first.key);
         let former = survey.announced.get(&first).copied();
         let former = former.or_else(|| chain.get(first).and_then(announced));
-        let related = former.into_iter().chain(survey.parent_holders(first));
-        let nodes = self.candidates(chain.get(first), related);
+        let nodes = self
+            .probed_candidates(domain, chain, first, survey, former, deadline)
+            .await;
         let loads = nodes.into_iter().map(|node| async move {
             let load = if node == me {
                 Some(own)
@@ -83,8 +85,47 @@ impl Inner {
         };
         let mut candidates: Vec<_> = loads.into_iter().map(candidate).collect();
         let children = self.parent_children(chain, first, survey, deadline).await?;
+        if let Some(parent) = first.checked_sub(1) {
+            survey.children.insert(parent, children);
+        }
         placement::rank(&mut candidates, children >= SHARED_CHILDREN_MIN);
         Ok(candidates.into_iter().map(|(node, _)| node).collect())
+    }
+
+    /// Returns the candidates, once the survey tells which of them hold the parent. `former` is the blocks' previous node.
+    async fn probed_candidates(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        first: usize,
+        survey: &mut Survey,
+        former: Option<NodeId>,
+        deadline: Deadline,
+    ) -> Vec<NodeId> {
+        let listed = self.deepest_listed(chain.get(..first).unwrap_or_default());
+        let (depth, listed) = listed.unwrap_or_default();
+        survey.is_listed_late = chain.get(depth).is_some_and(|address| {
+            let holders = (self.parts.directory)().holders(RecordLocation::of(address));
+            listed.contains(&self.parts.me) && holders.iter().all(|it| it.node() != self.parts.me)
+        });
+        let parent = first.saturating_sub(1);
+        self.read_directory(survey, chain.get(..first).unwrap_or_default(), parent);
+        let earliest = listed.iter().copied().take(self.parts.options.copies + 1);
+        let related = former.into_iter().chain(survey.parent_holders(first));
+        let mut nodes = self.candidates(chain.get(first), related.chain(earliest));
+        // A slow node keeps only the chains that no other node holds.
+        nodes.retain(|node| !self.is_slow(*node) || survey.parent_holders(first).eq([*node]));
+        let is_unknown = |node: &&NodeId| {
+            let is_known = survey.holds(**node, parent) || survey.was_probed(**node, parent);
+            **node != self.parts.me && listed.contains(node) && !is_known
+        };
+        let unknown = nodes.iter().filter(is_unknown);
+        let probes = unknown.map(|node| (*node, parent..first, PROBE_TIMEOUT));
+        let probes = probes.collect();
+        self.send_probes(domain, chain, survey, probes, deadline)
+            .await;
+        survey.listed_before = listed;
+        nodes
     }
 
     /// Members that take writes: some `related` ones, some drawn by the first block's key, and this one.
@@ -128,7 +169,11 @@ impl Inner {
             .peer(node, domain, self.parts.clock.now());
         match known {
             (load, true) => load,
-            (_, false) => Some(self.probe(node, domain, &[], None, deadline).await?.load),
+            (_, false) => {
+                let deadline = deadline.min(self.parts.clock.deadline(PROBE_TIMEOUT));
+                let response = self.probe(node, domain, &[], None, deadline).await;
+                response.ok().map(|response| response.load)
+            }
         }
     }
 

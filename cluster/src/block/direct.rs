@@ -11,7 +11,7 @@ use ultrakv_actors::{
 use ultrakv_cache::{BlockAddress, Codec};
 use ultrakv_wire::NodeId;
 
-use super::router::Order;
+use super::router::{Order, has_runs};
 use crate::handle::ClusterHandle;
 
 /// Where a block is, or where it belongs.
@@ -55,7 +55,8 @@ impl ClusterHandle {
         ids.map(|id| self.endpoint(id)).collect()
     }
 
-    /// Locates each block from this node's cache and directory. It makes no network request and does not count as an access.
+    /// Locates each block from this node's cache and directory. It makes no network request and does not count as an access. The
+    /// directory lists few blocks of a chain: see [`Self::locate_chain`].
     ///
     /// # Errors
     /// If this node's cache did not respond.
@@ -90,6 +91,30 @@ impl ClusterHandle {
         Ok(addresses.iter().zip(is_here).map(locate).collect())
     }
 
+    /// Returns which of these attachments of a chain's blocks are cached. It does not count as an access.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
+    pub async fn find_attachments(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        attachments: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<bool>, RequestError> {
+        let found = self.locate(attachments, deadline).await?;
+        let mut found: Vec<bool> = found.into_iter().map(|it| it.is_cached).collect();
+        if found.contains(&false) {
+            let router = &self.inner.blocks.inner;
+            let survey = router.survey_attachments(domain, chain, attachments, deadline);
+            let survey = survey.await;
+            for (index, is_cached) in found.iter_mut().enumerate() {
+                *is_cached |= survey.holders(index).next().is_some();
+            }
+        }
+        Ok(found)
+    }
+
     /// As [`ClusterHandle::get`], without copying local raw blocks. This node's eviction policy records an access only if `is_use`
     /// is set.
     ///
@@ -102,17 +127,37 @@ impl ClusterHandle {
         is_use: bool,
         deadline: Deadline,
     ) -> Result<Vec<Option<BlockLease>>, RequestError> {
+        self.lend_from_chain(domain, &[], addresses, is_use, deadline)
+            .await
+    }
+
+    /// As [`Self::lend`], for blocks of a chain or their attachments. `chain` reaches from the root to the last of them, and leads to
+    /// their holder.
+    ///
+    /// # Errors
+    /// As [`Self::lend`].
+    pub async fn lend_from_chain(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        addresses: &[BlockAddress],
+        is_use: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
         let router = &self.inner.blocks.inner;
         let cache = &router.parts.cache;
         let mut leases = cache.lend(domain, addresses, is_use, deadline).await?;
-        let wants = router.wants(addresses, &leases);
+        let wants = router.wants(addresses, &leases, || match chain {
+            [] => router.likely_holders(addresses),
+            chain => router.holders_near_end(chain),
+        });
         router.report_demand(domain, addresses, &leases, &wants, Order::Loose);
         let needs_coder = |lease: &mut BlockLease| {
             lease.header.codec != Codec::Raw || !domain.encoding().takes(&lease.header)
         };
         let others = leases.iter_mut().map(|lease| lease.take_if(needs_coder));
         let others = others.map(|lease| lease.map(LeasedBlock::from)).collect();
-        let others = router.fill(domain, addresses, Order::Loose, deadline, others, wants);
+        let others = router.fill(domain, chain, deadline, others, wants);
         let others = self
             .inner
             .coder
@@ -162,6 +207,7 @@ impl ClusterHandle {
     ) -> Result<Option<Admission>, PutError> {
         let router = &self.inner.blocks.inner;
         if !matches!(domain.encoding(), Encoding::Raw | Encoding::Late(_))
+            || has_runs(&[put.address]) && !router.is_alone()
             || router.writer.targets(put.address.slot()) != [self.node_id()]
         {
             return Ok(None);

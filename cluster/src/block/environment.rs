@@ -20,7 +20,7 @@ pub enum NodeAvailability {
     Draining,
     /// The node has started but is not ready: it is used for reads, but not for writes.
     Starting,
-    /// The node currently seems unreachable, and is tried last.
+    /// The node currently seems unreachable. Lookups do not count its blocks, and reads try it last, if another node has them too.
     Doubted,
     /// The node is declared down, or is not a member. Its blocks count as lost until it reports them again.
     Down,
@@ -54,12 +54,26 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
 }
 
 impl dyn BlockLayout {
+    fn is_at_least(&self, node: NodeId, worst: NodeAvailability) -> bool {
+        self.standing(node) <= worst
+    }
+
     pub(super) fn is_up(&self, node: NodeId) -> bool {
-        self.standing(node) == NodeAvailability::Up
+        self.is_at_least(node, NodeAvailability::Up)
+    }
+
+    /// Whether the node has finished starting, and responds.
+    pub(super) fn serves(&self, node: NodeId) -> bool {
+        self.is_at_least(node, NodeAvailability::Draining)
+    }
+
+    /// Whether a request to the node can be expected to get a response.
+    pub(super) fn responds(&self, node: NodeId) -> bool {
+        self.is_at_least(node, NodeAvailability::Starting)
     }
 
     pub(super) fn is_down(&self, node: NodeId) -> bool {
-        self.standing(node) == NodeAvailability::Down
+        !self.is_at_least(node, NodeAvailability::Doubted)
     }
 }
 

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -20,11 +21,14 @@ use ultrakv_cluster_protocol::directory::{
 };
 use ultrakv_wire::NodeId;
 
+use super::listed::ListedBlocks;
 use super::loads::{Loads, machine_id};
 use super::message::ShardMark;
 use super::recent::RecentWrites;
 use super::telemetry;
 
+/// The shard that holds a node's blocks in host memory.
+pub(super) const HOST_SHARD: usize = 0;
 /// The most sections (directory updates) of one shard incarnation in one batch.
 const SECTIONS_MAX: usize = 4;
 /// The limit on queued corrections of the directory. Further ones are dropped, since the next reader finds the same error.
@@ -33,7 +37,7 @@ const CORRECTIONS_MAX: usize = 4_096;
 const CORRECTIONS_PER_BATCH: usize = 256;
 /// The delay before resending a batch whose outcome is unknown, or for whose incarnation the directory had no free number.
 const RETRY_MS: u64 = 250;
-/// The minimum time between two inventories of one shard, since each writes a record of every block to the log.
+/// The minimum time between two inventories of one shard, since each writes all its records to the log.
 const INVENTORY_MS: u64 = 1_000;
 /// Changes taken per section while the lock is held. A shard may wait for that lock, for some tens of microseconds.
 const CUT_RECORDS: usize = 256;
@@ -50,6 +54,9 @@ pub struct BlockReports {
     shards: Box<[Mutex<Option<Feed>>]>,
     /// The disk tier's index in `shards`.
     disk: usize,
+    /// The shards that hold only entries. They take none of the directory's incarnation numbers.
+    without_blocks: Range<usize>,
+    pub(super) listed: ListedBlocks,
     tier: Tier,
     waiting_max: usize,
     corrections: Mutex<BTreeMap<(BootId, RecordLocation), u64>>,
@@ -120,6 +127,8 @@ impl BlockReports {
         Self {
             shards: (0..=shards).map(|_| Mutex::new(None)).collect(),
             disk: shards,
+            without_blocks: 0..0,
+            listed: ListedBlocks::default(),
             tier,
             waiting_max,
             corrections: Mutex::default(),
@@ -138,10 +147,33 @@ impl BlockReports {
         self.loads.lock().machine = machine_id();
     }
 
-    /// Adds buffers for `gpus` GPU shards.
+    /// Keeps buffers for the shards that hold blocks: the first, the disk tier, and `gpus` GPU shards.
     pub(crate) fn with_gpus(mut self, gpus: usize) -> Self {
         self.shards = (0..=self.disk + gpus).map(|_| Mutex::new(None)).collect();
+        self.without_blocks = HOST_SHARD + 1..self.disk;
         self
+    }
+
+    /// Lists only some blocks of each chain from now on. Every member must know how to find the others.
+    pub fn set_sparse(&self) {
+        self.listed.set_sparse();
+    }
+
+    /// Makes every shard report its blocks again.
+    pub(crate) fn require_inventories(&self) {
+        for shard in 0..self.shards.len() {
+            self.with(shard, |feed| feed.reporter.require_inventory());
+        }
+    }
+
+    /// `is_new` says that the shard did not have the block before.
+    fn add(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec, is_new: bool) {
+        let (key, form) = (DirectoryKey::of(key), self.form(shard, codec));
+        self.listed.insert(shard, key);
+        self.with(shard, |feed| {
+            feed.reporter
+                .add(RecordLocation { slot, key }, form, is_new);
+        });
     }
 
     /// Returns whether `boot` is the current incarnation of one of this node's shards.
@@ -214,12 +246,16 @@ impl BlockReports {
         let feed = self.shards.get(self.disk).map(Mutex::lock);
         feed.as_deref()
             .and_then(Option::as_ref)
-            .is_some_and(|feed| {
-                feed.inventories > 0
-                    && feed.listing.is_none()
-                    && feed.outstanding.is_none()
-                    && feed.reporter.waiting() == 0
-            })
+            .is_some_and(|feed| feed.inventories > 0 && feed.is_idle())
+    }
+
+    /// Whether the directory has every change so far.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.shards.iter().all(|feed| {
+            let feed = feed.lock();
+            feed.as_ref().is_none_or(Feed::is_idle)
+        })
     }
 
     /// The form of a shard's block with this codec.
@@ -496,6 +532,10 @@ impl BlockReports {
 }
 
 impl Feed {
+    fn is_idle(&self) -> bool {
+        self.listing.is_none() && self.outstanding.is_none() && self.reporter.waiting() == 0
+    }
+
     fn settle(&mut self, outcomes: &[ReportOutcome], now: Now) {
         let Some(outstanding) = &mut self.outstanding else {
             return;
@@ -522,6 +562,10 @@ impl Feed {
 
 impl BlockWatcher for BlockReports {
     fn began(&self, shard: usize, boot_id: BootId) {
+        if self.without_blocks.contains(&shard) {
+            return;
+        }
+        self.listed.clear(shard);
         let mut reporter = Reporter::new(boot_id, self.waiting_max);
         if self.is_disk(shard) {
             // Unlike a shard, the disk tier does not start empty.
@@ -543,27 +587,33 @@ impl BlockWatcher for BlockReports {
     }
 
     fn appeared(&self, shard: usize, key: &BlockKey, run: &BlockKey, codec: Codec) {
-        let location = RecordLocation {
-            slot: run.slot(),
-            key: DirectoryKey::of(key),
-        };
-        let form = self.form(shard, codec);
-        self.with(shard, |feed| feed.reporter.add(location, form, true));
+        self.add(shard, key, run.slot(), codec, true);
+    }
+
+    fn continued(&self, shard: usize, key: &BlockKey, run: &BlockKey, codec: Codec) {
+        if self.listed.is_wanted(key) {
+            self.appeared(shard, key, run, codec);
+        }
+    }
+
+    fn is_listed(&self, key: &BlockKey) -> bool {
+        self.listed.is_wanted(key)
     }
 
     fn vanished(&self, shard: usize, key: &BlockKey, slot: u16) {
         let key = DirectoryKey::of(key);
-        self.with(shard, |feed| {
-            feed.reporter.remove(RecordLocation { slot, key })
-        });
+        if self.listed.remove(shard, key) {
+            self.with(shard, |feed| {
+                feed.reporter.remove(RecordLocation { slot, key })
+            });
+        }
     }
 
     fn listed(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec) {
-        let key = DirectoryKey::of(key);
-        let form = self.form(shard, codec);
-        self.with(shard, |feed| {
-            feed.reporter.add(RecordLocation { slot, key }, form, false);
-        });
+        // The disk tier reports only the blocks that were listed when it got them.
+        if self.is_disk(shard) || self.listed.is_wanted(key) {
+            self.add(shard, key, slot, codec, false);
+        }
     }
 }
 

@@ -35,7 +35,7 @@ use super::verify::{BlockResult, VerifiedResponse, check};
 /// The limit on blocks being fetched at once. Further blocks count as misses.
 const FLIGHTS_MAX: usize = 16_384;
 /// The most holders that are tried when fetching one block.
-const TRIES_MAX: usize = 6;
+pub(super) const TRIES_MAX: usize = 6;
 /// Concurrent requests for one block: the first and a hedge, which goes to a second holder if the first is slow.
 const CONCURRENT_REQUESTS_MAX: usize = 2;
 /// Requests that are still awaited although other holders have supplied all their blocks, so that latency samples include slow
@@ -62,8 +62,8 @@ pub(super) struct WantedBlock {
     pub(super) address: BlockAddress,
     /// The holders that the directory lists, excluding this node.
     pub(super) holders: Vec<BlockHolder>,
-    /// The node that the block was recently written to, which the directory may not list yet.
-    pub(super) written_to: Option<NodeId>,
+    /// Nodes that probably hold the block, although the directory does not say so.
+    pub(super) likely: Vec<NodeId>,
 }
 
 /// The outcome of fetching one block.
@@ -248,10 +248,8 @@ impl Fetcher {
             .collect();
         ranked.sort_unstable();
         let mut nodes: Vec<NodeId> = ranked.into_iter().map(|(_, _, _, node)| node).collect();
-        let written_to = want
-            .written_to
-            .filter(|node| !nodes.contains(node) && !self.layout.is_down(*node));
-        nodes.extend(written_to);
+        let likely = want.likely.iter().copied();
+        nodes.extend(likely.filter(|node| *node != self.me && !self.layout.is_down(*node)));
         // A node can be listed with a block in memory and on disk.
         let mut seen = BTreeSet::new();
         nodes.retain(|node| seen.insert(*node));

@@ -5,20 +5,16 @@
 use std::collections::BTreeMap;
 
 use async_recursion::async_recursion as boxed;
-use bytes::Bytes;
 use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, LeasedBlock, RequestError};
 use ultrakv_cache::{BlockAddress, Pin, PinOutcome};
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::Kind;
 
-use super::environment::NodeAvailability;
-use super::message::{
-    ActionRequest, BlockAction, Code, CodesResponse, NAMES_MAX, pack_addresses, pin_number,
-};
-use super::router::{BlockRouter, Inner};
+use super::message::{BlockAction, Code, CodesResponse, NAMES_MAX, pin_number};
+use super::router::{BlockRouter, Inner, has_runs};
 use super::serve::{act_here, held_here};
+use super::survey::{PROBE_TIMEOUT, Survey};
 use super::write::request_error;
 
 /// Which blocks are cached on any node, and the leases that keep them.
@@ -40,8 +36,9 @@ impl Exists {
 }
 
 impl BlockRouter {
-    /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint and needs no network request. With one,
-    /// a holder has confirmed each block of the leading cached sequence, at one round trip per node.
+    /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint, which for named blocks needs no
+    /// network request. With one, a holder has confirmed each block of the leading cached sequence, at one round trip per
+    /// node.
     ///
     /// # Errors
     /// If this node's cache did not respond.
@@ -63,28 +60,24 @@ impl BlockRouter {
             .filter(|(_, block)| block.is_none());
         cache.read_ahead(domain, absent.map(|(address, _)| address));
         let mut present = held_here(cache, domain, addresses, &here, lease_ms.is_some());
+        let mut survey = Survey::default();
+        if has_runs(addresses) && inner.parts.reports.listed.is_sparse() {
+            survey = inner.survey(domain, addresses, 0, deadline).await?;
+        }
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, address) in addresses.iter().enumerate() {
             if present.get(index) != Some(&false) {
                 continue;
             }
-            let holders = inner.other_holders(address);
-            let availability = |node| inner.parts.layout.standing(node);
+            let want = inner.want(address, survey.holders(index));
+            let holders = want.holders.iter();
             let best = holders
-                .iter()
-                .map(|holder| {
-                    (
-                        availability(holder.node()),
-                        holder.form.tier(),
-                        holder.node(),
-                    )
-                })
-                .min()
-                .filter(|(availability, _, _)| *availability != NodeAvailability::Down);
-            let written_to = inner.writer.recent_writes(&address.key);
-            let written_to =
-                written_to.filter(|node| availability(*node) != NodeAvailability::Down);
-            let node = best.map(|(_, _, node)| node).or(written_to);
+                .filter(|holder| inner.is_available(holder.node()))
+                .min_by_key(|holder| {
+                    let node = holder.node();
+                    (inner.parts.layout.standing(node), holder.form.tier(), node)
+                });
+            let node = best.map(|it| it.node()).or(want.likely.first().copied());
             if let Some(node) = node {
                 by_node.entry(node).or_default().push(index);
             }
@@ -196,8 +189,20 @@ impl BlockRouter {
 type HolderResponse = (NodeId, Vec<usize>, Result<Vec<Code>, RequestError>);
 
 impl Inner {
-    /// Applies an action to blocks on all their holders. A slot's targets are included even if the directory does not list them,
-    /// since a recently stored block may not be reported yet.
+    /// The nodes that may hold some of these blocks without a record. A hint goes to the holders of its chain. A deletion or a pin
+    /// goes to every member that has started.
+    fn unlisted_holders(&self, act: BlockAction, addresses: &[BlockAddress]) -> Vec<NodeId> {
+        let mut nodes = match act {
+            _ if !self.parts.reports.listed.is_sparse() => Vec::new(),
+            BlockAction::Expect(_) => self.sampled_holders(addresses),
+            _ => (self.parts.directory)().nodes(),
+        };
+        nodes.retain(|node| *node != self.parts.me && self.parts.layout.serves(*node));
+        nodes
+    }
+
+    /// Applies an action to blocks on all their holders. A named block's targets are included even if the directory does not list
+    /// them, since a recently stored block may not be reported yet.
     async fn act(
         &self,
         domain: &Domain,
@@ -207,10 +212,16 @@ impl Inner {
         deadline: Deadline,
     ) -> Result<Vec<Code>, RequestError> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        let unlisted = self.unlisted_holders(act, addresses);
+        let is_chain = has_runs(addresses) && self.parts.reports.listed.is_sparse();
         for (index, address) in addresses.iter().enumerate() {
             let holders = self.other_holders(address).into_iter();
             let mut nodes: Vec<NodeId> = holders.map(|holder| holder.node()).collect();
-            nodes.extend(self.writer.targets(address.slot()));
+            if is_chain {
+                nodes.extend(&unlisted);
+            } else {
+                nodes.extend(self.writer.targets(address.slot()));
+            }
             nodes.extend(self.writer.recent_writes(&address.key));
             nodes.sort_unstable();
             nodes.dedup();
@@ -223,11 +234,22 @@ impl Inner {
                 by_node.entry(node).or_default().push(index);
             }
         }
+        // A named block lacks a record only for a moment, so the other members are asked in passing, and need not respond.
+        let others = unlisted.into_iter();
+        let others = others.filter(|node| !is_chain && !self.is_slow(*node));
+        let others = others.map(|node| {
+            let sent = by_node.get(&node).map_or(&[][..], Vec::as_slice);
+            let rest = (0..addresses.len()).filter(|index| sent.binary_search(index).is_err());
+            (node, rest.collect())
+        });
+        let soon = deadline.min(self.parts.clock.deadline(PROBE_TIMEOUT));
+        let others = self.request_each(domain, act, addresses, others.collect(), soon);
         let here = act_here(&self.parts.cache, domain, act, addresses, deadline);
         let there = self.request_each(domain, act, addresses, by_node, deadline);
-        let (here, there) = futures::join!(here, there);
+        let (here, there, mut others) = futures::join!(here, there, others);
+        others.retain(|(.., codes)| codes.as_ref().is_ok_and(|it| !it.contains(&Code::Unsure)));
         let mut codes = here?;
-        for (_, indices, response) in there {
+        for (_, indices, response) in there.into_iter().chain(others) {
             for (index, code) in indices.into_iter().zip(response?) {
                 let Some(known) = codes.get_mut(index) else {
                     continue;
@@ -259,20 +281,10 @@ impl Inner {
                 let indices = indices.to_vec();
                 requests.push(async move {
                     let named = indices.iter().filter_map(|index| addresses.get(*index));
-                    let within = self.parts.clock.remaining(deadline).as_millis();
-                    let request = ActionRequest {
-                        domain: domain.tag,
-                        act,
-                        addresses: pack_addresses(named),
-                        within_ms: u32::try_from(within).unwrap_or(u32::MAX),
-                    };
-                    let call = self.writer.call::<CodesResponse>(
-                        node,
-                        Kind::BlockAsk,
-                        &request,
-                        Bytes::new(),
-                        deadline,
-                    );
+                    let named: Vec<BlockAddress> = named.copied().collect();
+                    let call = self
+                        .writer
+                        .act::<CodesResponse>(node, domain.tag, act, &named, deadline);
                     let codes = match call.await {
                         Ok(response) => Code::unpack(&response.codes, indices.len())
                             .map_err(|_| RequestError::Stopped),

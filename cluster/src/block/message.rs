@@ -115,6 +115,9 @@ pub(super) struct BlockWriteRequest {
     pub(super) committed: bool,
     /// The writer's timeout, in milliseconds.
     pub(super) within_ms: u32,
+    /// Whether the directory must list the first block. A node of an earlier release ignores this, and lists all.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) listed: bool,
 }
 
 /// One [`Code`] for each block that the request carried or named.
@@ -141,6 +144,14 @@ pub(super) enum BlockAction {
         /// The sender's turnover: the bytes offered to it so far, divided by its capacity.
         turnover: f64,
     },
+    /// Queries the first block's ancestors, as an [`AncestorsResponse`]. A node of an earlier release refuses this.
+    Ancestors,
+}
+
+/// A block and its nearest ancestors on one node, the block first; empty if the node lacks the block.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct AncestorsResponse {
+    pub(super) addresses: Packed,
 }
 
 /// What a node knows of some consecutive blocks of a chain.

@@ -1,5 +1,5 @@
 //! The block mover: moves, repairs and drains this node's blocks. Page by page, it compares them with their target nodes and with
-//! the holders in the directory. It only copies blocks and never drops one.
+//! their other holders, which the directory lists or a probe finds. It only copies blocks and never drops one.
 //!
 //! Each node handles the blocks that it holds, since only a holder has their full keys and bytes. If the directory lists several
 //! holders, the first by target order and id makes the copy. No progress is stored: a restarted mover finds the remaining work,
@@ -35,6 +35,8 @@ use ultrakv_wire::frame::Limits;
 
 use super::drain::Drain;
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, NodeAvailability};
+use super::feed::BlockReports;
+use super::local::Listing;
 use super::message::{Code, NAMES_MAX};
 use super::options::BlockOptions;
 use super::progress::Progress;
@@ -59,6 +61,7 @@ pub(super) struct MoverParts {
     pub(super) cache: CacheHandle,
     pub(super) clock: Clock,
     pub(super) directory: DirectorySource,
+    pub(super) reports: Arc<BlockReports>,
     pub(super) layout: Arc<dyn BlockLayout>,
     pub(super) arenas: Arc<dyn BlockArenas>,
     pub(super) writer: Writer,
@@ -523,7 +526,7 @@ impl Inner {
         let puts: Vec<BlockPut> = puts.collect();
         let sent = parts
             .writer
-            .send(node, &domain, &puts, false, deadline)
+            .send(node, &domain, &puts, Listing::Optional, deadline)
             .await;
         // Declined blocks were still sent, and count against the rate limit.
         if !matches!(&sent, Err(error) if error.is_unsent()) {

@@ -15,6 +15,7 @@ use ultrakv_wire::NodeId;
 
 use super::environment::NodeAvailability;
 use super::fetch::{CODECS, WantedBlock};
+use super::local::Listing;
 use super::router::{Inner, Order};
 
 /// A router's prefetch sink. The reference is weak to avoid a cycle: the cache holds the sink, and the router holds the cache.
@@ -30,10 +31,21 @@ impl PrefetchSink for RouterSink {
     fn locate(&self, blocks: &[BlockAddress]) -> Vec<PrefetchLocation> {
         let inner = self.0.upgrade();
         inner.map_or_else(Vec::new, |inner| {
-            blocks
-                .iter()
-                .map(|block| inner.locate_block(block))
-                .collect()
+            let mut is_here = false;
+            let locate = |block| {
+                // A lookup precedes a prefetch, and notes the unlisted blocks that other nodes hold. The rest continue a local chain.
+                let location = match inner.locate_block(block) {
+                    PrefetchLocation::Nowhere
+                        if is_here && inner.parts.reports.listed.is_sparse() =>
+                    {
+                        PrefetchLocation::Here
+                    }
+                    location => location,
+                };
+                is_here = location == PrefetchLocation::Here;
+                location
+            };
+            blocks.iter().map(locate).collect()
         })
     }
 
@@ -74,7 +86,7 @@ impl Inner {
         let best = readable.map(|holder| rank(holder.node())).min();
         let written_to = self.writer.recent_writes(&address.key).map(rank);
         let best = best.or(written_to);
-        match best.filter(|(availability, _)| *availability != NodeAvailability::Down) {
+        match best.filter(|(availability, _)| *availability < NodeAvailability::Doubted) {
             Some((_, node)) => PrefetchLocation::There(link(node)),
             None => PrefetchLocation::Nowhere,
         }
@@ -87,18 +99,25 @@ impl Inner {
         blocks: &[Wanted],
         deadline: Deadline,
     ) -> Vec<FetchOutcome> {
-        let wants = blocks.iter().map(|wanted| WantedBlock {
-            address: wanted.address,
-            holders: self.other_holders(&wanted.address),
-            written_to: self.writer.recent_writes(&wanted.address.key),
-        });
-        let wants: Vec<WantedBlock> = wants.collect();
-        let fetched = self.fetcher.fetch(&domain, &wants, deadline).await;
+        let addresses: Vec<BlockAddress> = blocks.iter().map(|wanted| wanted.address).collect();
+        let is_here = self.parts.cache.contains(&addresses, deadline).await;
+        let is_here = is_here.unwrap_or_else(|_| vec![false; addresses.len()]);
+        let missing = addresses.iter().zip(&is_here).filter(|(_, is)| !**is);
+        let wants: Vec<WantedBlock> = missing.map(|(address, _)| self.want(address, [])).collect();
+        let mut fetched = self
+            .fetcher
+            .fetch(&domain, &wants, deadline)
+            .await
+            .into_iter();
         // The domain is that of the arena's last caller, who may accept a greater loss than these blocks' keys stand for.
         let domain = domain.for_bytes(domain.encoding());
         let mut outcomes = Vec::with_capacity(blocks.len());
-        for (wanted, block) in blocks.iter().zip(fetched) {
-            let Some(block) = block else {
+        for (wanted, is_here) in blocks.iter().zip(is_here) {
+            if is_here {
+                outcomes.push(FetchOutcome::Known);
+                continue;
+            }
+            let Some(block) = fetched.next().flatten() else {
                 outcomes.push(FetchOutcome::Failed);
                 continue;
             };
@@ -112,7 +131,11 @@ impl Inner {
                 pin: Pin::None,
                 ttl_ms: block.ttl_ms,
             };
-            let stored = self.parts.cache.put(&domain, put, deadline).await;
+            let stored = self
+                .writer
+                .local
+                .put(&domain, put, Listing::Optional, deadline)
+                .await;
             outcomes.push(match stored {
                 Ok(Stored::Copies(_)) => FetchOutcome::Stored { bytes },
                 Ok(Stored::Known) => FetchOutcome::Known,

@@ -2,6 +2,7 @@
 //!
 //! It never returns unverified bytes, and never waits beyond the caller's deadline.
 
+use std::cell::LazyCell;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,21 +13,23 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BlockPut, CacheHandle, ChildSpec, Domain, LeasedBlock, PutError, RequestError, Stored,
 };
-use ultrakv_cache::{BlockAddress, BlockKey, Pin};
-use ultrakv_cluster_protocol::directory::{Accept, BlockHolder, Prefix, RecordLocation};
+use ultrakv_cache::{BlockAddress, Pin};
+use ultrakv_cluster_protocol::directory::{BlockHolder, RecordLocation};
 use ultrakv_cluster_transport::peer::Callers;
 use ultrakv_wire::NodeId;
 
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink};
 use super::feed::BlockReports;
-use super::fetch::{CODECS, Fetcher, FetcherParts, WantedBlock};
+use super::fetch::{CODECS, Fetcher, FetcherParts, TRIES_MAX, WantedBlock};
+use super::local::Listing;
 use super::mover::{BlockMover, MoverParts};
 use super::options::{Ack, BlockOptions};
 use super::peer_limits::PeerLimits;
 use super::prefetch::RouterSink;
 use super::recent::SeenOnce;
 use super::reporting::DirectoryReporting;
-use super::serve::{BlockService, ServiceParts};
+use super::serve::BlockService;
+use super::slow::SlowPeers;
 use super::telemetry;
 use super::write::Writer;
 use crate::throttle::Throttle;
@@ -67,16 +70,7 @@ impl BlockParts {
     /// Creates the service that handles other nodes' requests.
     #[must_use]
     pub fn service(&self) -> BlockService {
-        BlockService::new(ServiceParts {
-            me: self.me,
-            cache: self.cache.clone(),
-            clock: self.clock.clone(),
-            arenas: Arc::clone(&self.arenas),
-            reports: Arc::clone(&self.reports),
-            directory: Arc::clone(&self.directory),
-            sink: Arc::clone(&self.sink),
-            options: self.options,
-        })
+        BlockService::new(self)
     }
 
     /// Creates the router that this node's client APIs use.
@@ -99,6 +93,7 @@ impl BlockParts {
             parts: self.clone(),
             fetcher: Arc::new(Fetcher::new(fetcher)),
             writer: Writer::new(self, peer_limits),
+            slow: Mutex::default(),
             seen: Mutex::default(),
             copiers: Arc::new(Semaphore::new(COPIERS_MAX)),
         });
@@ -119,6 +114,7 @@ impl BlockParts {
             cache: self.cache.clone(),
             clock: self.clock.clone(),
             directory: Arc::clone(&self.directory),
+            reports: Arc::clone(&self.reports),
             layout: Arc::clone(&self.layout),
             arenas: Arc::clone(&self.arenas),
             writer: Writer::new(self, Arc::new(PeerLimits::new(1, 0))),
@@ -160,12 +156,13 @@ pub(super) struct Inner {
     pub(super) parts: BlockParts,
     pub(super) writer: Writer,
     pub(super) fetcher: Arc<Fetcher>,
+    pub(super) slow: Mutex<SlowPeers>,
     seen: Mutex<SeenOnce>,
     copiers: Arc<Semaphore>,
 }
 
 impl BlockRouter {
-    /// Returns how many leading blocks of a chain are cached on any node. The result is a hint, and needs no network request.
+    /// Returns how many leading blocks of a chain are cached on any node. The result is a hint.
     ///
     /// # Errors
     /// If this node's cache did not respond; the caller proceeds as if none were cached.
@@ -177,8 +174,10 @@ impl BlockRouter {
     ) -> Result<usize, RequestError> {
         let cache = &self.inner.parts.cache;
         let here = cache.match_prefix(domain, chain, deadline).await?;
-        let rest = chain.get(here..).unwrap_or_default();
-        Ok(here + self.inner.listed(rest))
+        if here == chain.len() || self.inner.is_alone() {
+            return Ok(here);
+        }
+        Ok(self.inner.survey(domain, chain, here, deadline).await?.end)
     }
 
     /// Reads each of these blocks from any node that has it.
@@ -193,11 +192,9 @@ impl BlockRouter {
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
         let inner = &self.inner;
         let blocks = inner.parts.cache.get(domain, addresses, deadline).await?;
-        let (wants, order) = (inner.wants(addresses, &blocks), Order::Loose);
-        inner.report_demand(domain, addresses, &blocks, &wants, order);
-        Ok(inner
-            .fill(domain, addresses, order, deadline, blocks, wants)
-            .await)
+        let wants = inner.wants(addresses, &blocks, || inner.likely_holders(addresses));
+        inner.report_demand(domain, addresses, &blocks, &wants, Order::Loose);
+        Ok(inner.fill(domain, &[], deadline, blocks, wants).await)
     }
 
     /// Reads the leading blocks of a chain that are cached on any node.
@@ -214,14 +211,22 @@ impl BlockRouter {
         // All of the chain at once, so that it counts as one use.
         let mut blocks = inner.parts.cache.get(domain, chain, deadline).await?;
         let here = blocks.iter().take_while(|block| block.is_some()).count();
-        let mut end = here;
+        let mut wants = Vec::new();
         if here < chain.len() && !inner.is_alone() {
-            end = inner.survey(domain, chain, here, deadline).await?.end;
+            let survey = inner.survey(domain, chain, here, deadline).await?;
+            let missing = chain.iter().zip(&blocks).enumerate().take(survey.end);
+            let missing = missing.filter(|(_, (_, block))| block.is_none());
+            wants.extend(
+                missing.map(|(depth, (address, _))| {
+                    (depth, inner.want(address, survey.holders(depth)))
+                }),
+            );
+            blocks.truncate(survey.end);
+        } else {
+            blocks.truncate(here);
         }
-        blocks.truncate(end);
-        let wants = inner.wants(chain, &blocks);
         inner.report_demand(domain, chain, &blocks, &wants, Order::Chain);
-        let found = inner.fill(domain, chain, Order::Chain, deadline, blocks, wants);
+        let found = inner.fill(domain, chain, deadline, blocks, wants);
         Ok(found.await.into_iter().map_while(|block| block).collect())
     }
 
@@ -265,59 +270,7 @@ pub(super) enum Order {
     Chain,
 }
 
-impl Order {
-    /// Returns the parent and the depth of the block at an index of the request, if they are known.
-    fn before(self, addresses: &[BlockAddress], index: usize) -> (Option<BlockKey>, u32) {
-        if self == Self::Loose {
-            return (None, 0);
-        }
-        let parent = index.checked_sub(1).and_then(|at| addresses.get(at));
-        (
-            parent.map(|parent| parent.key),
-            u32::try_from(index).unwrap_or(u32::MAX),
-        )
-    }
-}
-
 impl Inner {
-    /// How many leading blocks of a chain the directory lists in a form that can be read.
-    fn listed(&self, chain: &[BlockAddress]) -> usize {
-        if chain.is_empty() {
-            return 0;
-        }
-        let mut found = Prefix::default();
-        let directory = (self.parts.directory)();
-        directory.longest_prefix(chain, Accept::codecs(&CODECS), &mut found);
-        // Nodes that are down do not count as holders: the prefix ends at the first block that no other node has.
-        let mut blocks = 0;
-        for run in found.runs() {
-            let held = found.holders(run).iter().fold(0_u16, |held, holder| {
-                let node = found
-                    .incarnations()
-                    .get(holder.life)
-                    .map(|incarnation| incarnation.node);
-                let is_available = node.is_some_and(|node| self.is_available(node));
-                held | if is_available { holder.held } else { 0 }
-            });
-            let leading = usize::try_from(held.trailing_ones()).unwrap_or(0);
-            blocks += leading.min(run.blocks);
-            if leading < run.blocks {
-                break;
-            }
-        }
-        // What this node stored elsewhere a moment ago may not be listed yet.
-        let rest = chain.get(blocks..).unwrap_or_default();
-        let known = rest.iter().take_while(|address| {
-            let written_to = self.writer.recent_writes(&address.key);
-            written_to.is_some_and(|node| self.is_available(node))
-                || self
-                    .other_holders(address)
-                    .iter()
-                    .any(|holder| self.is_available(holder.node()))
-        });
-        blocks + known.count()
-    }
-
     /// Whether this is a standalone node.
     pub(super) fn is_alone(&self) -> bool {
         self.parts.layout.is_standalone()
@@ -328,7 +281,11 @@ impl Inner {
     }
 
     pub(super) fn is_available(&self, node: NodeId) -> bool {
-        node == self.parts.me || !self.parts.layout.is_down(node)
+        node == self.parts.me || self.parts.layout.responds(node)
+    }
+
+    pub(super) fn is_slow(&self, node: NodeId) -> bool {
+        self.slow.lock().contains(node, self.parts.clock.now())
     }
 
     /// Returns the other nodes that hold a block, according to the directory.
@@ -341,37 +298,57 @@ impl Inner {
         holders
     }
 
+    /// The nodes that may hold blocks that a request names without their whole chain: the holders of one that is listed, or else
+    /// any, as far as a fetch tries them. Named blocks need none, since each is listed.
+    pub(super) fn likely_holders(&self, addresses: &[BlockAddress]) -> Vec<NodeId> {
+        if !self.parts.reports.listed.is_sparse() || !has_runs(addresses) {
+            return Vec::new();
+        }
+        let mut nodes = self.sampled_holders(addresses);
+        nodes.extend((self.parts.directory)().nodes());
+        nodes
+    }
+
+    /// Describes a block to fetch. `likely` are tried after its listed holders, and after the node on which it was seen last.
+    pub(super) fn want(
+        &self,
+        address: &BlockAddress,
+        likely: impl IntoIterator<Item = NodeId>,
+    ) -> WantedBlock {
+        let seen_on = self.writer.recent_writes(&address.key);
+        let likely = seen_on.into_iter().chain(likely);
+        let likely = likely.filter(|node| *node != self.parts.me && self.is_available(*node));
+        WantedBlock {
+            address: *address,
+            holders: self.other_holders(address),
+            likely: likely.take(TRIES_MAX).collect(),
+        }
+    }
+
     /// Returns the blocks that are not local and may be fetched from other nodes, each with its index.
     pub(super) fn wants<B>(
         &self,
         addresses: &[BlockAddress],
         here: &[Option<B>],
+        likely: impl FnOnce() -> Vec<NodeId>,
     ) -> Vec<(usize, WantedBlock)> {
-        let mut wants = Vec::new();
-        for (index, (address, here)) in addresses.iter().zip(here).enumerate() {
-            if here.is_none() {
-                let holders = self.other_holders(address);
-                let written_to = self.writer.recent_writes(&address.key);
-                if !holders.is_empty() || written_to.is_some() {
-                    let address = *address;
-                    let want = WantedBlock {
-                        address,
-                        holders,
-                        written_to,
-                    };
-                    wants.push((index, want));
-                }
-            }
-        }
-        wants
+        let likely = LazyCell::new(likely);
+        let blocks = addresses.iter().zip(here).enumerate();
+        let missing = blocks.filter(|(_, (_, here))| here.is_none());
+        let wants = missing
+            .map(|(index, (address, _))| (index, self.want(address, likely.iter().copied())));
+        let may_come = |want: &WantedBlock| {
+            !want.likely.is_empty() || want.holders.iter().any(|it| self.is_available(it.node()))
+        };
+        wants.filter(|(_, want)| may_come(want)).collect()
     }
 
-    /// Fetches the wanted blocks from other nodes, and fills them into `blocks`.
+    /// Fetches the wanted blocks from other nodes, and fills them into `blocks`. Those that are fetched a second time are stored
+    /// here too, as parts of `chain` if they are in it.
     pub(super) async fn fill(
         self: &Arc<Self>,
         domain: &Domain,
-        addresses: &[BlockAddress],
-        order: Order,
+        chain: &[BlockAddress],
         deadline: Deadline,
         mut blocks: Vec<Option<LeasedBlock>>,
         wants: Vec<(usize, WantedBlock)>,
@@ -381,11 +358,24 @@ impl Inner {
         }
         let (indices, wants): (Vec<usize>, Vec<WantedBlock>) = wants.into_iter().unzip();
         let fetched = self.fetcher.fetch(domain, &wants, deadline).await;
-        let mut copies = Vec::new();
-        for (index, block) in indices.into_iter().zip(fetched) {
-            if let (Some(block), Some(address)) = (&block, addresses.get(index)) {
-                let before = order.before(addresses, index);
-                self.record_fetch(domain, address, before, block, &mut copies);
+        let (mut copies, mut rest) = (Vec::new(), chain.iter().enumerate());
+        for ((index, want), block) in indices.into_iter().zip(wants).zip(fetched) {
+            if let Some(block) = &block
+                && self.parts.options.copy_on_second_hit
+                && self.seen.lock().is_second(domain.arena, want.address.key)
+            {
+                let found = rest.find(|(_, address)| **address == want.address);
+                let depth = found.map_or(0, |(depth, _)| depth);
+                let parent = depth.checked_sub(1).and_then(|parent| chain.get(parent));
+                copies.push(BlockPut {
+                    address: want.address,
+                    parent: parent.map(|parent| parent.key),
+                    depth: u32::try_from(depth).unwrap_or(u32::MAX),
+                    header: block.header,
+                    payload: block.payload.clone(),
+                    pin: Pin::None,
+                    ttl_ms: block.ttl_ms,
+                });
             }
             if let Some(to) = blocks.get_mut(index) {
                 *to = block;
@@ -393,30 +383,6 @@ impl Inner {
         }
         self.copy(*domain, copies);
         blocks
-    }
-
-    /// Records a fetched block. On its second fetch, adds it to the `copies` to store locally.
-    fn record_fetch(
-        &self,
-        domain: &Domain,
-        address: &BlockAddress,
-        (parent, depth): (Option<BlockKey>, u32),
-        block: &LeasedBlock,
-        copies: &mut Vec<BlockPut>,
-    ) {
-        let is_wanted = self.parts.options.copy_on_second_hit
-            && self.seen.lock().is_second(domain.arena, address.key);
-        if is_wanted {
-            copies.push(BlockPut {
-                address: *address,
-                parent,
-                depth,
-                header: block.header,
-                payload: block.payload.clone(),
-                pin: Pin::None,
-                ttl_ms: block.ttl_ms,
-            });
-        }
     }
 
     /// Stores copies locally in the background, in chain order. Copies for which there is no capacity are skipped.
@@ -427,18 +393,23 @@ impl Inner {
         let Ok(permit) = Arc::clone(&self.copiers).try_acquire_owned() else {
             return;
         };
-        let (cache, clock) = (self.parts.cache.clone(), self.parts.clock.clone());
+        let (local, clock) = (self.writer.local.clone(), self.parts.clock.clone());
         // Bounded by the number of permits and by its deadline.
         tokio::spawn(async move {
             let deadline = clock.deadline(COPY_TIMEOUT);
             for put in copies {
-                let stored = cache.put(&domain, put, deadline).await;
+                let stored = local.put(&domain, put, Listing::Optional, deadline).await;
                 let is_new = matches!(stored, Ok(Stored::Copies(_)));
                 telemetry::count(telemetry::COPIED, u64::from(is_new));
             }
             drop(permit);
         });
     }
+}
+
+/// Whether these blocks are of a chain with runs, and so not named ones.
+pub(super) fn has_runs(addresses: &[BlockAddress]) -> bool {
+    addresses.iter().any(|address| address.run != address.key)
 }
 
 impl fmt::Debug for BlockRouter {

@@ -19,16 +19,19 @@ use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 
-use super::environment::{BlockArenas, DirectorySource, RecordSink};
+use super::environment::BlockArenas;
 use super::feed::BlockReports;
+use super::local::{Listing, LocalWriter};
 use super::message::{
-    ActionRequest, BlockAction, BlockReadRequest, BlockReadResponse, BlockWriteRequest, Code,
-    CodesResponse, Found, MalformedList, Packed, ProbeResponse, pack_found, pin_of,
-    unpack_addresses, unpack_puts,
+    ActionRequest, AncestorsResponse, BlockAction, BlockReadRequest, BlockReadResponse,
+    BlockWriteRequest, Code, CodesResponse, Found, MalformedList, Packed, ProbeResponse,
+    pack_addresses, pack_found, pin_of, unpack_addresses, unpack_puts,
 };
+use super::named::ancestors_here;
 use super::options::BlockOptions;
+use super::router::BlockParts;
 use super::telemetry;
-use super::write::{committed, count_offered};
+use super::write::count_offered;
 
 /// The limit on peers whose requests are tracked at once. Idle peers are dropped first.
 const PEERS_MAX: usize = 256;
@@ -51,23 +54,10 @@ struct Inner {
     clock: Clock,
     arenas: Arc<dyn BlockArenas>,
     reports: Arc<BlockReports>,
-    directory: DirectorySource,
-    sink: Arc<dyn RecordSink>,
+    local: LocalWriter,
     options: BlockOptions,
     peers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     gather: Arc<Semaphore>,
-}
-
-/// The dependencies of a [`BlockService`].
-pub(super) struct ServiceParts {
-    pub(super) me: NodeId,
-    pub(super) cache: CacheHandle,
-    pub(super) clock: Clock,
-    pub(super) arenas: Arc<dyn BlockArenas>,
-    pub(super) reports: Arc<BlockReports>,
-    pub(super) directory: DirectorySource,
-    pub(super) sink: Arc<dyn RecordSink>,
-    pub(super) options: BlockOptions,
 }
 
 /// Returns a domain with only its arena and tag set. Requests carry block keys, so none is derived here.
@@ -76,27 +66,16 @@ pub(crate) const fn domain_of(tag: DomainTag, arena: ultrakv_cache::ArenaId) -> 
 }
 
 impl BlockService {
-    pub(super) fn new(parts: ServiceParts) -> Self {
-        let ServiceParts {
-            me,
-            cache,
-            clock,
-            arenas,
-            reports,
-            directory,
-            sink,
-            options,
-        } = parts;
+    pub(super) fn new(parts: &BlockParts) -> Self {
         Self {
             inner: Arc::new(Inner {
-                me,
-                cache,
-                clock,
-                arenas,
-                reports,
-                directory,
-                sink,
-                options,
+                me: parts.me,
+                cache: parts.cache.clone(),
+                clock: parts.clock.clone(),
+                arenas: Arc::clone(&parts.arenas),
+                reports: Arc::clone(&parts.reports),
+                local: LocalWriter::new(parts),
+                options: parts.options,
                 peers: Mutex::default(),
                 gather: Arc::new(Semaphore::new(GATHER_KIB_MAX)),
             }),
@@ -256,23 +235,13 @@ impl Inner {
         let mut codes = Vec::with_capacity(blocks.len());
         // Store in order, so that a parent in the same request precedes its child.
         for put in blocks {
-            let address = put.address;
-            let stored = self.cache.put(&domain, put, deadline).await;
-            let mut code = code_of(&stored);
-            if header.committed && matches!(code, Code::Done | Code::Known) {
-                let listed = committed(
-                    &self.directory,
-                    &*self.sink,
-                    self.me,
-                    &self.reports,
-                    &address,
-                );
-                let wait = self.clock.remaining(deadline);
-                if tokio::time::timeout(wait, listed).await.is_err() {
-                    code = Code::Unsure;
-                }
-            }
-            codes.push(code);
+            let listing = match (header.committed, header.listed && codes.is_empty()) {
+                (true, _) => Listing::Committed,
+                (false, true) => Listing::Required,
+                (false, false) => Listing::Optional,
+            };
+            let stored = self.local.put(&domain, put, listing, deadline).await;
+            codes.push(code_of(&stored));
         }
         codes_response(&codes)
     }
@@ -295,6 +264,12 @@ impl Inner {
             }
             let response = self.probe(&domain, &addresses, turnover, deadline).await;
             let response = response.map_err(|error| busy(&error.to_string()))?;
+            return PeerMessage::response(&response, Bytes::new()).map_err(unreadable);
+        }
+        if let (BlockAction::Ancestors, Some(first)) = (header.act, addresses.first()) {
+            let found = ancestors_here(&self.cache, &domain, first.key, deadline).await;
+            let addresses = pack_addresses(&found.map_err(|error| busy(&error.to_string()))?);
+            let response = AncestorsResponse { addresses };
             return PeerMessage::response(&response, Bytes::new()).map_err(unreadable);
         }
         let done = act_here(&self.cache, &domain, header.act, &addresses, deadline).await;
@@ -387,7 +362,10 @@ pub(super) async fn act_here(
             let outcomes = cache.pin(domain, &owned, pin, deadline).await?;
             outcomes.into_iter().map(code_of_pin).collect()
         }
-        BlockAction::Lease(_) | BlockAction::Expect(_) | BlockAction::Probe { .. } => Vec::new(),
+        BlockAction::Lease(_)
+        | BlockAction::Expect(_)
+        | BlockAction::Probe { .. }
+        | BlockAction::Ancestors => Vec::new(),
     }
     .into_iter();
     let code = |is_found: bool| match is_found {

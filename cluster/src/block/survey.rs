@@ -1,33 +1,53 @@
-//! Finds where a chain is, including the blocks that the directory does not list yet.
+//! Finds where a chain is, including the blocks that the directory does not list.
 //!
-//! The directory lags by up to some 100 ms, yet a lookup must see every completed store. At the first block that it does not list,
-//! two kinds of node are therefore probed: the holders of the block before it, on which the chain may have grown, and the owner of
-//! its slot, to which a store announces where its first block goes.
+//! The directory lists few blocks of a chain ([`super::listed`]), so the holders of the deepest listed one are probed first. It also
+//! lags by up to some 100 ms, yet a lookup must see every completed store. At the first block that is still missing, two kinds of
+//! node are therefore probed: the holders of the blocks before it, on which the chain may have grown, and the owner of its slot, to
+//! which a store announces where its first block goes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
-use bytes::Bytes;
 use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, RequestError};
 use ultrakv_cache::BlockAddress;
+use ultrakv_cluster_protocol::directory::RecordLocation;
+use ultrakv_cluster_transport::peer::PeerError;
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::Kind;
 
-use super::environment::NodeAvailability;
-use super::message::{ActionRequest, BlockAction, NAMES_MAX, ProbeResponse, pack_addresses};
+use super::message::{BlockAction, NAMES_MAX, ProbeResponse};
 use super::router::Inner;
 
-/// The timeout of a probe, which asks a peer which blocks it holds. By then the directory lists what the probe would have found.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Blocks that a probe of a peer covers before the first missing one, to find evicted ones, and initially also after it.
+/// The timeout of a probe, which asks a peer which blocks it holds, if the peer is not known to hold any. By then the directory
+/// lists what the probe would have found.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+/// A response that takes this long is late; see [`super::slow`].
+const LATE: Duration = Duration::from_millis(225);
+/// The timeout of a probe of a holder, without whose response its blocks are missed.
+pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Blocks that a probe of a peer covers before the first missing one, to find evicted ones, and at least also after it.
 const WINDOW_BLOCKS: usize = 64;
+/// The most blocks that one holder is probed for in a round, in concurrent requests.
+const ROUND_BLOCKS_MAX: usize = 8 * NAMES_MAX;
 /// Most rounds of probes when locating a chain's blocks: enough to follow a chain of the greatest length of which the directory lists no
 /// block.
 const ROUNDS_MAX: usize = 96;
+/// Up to this many holders of a listed block are all probed. More share a head, behind which each lists its own branches.
+const FEW_HOLDERS: usize = 3;
+
+/// Why a probe has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ProbeFailure {
+    /// The peer is busy, or of a release without probes.
+    Refused,
+    NoResponse,
+}
+
+/// A probe to send: the node, the depths and the timeout.
+pub(super) type Probe = (NodeId, Range<usize>, Duration);
 
 /// Which nodes hold which blocks of a chain.
 #[derive(Debug, Default)]
@@ -41,19 +61,30 @@ pub(super) struct Survey {
     pub(super) announced: BTreeMap<usize, NodeId>,
     /// The number of children of some blocks, on the holder with the most.
     pub(super) children: BTreeMap<usize, u32>,
+    /// The holders of the deepest listed block before those that are being placed.
+    pub(super) listed_before: Vec<NodeId>,
+    /// Whether that block's record at this node is still to be committed.
+    pub(super) is_listed_late: bool,
     /// The depth of the first block that no node holds, or the chain's length.
     pub(super) end: usize,
 }
 
 impl Survey {
+    pub(super) fn of(chain: &[BlockAddress]) -> Self {
+        Self {
+            length: chain.len(),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn holds(&self, node: NodeId, depth: usize) -> bool {
         let held = self.held.get(&node);
         held.is_some_and(|held| held.get(depth) == Some(&true))
     }
 
     pub(super) fn holders(&self, depth: usize) -> impl Iterator<Item = NodeId> {
-        let nodes = self.held.keys().copied();
-        nodes.filter(move |node| self.holds(*node, depth))
+        let nodes = self.held.iter();
+        nodes.filter_map(move |(node, held)| (held.get(depth) == Some(&true)).then_some(*node))
     }
 
     /// The holders of the block before `depth`.
@@ -72,7 +103,7 @@ impl Survey {
         }
     }
 
-    fn was_probed(&self, node: NodeId, depth: usize) -> bool {
+    pub(super) fn was_probed(&self, node: NodeId, depth: usize) -> bool {
         let mut probed = self.probed.iter();
         probed.any(|(at, depths)| *at == node && depths.contains(&depth))
     }
@@ -87,10 +118,7 @@ impl Inner {
         start: usize,
         deadline: Deadline,
     ) -> Result<Survey, RequestError> {
-        let mut survey = Survey {
-            length: chain.len(),
-            ..Survey::default()
-        };
+        let mut survey = Survey::of(chain);
         let is_here = self.parts.cache.contains(chain, deadline).await?;
         survey.held.insert(self.parts.me, is_here);
         // An unlisted block is found only by way of the blocks before it.
@@ -106,8 +134,7 @@ impl Inner {
         Ok(survey)
     }
 
-    /// Finds the holders of the block before depth `first` from the directory alone. For use when that block is local (`is_here`),
-    /// or there is none.
+    /// Finds the listed holders of the block before depth `first`. For use when that block is local (`is_here`), or there is none.
     pub(super) fn survey_parent(
         &self,
         chain: &[BlockAddress],
@@ -147,6 +174,91 @@ impl Inner {
         survey.holders(depth).next().is_some()
     }
 
+    /// Finds which attachments of a chain's blocks the chain's holders have. The survey's depths are indices of `attachments`.
+    pub(super) async fn survey_attachments(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        attachments: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Survey {
+        let mut survey = Survey::of(attachments);
+        if self.parts.reports.listed.is_sparse() {
+            // A load needs the last ones.
+            let depths = survey.length.saturating_sub(ROUND_BLOCKS_MAX)..survey.length;
+            let nodes = self.holders_near_end(chain).into_iter();
+            let probes = nodes.map(|node| (node, depths.clone(), HOLDER_TIMEOUT));
+            self.send_probes(domain, attachments, &mut survey, probes.collect(), deadline)
+                .await;
+        }
+        survey
+    }
+
+    /// The depth of a chain's deepest listed block that has available holders, and those in the order in which they reported it.
+    pub(super) fn deepest_listed(&self, chain: &[BlockAddress]) -> Option<(usize, Vec<NodeId>)> {
+        if self.is_alone() {
+            return None;
+        }
+        let directory = (self.parts.directory)();
+        chain.iter().enumerate().rev().find_map(|(depth, address)| {
+            let holders = directory.holders(RecordLocation::of(address));
+            // This node's own records may not be committed yet.
+            let is_here = self.parts.reports.listed.contains(&address.key);
+            let listed = holders.iter().map(|holder| holder.node());
+            let mut nodes = Vec::new();
+            for node in listed.chain(is_here.then_some(self.parts.me)) {
+                if !nodes.contains(&node) && self.is_available(node) {
+                    nodes.push(node);
+                }
+            }
+            (!nodes.is_empty()).then_some((depth, nodes))
+        })
+    }
+
+    /// The peers to ask for the blocks near the end of `chain`.
+    pub(super) fn sampled_holders(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
+        let holders = self.deepest_listed(chain).map(|(_, holders)| holders);
+        self.sample(holders.unwrap_or_default(), chain)
+    }
+
+    /// As [`Self::sampled_holders`], and then those of the part before, if the chain changes its node near its end. A copy of a head
+    /// has no attachments, and the parts of a chain that outgrew its node do not overlap.
+    pub(super) fn holders_near_end(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
+        let Some((depth, last)) = self.deepest_listed(chain) else {
+            return Vec::new();
+        };
+        let mut nodes = self.sample(last.clone(), chain);
+        let mut before = chain.split_at(depth).0;
+        while let Some((earlier, holders)) = self.deepest_listed(before)
+            && depth - before.len() < ROUND_BLOCKS_MAX
+        {
+            if holders.iter().any(|node| !last.contains(node)) {
+                let sampled = self.sample(holders, chain).into_iter();
+                nodes.extend(sampled.filter(|node| !last.contains(node)));
+                break;
+            }
+            before = before.split_at(earlier).0;
+        }
+        nodes
+    }
+
+    /// Chooses the peers to ask among the holders of a listed block of `chain`. Of many, these are the first, which alone may have a
+    /// continuation without a record, and another by the chain's last key unless this node has the head itself.
+    fn sample(&self, mut holders: Vec<NodeId>, chain: &[BlockAddress]) -> Vec<NodeId> {
+        let (me, copies) = (self.parts.me, self.parts.options.copies.max(1));
+        if !holders.iter().all(|node| self.is_slow(*node)) {
+            holders.retain(|node| !self.is_slow(*node));
+        }
+        if holders.len() > FEW_HOLDERS.max(copies) {
+            let later = holders.split_off(copies);
+            let drawn = chain.last().map_or(0, |last| usize::from(last.key.slot()));
+            let drawn = later.get(drawn % later.len());
+            holders.extend(drawn.filter(|_| !holders.contains(&me) && !later.contains(&me)));
+        }
+        holders.retain(|node| *node != me);
+        holders
+    }
+
     /// Moves the survey's end to the first missing block from `from` on.
     #[boxed]
     async fn follow(
@@ -154,73 +266,122 @@ impl Inner {
         domain: &Domain,
         chain: &[BlockAddress],
         survey: &mut Survey,
-        mut from: usize,
+        from: usize,
         deadline: Deadline,
     ) {
-        let (floor, mut ahead) = (from, WINDOW_BLOCKS);
-        let deadline = self
-            .parts
-            .clock
-            .deadline(self.parts.clock.remaining(deadline) / 2);
-        for _ in 0..ROUNDS_MAX {
+        let clock = &self.parts.clock;
+        let deadline = clock.deadline(clock.remaining(deadline) / 2);
+        for rounds in 0.. {
             let missing = (from..chain.len()).find(|depth| {
-                !survey.holds(self.parts.me, *depth) && !self.read_directory(survey, chain, *depth)
+                survey.holders(*depth).next().is_none()
+                    && !self.read_directory(survey, chain, *depth)
             });
             survey.end = missing.unwrap_or(chain.len());
-            let nodes = self.nodes_to_probe(chain, survey);
-            let window =
-                survey.end.saturating_sub(WINDOW_BLOCKS)..chain.len().min(survey.end + ahead);
-            let blocks = chain.get(window.clone()).unwrap_or_default();
-            if nodes.is_empty() || deadline.passed(self.parts.clock.now()) {
+            if missing.is_none() || rounds == ROUNDS_MAX || deadline.passed(clock.now()) {
                 return;
             }
-            let probes = nodes
-                .iter()
-                .map(|node| self.probe(*node, domain, blocks, None, deadline));
-            for (node, response) in nodes.iter().zip(join_all(probes).await) {
-                // Without a response, the directory's records for the node remain valid.
-                let depths = response
-                    .as_ref()
-                    .map_or(survey.end..survey.end + 1, |_| window.clone());
-                if let Some(response) = response {
-                    self.apply_probe(survey, *node, response, blocks, window.start);
-                }
-                survey.probed.push((*node, depths));
+            // In each round, since records may have arrived meanwhile.
+            let deepest = self.deepest_listed(chain);
+            let probes = self.next_probes(chain, survey, deepest.as_ref());
+            if probes.is_empty() {
+                return;
             }
-            (from, ahead) = (
-                window.start.max(floor),
-                (4 * ahead).min(NAMES_MAX - WINDOW_BLOCKS),
-            );
+            self.send_probes(domain, chain, survey, probes, deadline)
+                .await;
         }
     }
 
-    /// Returns the nodes that may know of the block at the survey's end, and have not been probed.
-    fn nodes_to_probe(&self, chain: &[BlockAddress], survey: &mut Survey) -> Vec<NodeId> {
+    /// Returns probes of the nodes that may know of the block at the survey's end, and have not been probed for it.
+    fn next_probes(
+        &self,
+        chain: &[BlockAddress],
+        survey: &Survey,
+        deepest: Option<&(usize, Vec<NodeId>)>,
+    ) -> Vec<Probe> {
         let end = survey.end;
-        let Some(missing) = chain.get(end) else {
+        let Some((missing, before)) = chain.get(..=end).and_then(<[_]>::split_last) else {
             return Vec::new();
         };
-        if let Some(parent) = end.checked_sub(1) {
-            self.read_directory(survey, chain, parent);
+        let start = end.saturating_sub(WINDOW_BLOCKS);
+        let is_new = |node: &NodeId| {
+            *node != self.parts.me && !survey.was_probed(*node, end) && self.is_available(*node)
+        };
+        let of_holders = |nodes: BTreeSet<NodeId>| -> Vec<Probe> {
+            let reach = deepest.map_or(end, |(depth, _)| end.max(*depth));
+            let until = (reach + NAMES_MAX - WINDOW_BLOCKS).min(start + ROUND_BLOCKS_MAX);
+            let nodes = nodes.into_iter().filter(is_new);
+            let probe = |node| (node, start..until.min(chain.len()), HOLDER_TIMEOUT);
+            nodes.map(probe).collect()
+        };
+        // The holders of a deeper block, or of one before the blocks found so far, most likely have this one too.
+        let sampled = deepest.map(|(_, holders)| self.sample(holders.clone(), chain));
+        let probes = of_holders(sampled.into_iter().flatten().collect());
+        let is_parent_here = end > 0 && survey.holds(self.parts.me, end - 1);
+        if !probes.is_empty() && (!is_parent_here || deepest.is_some_and(|it| it.0 > end)) {
+            return probes;
         }
-        // A parent with more holders than a store makes is not the end of a store that the directory lists in part.
-        let holders = survey
-            .parent_holders(end)
-            .filter(|node| *node != self.parts.me)
-            .take(self.parts.options.copies + 1);
-        let mut nodes: Vec<NodeId> = holders.collect();
-        nodes.extend(self.slot_owner(missing));
-        nodes.extend(survey.announced.get(&end));
-        nodes.extend(self.writer.recent_writes(&missing.key));
-        nodes.extend(self.parts.reports.announced.lock().node(&missing.key));
-        nodes.sort_unstable();
-        nodes.dedup();
-        nodes.retain(|node| {
-            *node != self.parts.me
-                && !survey.was_probed(*node, end)
-                && self.parts.layout.standing(*node) < NodeAvailability::Doubted
-        });
-        nodes
+        let continuing = survey.parent_holders(end);
+        let continuing = continuing.filter(|node| survey.was_probed(*node, end - 1));
+        let mut holders: BTreeSet<NodeId> = probes.iter().map(|(node, ..)| *node).collect();
+        holders.extend(continuing);
+        if deepest.is_some_and(|(depth, _)| *depth >= end) {
+            holders.extend(self.sampled_holders(before));
+        }
+        let others = [
+            self.slot_owner(missing),
+            survey.announced.get(&end).copied(),
+            self.writer.recent_writes(&missing.key),
+            self.parts.reports.announced.lock().node(&missing.key),
+        ];
+        let others: BTreeSet<NodeId> = others.into_iter().flatten().collect();
+        let others = others.difference(&holders).copied();
+        let others = others.filter(|node| is_new(node) && !self.is_slow(*node));
+        let near = start..chain.len().min(end + WINDOW_BLOCKS);
+        let mut probes: Vec<Probe> = others
+            .map(|node| (node, near.clone(), PROBE_TIMEOUT))
+            .collect();
+        probes.extend(of_holders(holders));
+        probes
+    }
+
+    /// Sends probes concurrently, and adds their results to the survey.
+    #[boxed]
+    pub(super) async fn send_probes(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        survey: &mut Survey,
+        probes: Vec<Probe>,
+        deadline: Deadline,
+    ) {
+        let mut requests = Vec::new();
+        for (node, depths, timeout) in probes {
+            let deadline = deadline.min(self.parts.clock.deadline(timeout));
+            let pieces = chain.get(depths.clone()).unwrap_or_default();
+            for (first, blocks) in depths.step_by(NAMES_MAX).zip(pieces.chunks(NAMES_MAX)) {
+                requests.push(async move {
+                    let response = self.probe(node, domain, blocks, None, deadline).await;
+                    (node, first, blocks, response)
+                });
+            }
+        }
+        let mut silent = BTreeSet::new();
+        for (node, first, blocks, response) in join_all(requests).await {
+            let depths = match response {
+                Ok(response) => {
+                    self.apply_probe(survey, node, response, blocks, first);
+                    first..first + blocks.len()
+                }
+                // The directory's records for the node remain valid.
+                Err(ProbeFailure::Refused) => survey.end..survey.end + 1,
+                Err(ProbeFailure::NoResponse) => {
+                    silent.insert(node);
+                    0..usize::MAX
+                }
+            };
+            survey.probed.push((node, depths));
+        }
+        survey.held.retain(|node, _| !silent.contains(node));
     }
 
     fn apply_probe(
@@ -255,7 +416,7 @@ impl Inner {
     /// The node to which a store that begins with this block is announced.
     pub(super) fn slot_owner(&self, address: &BlockAddress) -> Option<NodeId> {
         let mut targets = self.parts.layout.targets(address.slot()).into_iter();
-        targets.find(|node| self.parts.layout.standing(*node) < NodeAvailability::Starting)
+        targets.find(|node| self.parts.layout.serves(*node) && !self.is_slow(*node))
     }
 
     /// Probes which of these blocks a peer holds, and records its load. With `stored_at`, announces where the first block goes.
@@ -267,29 +428,28 @@ impl Inner {
         blocks: &[BlockAddress],
         stored_at: Option<NodeId>,
         deadline: Deadline,
-    ) -> Option<ProbeResponse> {
+    ) -> Result<ProbeResponse, ProbeFailure> {
         let clock = &self.parts.clock;
-        let deadline = deadline.min(clock.deadline(PROBE_TIMEOUT));
         let capacity = self.parts.cache.capacity(domain, deadline).await.ok();
         let loads = &self.parts.reports.loads;
         let turnover = capacity.map_or(0.0, |it| loads.lock().own(domain, &it, 0).turnover);
-        let request = ActionRequest {
-            domain: domain.tag,
-            act: BlockAction::Probe {
-                stored_at,
-                turnover,
-            },
-            addresses: pack_addresses(blocks),
-            within_ms: u32::try_from(clock.remaining(deadline).as_millis()).unwrap_or(u32::MAX),
+        let act = BlockAction::Probe {
+            stored_at,
+            turnover,
         };
-        let call = self
-            .writer
-            .call(node, Kind::BlockAsk, &request, Bytes::new(), deadline);
-        let response = tokio::time::timeout(clock.remaining(deadline), call).await;
-        let response: Option<ProbeResponse> = response.ok().and_then(Result::ok);
-        let response =
-            response.filter(|it| it.held.0.len() == blocks.len() && it.load.turnover.is_finite());
-        let load = response.as_ref().map(|response| response.load);
+        let call = self.writer.act(node, domain.tag, act, blocks, deadline);
+        let (sent, late) = (clock.now(), clock.deadline(LATE));
+        let is_valid =
+            |it: &ProbeResponse| it.held.0.len() == blocks.len() && it.load.turnover.is_finite();
+        let response = match tokio::time::timeout(clock.remaining(deadline), call).await {
+            Ok(Ok(response)) if is_valid(&response) => Ok(response),
+            Ok(Err(PeerError::Refused { .. })) => Err(ProbeFailure::Refused),
+            _ => Err(ProbeFailure::NoResponse),
+        };
+        if late.passed(clock.now()) {
+            self.slow.lock().record(node, sent, clock.now());
+        }
+        let load = response.as_ref().ok().map(|response| response.load);
         let mut loads = loads.lock();
         // Catch up here too, since a node that gets all the writes is never probed by others.
         if let Some((capacity, load)) = capacity.zip(load) {

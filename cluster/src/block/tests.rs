@@ -66,6 +66,7 @@ struct Net {
     services: Mutex<BTreeMap<NodeId, BlockService>>,
     cut: Mutex<BTreeSet<NodeId>>,
     corruption: Mutex<Option<Corruption>>,
+    calls: AtomicU64,
     reads: AtomicU64,
     /// The number of refused requests.
     refused: AtomicU64,
@@ -101,6 +102,7 @@ impl Caller for TestCaller {
             let service = self.net.services.lock().get(&peer).cloned();
             let service = service.filter(|_| !self.net.is_cut(self.me, peer));
             let service = service.ok_or_else(unreachable)?;
+            self.net.calls.fetch_add(1, Ordering::SeqCst);
             if request.kind == Kind::BlockRead {
                 self.net.reads.fetch_add(1, Ordering::SeqCst);
             }

@@ -9,17 +9,20 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use ultrakv_actors::clock::{Clock, Deadline};
-use ultrakv_actors::{BlockPut, CacheHandle, Domain, PutError, RequestError, Stored};
+use ultrakv_actors::{BlockPut, CacheHandle, Domain, DomainTag, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockAddress, BlockKey, PutRefusal};
-use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_cluster_transport::peer::{Callers, PeerError, PeerMessage};
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits};
 
-use super::environment::{BlockLayout, DirectorySource, RecordSink};
+use super::environment::BlockLayout;
 use super::feed::BlockReports;
-use super::message::{BlockWriteRequest, Code, CodesResponse, Packed, pack_puts};
+use super::local::{Listing, LocalWriter};
+use super::message::{
+    ActionRequest, BlockAction, BlockWriteRequest, Code, CodesResponse, Packed, pack_addresses,
+    pack_puts,
+};
 use super::options::{Ack, BlockOptions};
 use super::peer_limits::PeerLimits;
 use super::recent::RecentWrites;
@@ -39,13 +42,10 @@ const SLOW_LINK_BYTES_PER_MS: u64 = 64 << 10;
 #[derive(Clone)]
 pub(super) struct Writer {
     me: NodeId,
-    cache: CacheHandle,
+    pub(super) local: LocalWriter,
     clock: Clock,
     callers: Callers,
     layout: Arc<dyn BlockLayout>,
-    reports: Arc<BlockReports>,
-    directory: DirectorySource,
-    sink: Arc<dyn RecordSink>,
     options: BlockOptions,
     peer_limits: Arc<PeerLimits>,
     recent_writes: Arc<Mutex<RecentWrites>>,
@@ -65,13 +65,10 @@ impl Writer {
     pub(super) fn new(parts: &BlockParts, peer_limits: Arc<PeerLimits>) -> Self {
         Self {
             me: parts.me,
-            cache: parts.cache.clone(),
+            local: LocalWriter::new(parts),
             clock: parts.clock.clone(),
             callers: Arc::clone(&parts.callers),
             layout: Arc::clone(&parts.layout),
-            reports: Arc::clone(&parts.reports),
-            directory: Arc::clone(&parts.directory),
-            sink: Arc::clone(&parts.sink),
             options: parts.options,
             peer_limits,
             recent_writes: Arc::default(),
@@ -159,7 +156,7 @@ impl Writer {
         node: NodeId,
         domain: &Domain,
         blocks: &[BlockPut],
-        is_committed: bool,
+        listing: Listing,
         deadline: Deadline,
     ) -> Result<Vec<Code>, PeerError> {
         let left = self.clock.remaining(deadline) * 3 / 4;
@@ -167,7 +164,7 @@ impl Writer {
         let most =
             Duration::from_millis(self.options.write_ms_max + bytes / SLOW_LINK_BYTES_PER_MS);
         let soon = self.clock.deadline(left.min(most));
-        let codes = self.send(node, domain, blocks, is_committed, soon).await?;
+        let codes = self.send(node, domain, blocks, listing, soon).await?;
         for (put, _) in blocks
             .iter()
             .zip(&codes)
@@ -188,15 +185,19 @@ impl Writer {
         deadline: Deadline,
     ) -> BoxFuture<'static, Written> {
         let writer = self.clone();
-        let is_committed = ack == Ack::Committed;
+        let listing = match ack {
+            Ack::Committed => Listing::Committed,
+            Ack::One | Ack::All => Listing::Required,
+        };
         Box::pin(async move {
             let (code, error) = if node == writer.me {
-                writer
-                    .write_here(&domain, put, is_committed, deadline)
-                    .await
+                match writer.local.put(&domain, put, listing, deadline).await {
+                    Err(PutError::Request(error)) => (Code::Unsure, Some(error)),
+                    stored => (code_of(&stored), None),
+                }
             } else {
                 match writer
-                    .send_with_timeout(node, &domain, &[put], is_committed, deadline)
+                    .send_with_timeout(node, &domain, &[put], listing, deadline)
                     .await
                 {
                     Ok(codes) => (codes.first().copied().unwrap_or(Code::Unsure), None),
@@ -207,43 +208,13 @@ impl Writer {
         })
     }
 
-    async fn write_here(
-        &self,
-        domain: &Domain,
-        put: BlockPut,
-        is_committed: bool,
-        deadline: Deadline,
-    ) -> (Code, Option<RequestError>) {
-        let address = put.address;
-        let stored = self.cache.put(domain, put, deadline).await;
-        let code = code_of(&stored);
-        if is_committed && matches!(code, Code::Done | Code::Known) {
-            let listed = committed(
-                &self.directory,
-                &*self.sink,
-                self.me,
-                &self.reports,
-                &address,
-            );
-            let wait = self.clock.remaining(deadline);
-            if tokio::time::timeout(wait, listed).await.is_err() {
-                return (Code::Unsure, Some(RequestError::Deadline));
-            }
-        }
-        let error = match stored {
-            Err(PutError::Request(error)) => Some(error),
-            _ => None,
-        };
-        (code, error)
-    }
-
     /// Sends blocks to another node in one frame, and returns a code for each.
     pub(super) async fn send(
         &self,
         node: NodeId,
         domain: &Domain,
         blocks: &[BlockPut],
-        committed: bool,
+        listing: Listing,
         deadline: Deadline,
     ) -> Result<Vec<Code>, PeerError> {
         let within = self.clock.remaining(deadline).as_millis();
@@ -251,7 +222,8 @@ impl Writer {
             domain: domain.tag,
             encoding: Packed(domain.encoding().pack().to_vec()),
             blocks: pack_puts(blocks),
-            committed,
+            committed: listing == Listing::Committed,
+            listed: listing == Listing::Required,
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
         };
         let payload = match blocks {
@@ -269,8 +241,28 @@ impl Writer {
         Code::unpack(&codes.codes, blocks.len()).map_err(|_| PeerError::Deadline { peer: node })
     }
 
+    /// Has another node apply an action to these blocks.
+    pub(super) async fn act<R: serde::de::DeserializeOwned>(
+        &self,
+        node: NodeId,
+        domain: DomainTag,
+        act: BlockAction,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<R, PeerError> {
+        let within = self.clock.remaining(deadline).as_millis();
+        let request = ActionRequest {
+            domain,
+            act,
+            addresses: pack_addresses(addresses),
+            within_ms: u32::try_from(within).unwrap_or(u32::MAX),
+        };
+        self.call(node, Kind::BlockAsk, &request, Bytes::new(), deadline)
+            .await
+    }
+
     /// Sends another node a request whose response has no payload.
-    pub(super) async fn call<R: serde::de::DeserializeOwned>(
+    async fn call<R: serde::de::DeserializeOwned>(
         &self,
         node: NodeId,
         kind: Kind,
@@ -329,30 +321,6 @@ pub(super) const fn request_error(error: &PeerError) -> RequestError {
         | PeerError::Unreachable { .. }
         | PeerError::Lost { .. }
         | PeerError::Protocol { .. } => RequestError::Stopped,
-    }
-}
-
-/// Waits until this node's directory lists a block at one of this node's shards, which means that its record is committed.
-pub(super) async fn committed(
-    directory: &DirectorySource,
-    sink: &dyn RecordSink,
-    me: NodeId,
-    reports: &BlockReports,
-    address: &BlockAddress,
-) {
-    let _waiter = reports.expedite();
-    let mut applied = sink.applied();
-    loop {
-        applied.borrow_and_update();
-        let holders = directory().holders(RecordLocation::of(address));
-        let mut here = holders.iter().filter(|holder| holder.node() == me);
-        if here.any(|holder| reports.is_present(holder.life.boot)) {
-            return;
-        }
-        if applied.changed().await.is_err() {
-            // No more batches will be applied; the caller's timeout ends the wait.
-            std::future::pending::<()>().await;
-        }
     }
 }
 

@@ -218,7 +218,7 @@ impl ReconcilerShared {
         };
         if deleted.is_none() {
             tracing::warn!(
-                "this node missed more deletions than the cluster lists; emptying its disk tier"
+                "this node missed deletions that the cluster does not list; emptying its disk tier"
             );
         }
         if disk.is_loaded() {

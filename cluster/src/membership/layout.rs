@@ -17,7 +17,7 @@ use crate::block::{BlockArenas, BlockLayout, NodeAvailability};
 use crate::domains::Domains;
 use crate::network::dispatch::Transports;
 
-/// A peer from which nothing was received for this long is tried last. A live connection receives something every second.
+/// A peer from which nothing was received for this long is in doubt. A live connection receives something every second.
 const SILENCE_MS_MAX: u64 = 1_500;
 
 /// Returns the target nodes of a slot's blocks. Unlike for entries, an unavailable node keeps its position.
@@ -63,7 +63,7 @@ impl BlockLayout for ClusterView {
             Some(MemberState::Up | MemberState::Joining) if node == self.consensus.node() => {
                 NodeAvailability::Up
             }
-            Some(MemberState::Up) if self.is_silent(node) => NodeAvailability::Doubted,
+            Some(state) if state.is_alive() && self.is_silent(node) => NodeAvailability::Doubted,
             Some(MemberState::Up) => NodeAvailability::Up,
             Some(MemberState::Joining) => NodeAvailability::Starting,
             Some(MemberState::Draining) => NodeAvailability::Draining,

@@ -1,7 +1,8 @@
-//! Periodic checks on a member's transports: reloads its certificates, and warns of round trips that Raft cannot work with.
+//! Periodic checks of a member: reloads its certificates, and warns of limits and of round trips that Raft cannot work with.
 //!
 //! They begin before the node has joined, because a long round trip is one reason why it never does.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use ultrakv_actors::{ChildSpec, Clock};
 use ultrakv_cluster_raft::RaftTiming;
 use ultrakv_cluster_transport::QuicTransport;
 
+use crate::admin::limits::{DIRECTORY_BYTES, Limit};
 use crate::membership::ReconcilerShared;
 use crate::membership::worker::{Failed, worker};
 use crate::start::plan::ClusterPlan;
@@ -22,6 +24,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Monitor {
+    shared: Arc<ReconcilerShared>,
     quic: QuicTransport,
     certs: PathBuf,
     timing: RaftTiming,
@@ -32,6 +35,7 @@ struct Monitor {
 pub(super) fn child(plan: &ClusterPlan, shared: &Arc<ReconcilerShared>) -> Option<ChildSpec> {
     let member = plan.member.as_ref()?;
     let monitor = Monitor {
+        shared: Arc::clone(shared),
         quic: shared.transports.as_ref()?.quic.clone(),
         certs: member.certs.clone(),
         timing: member.timing,
@@ -47,7 +51,9 @@ impl Monitor {
         let mut logged_error = None;
         let mut slow_checks = 0_u32;
         let mut quiet_until = self.clock.deadline(Duration::ZERO);
+        let mut near = BTreeSet::new();
         loop {
+            self.check_limits(&mut near);
             tokio::time::sleep(CHECK_EVERY).await;
             let error = self.reload_certificates().await.err();
             if let Some(reason) = &error
@@ -65,6 +71,35 @@ impl Monitor {
             if slow_checks >= SLOW_CHECKS_MIN && quiet_until.passed(self.clock.now()) {
                 tracing::warn!("{warning}");
                 quiet_until = self.clock.deadline(WARN_EVERY);
+            }
+        }
+    }
+
+    /// Publishes the limits' gauges. `near` has the limits that were nearly reached, until a quarter of them is free again.
+    #[expect(clippy::as_conversions, reason = "a gauge needs no exact digits")]
+    fn check_limits(&self, near: &mut BTreeSet<&'static str>) {
+        for limit in self.shared.limits() {
+            let Limit {
+                name,
+                used,
+                max,
+                effect,
+                advice,
+            } = limit;
+            metrics::gauge!("ultrakv_cluster_limit_used", "limit" => name).set(used as f64);
+            metrics::gauge!("ultrakv_cluster_limit_max", "limit" => name).set(max as f64);
+            if limit.is_near() && near.insert(name) {
+                tracing::warn!(limit = name, used, max, "at this limit {effect}; {advice}");
+            } else if used < max / 4 * 3
+                && near.remove(name)
+                && let Some(reports) = self
+                    .shared
+                    .reports
+                    .as_ref()
+                    .filter(|_| name == DIRECTORY_BYTES)
+            {
+                // The directory may have refused some records.
+                reports.require_inventories();
             }
         }
     }

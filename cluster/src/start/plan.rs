@@ -9,7 +9,7 @@ use std::time::Duration;
 use ultrakv_cache::{PolicyKind, Quota};
 use ultrakv_cluster_protocol::rebalance::RebalancerRules;
 use ultrakv_cluster_raft::RaftTiming;
-use ultrakv_config::{ClusterSettings, ServiceStorage};
+use ultrakv_config::{ClusterSettings, PersistenceSettings, ServiceStorage};
 
 use crate::block::{BlockOptions, BlockReports};
 use crate::membership::Origin;
@@ -52,6 +52,7 @@ pub struct MemberPlan {
     pub(crate) rebalancer: RebalancerRules,
     pub(crate) blocks: BlockOptions,
     pub(crate) directory_bytes_max: u64,
+    pub(crate) forget_after_ms: u64,
     /// Whether members keep blocks on disk.
     pub(crate) is_persistent: bool,
     /// Whether clients on the member's machine reach it through a Unix socket.
@@ -75,8 +76,7 @@ impl ClusterPlan {
                 .collect(),
             quotas: quotas(settings),
             // Settings with certificates and without a data folder do not load.
-            member: data
-                .and_then(|data| member(&settings.cluster, data, settings.persistence.enabled)),
+            member: data.and_then(|data| member(&settings.cluster, data, &settings.persistence)),
             reports: None,
         }
     }
@@ -133,7 +133,11 @@ fn listen_address(bind: SocketAddr, advertised: Option<&str>) -> SocketAddr {
     }
 }
 
-fn member(settings: &ClusterSettings, data: PathBuf, is_persistent: bool) -> Option<MemberPlan> {
+fn member(
+    settings: &ClusterSettings,
+    data: PathBuf,
+    persistence: &PersistenceSettings,
+) -> Option<MemberPlan> {
     let certs = settings.certs.clone()?;
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let wide = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
@@ -173,7 +177,9 @@ fn member(settings: &ClusterSettings, data: PathBuf, is_persistent: bool) -> Opt
             ..BlockOptions::default()
         },
         directory_bytes_max: settings.directory_bytes_max,
-        is_persistent,
+        forget_after_ms: u64::try_from(persistence.forget_members_after.as_millis())
+            .unwrap_or(u64::MAX),
+        is_persistent: persistence.enabled,
         has_local_socket: false,
     })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use ultrakv_actors::{ChildSpec, Node};
 use ultrakv_cluster_protocol::metadata::{Command, JobId};
-use ultrakv_cluster_protocol::rebalance::{Rebalancer, RebalancerContext, RebalancerRules};
+use ultrakv_cluster_protocol::rebalance::{Rebalancer, RebalancerContext, RebalancerRules, Upkeep};
 use ultrakv_cluster_raft::Consensus;
 
 use crate::membership::ReconcilerShared;
@@ -26,14 +26,21 @@ pub(super) fn child(plan: &ClusterPlan, node: &Node, shared: &Arc<ReconcilerShar
         .member
         .as_ref()
         .map_or_else(RebalancerRules::default, |member| member.rebalancer);
+    let member = plan.member.as_ref();
+    let upkeep = member.map(|it| Upkeep::new(it.forget_after_ms, it.directory_bytes_max));
     let (node, shared) = (node.clone(), Arc::clone(shared));
     worker("rebalance", "RebalanceActor", move || {
-        rebalancer(rules, node.clone(), Arc::clone(&shared))
+        rebalancer(rules, upkeep, node.clone(), Arc::clone(&shared))
     })
 }
 
 /// Runs the rebalancer while this node is the leader.
-async fn rebalancer(rules: RebalancerRules, node: Node, shared: Arc<ReconcilerShared>) -> Failed {
+async fn rebalancer(
+    rules: RebalancerRules,
+    upkeep: Option<Upkeep>,
+    node: Node,
+    shared: Arc<ReconcilerShared>,
+) -> Failed {
     let consensus = &shared.consensus;
     let mut changes = consensus.changes();
     let mut present: Option<(u64, Rebalancer)> = None;
@@ -62,7 +69,7 @@ async fn rebalancer(rules: RebalancerRules, node: Node, shared: Arc<ReconcilerSh
         };
         let mut rebalancer = match present.take() {
             Some((known, rebalancer)) if known == term => rebalancer,
-            _ => Rebalancer::new(rules),
+            _ => Rebalancer::new(rules).with_upkeep(upkeep),
         };
         let (node, at) = (node.clone(), consensus.clone());
         // Plan on a blocking thread, so that no request waits: a pass visits every slot, and a node failure needs a new plan for

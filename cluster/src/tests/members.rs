@@ -184,5 +184,6 @@ fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
         },
         blocks: crate::block::BlockOptions::default(),
         directory_bytes_max: 16 << 20,
+        forget_after_ms: u64::MAX,
     }
 }

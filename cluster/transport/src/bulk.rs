@@ -75,7 +75,7 @@ pub struct BulkLimits {
 impl Default for BulkLimits {
     fn default() -> Self {
         Self {
-            connections_max: 1024,
+            connections_max: 4096,
             handshakes_max: 128,
             handshake_within: Duration::from_secs(2),
             backoff_min: Duration::from_millis(50),
@@ -295,6 +295,16 @@ impl BulkTransport {
     pub fn peers(&self) -> Vec<BulkPeer> {
         let pools: Vec<Arc<Pool>> = self.shared.pools.read().values().map(Arc::clone).collect();
         pools.iter().map(|pool| pool.state()).collect()
+    }
+
+    /// The number of incoming connections, and its limit.
+    #[must_use]
+    pub fn inbound_connections(&self) -> (usize, usize) {
+        let max = self.shared.limits.connections_max;
+        (
+            max - self.shared.inbound.connections.available_permits(),
+            max,
+        )
     }
 
     /// Forgets a peer that is no member any more, and ends idle connections to it.

@@ -319,6 +319,16 @@ impl QuicTransport {
         peer.is_some_and(|peer| peer.is_silent(now, silence_ms_max))
     }
 
+    /// The number of incoming connections, and its limit.
+    #[must_use]
+    pub fn inbound_connections(&self) -> (usize, usize) {
+        let max = self.shared.limits.connections_max;
+        (
+            max - self.shared.inbound.connections.available_permits(),
+            max,
+        )
+    }
+
     /// Closes all connections with a former member and forgets it.
     pub fn forget(&self, node: NodeId) {
         let peer = self.shared.peers.write().remove(&node);

@@ -118,6 +118,15 @@ pub(super) const KEYS: &[Key] = &[
         cluster.repair_delay,
         "How long a member may be down before its data is re-replicated."
     ),
+    setting!(
+        "cluster.forget_after",
+        Kind::Time {
+            min_ms: 1_000,
+            max_ms: 365 * 24 * 3_600_000,
+        },
+        persistence.forget_members_after,
+        "How long a member may be down before it is removed, unless its disk may have the only copy of an entry."
+    ),
     bytes!(
         "cluster.move_bytes_per_second",
         64 << 10,
@@ -130,6 +139,6 @@ pub(super) const KEYS: &[Key] = &[
         1 << 20,
         BYTES_MAX,
         cluster.directory_bytes_max,
-        "Memory limit of the block directory, at 88 bytes per block; equal on all nodes."
+        "Memory limit of the block directory, at 88 bytes per record; a large cluster gets more. The leader's value applies."
     ),
 ];

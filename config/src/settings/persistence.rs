@@ -1,11 +1,12 @@
 //! The settings of the disk tier.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::Settings;
 
 /// The disk tier.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PersistenceSettings {
     /// Whether the disk tier is enabled.
@@ -14,6 +15,19 @@ pub struct PersistenceSettings {
     pub path: Option<PathBuf>,
     /// The disk tier's configured size limit, if any.
     pub bytes_max: Option<u64>,
+    /// `cluster.forget_after`. It is here because programs build [`super::ClusterSettings`] field by field, so that cannot gain one.
+    pub forget_members_after: Duration,
+}
+
+impl Default for PersistenceSettings {
+    fn default() -> Self {
+        Self {
+            enabled: false,
+            path: None,
+            bytes_max: None,
+            forget_members_after: Duration::from_hours(24),
+        }
+    }
 }
 
 impl Settings {

@@ -12,13 +12,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use ultrakv_actors::clock::Clock;
-use ultrakv_cache::Tips;
-use ultrakv_cluster::{ClusterHandle, EntryAck, NodeId};
+use ultrakv_cluster::{ClusterHandle, EntryAck};
 use ultrakv_config::Settings;
 use utoipa_axum::router::OpenApiRouter;
 
 pub use crate::binary::BinaryProtocol;
-use crate::blocks::HeldLeases;
+use crate::blocks::{HeldLeases, OpenChains};
 pub use crate::resp::{RespProtocol, redis_entry};
 pub use crate::store::database_salt;
 use crate::upload::Pools;
@@ -34,8 +33,7 @@ pub struct KvParts {
     clock: Clock,
     leases: HeldLeases,
     pools: Pools,
-    /// The chains of named blocks that are being written, by node.
-    tips: Arc<Mutex<Tips<NodeId>>>,
+    open_chains: Mutex<OpenChains>,
     local_socket: Option<Arc<str>>,
 }
 
@@ -59,7 +57,7 @@ impl KvState {
         Self(Arc::new(KvParts {
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),
-            tips: Arc::default(),
+            open_chains: Mutex::default(),
             local_socket: local_socket.map(Arc::from),
             cluster,
             settings,

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use ultrakv_wire::{BootId, NodeId};
 
-/// Maximum incarnations known at once, including invalidated ones not yet swept: 32 nodes of 64 shards, each with one previous
-/// incarnation.
+/// Maximum incarnations known at once, including invalidated ones not yet swept. A node has one for its memory, one for its disk
+/// tier and one for each GPU, so this is 200 nodes of eight GPUs, each with one previous incarnation.
 pub const INCARNATIONS_MAX: usize = 4_096;
 
 const WORDS: usize = INCARNATIONS_MAX / 64;

@@ -326,6 +326,8 @@ impl Reader<'_> {
 /// Rebuilds a directory from untrusted snapshot chunks.
 #[derive(Debug)]
 pub struct Rebuild {
+    /// Whether the limit can have been lowered after the records were added.
+    pub(crate) may_exceed_limit: bool,
     writer: Writer,
     incarnations: Incarnations,
     partitions: Vec<Partition>,
@@ -342,6 +344,7 @@ impl Rebuild {
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         Self {
+            may_exceed_limit: false,
             writer: Writer::new(bytes_max),
             incarnations: Incarnations::new(),
             partitions: Vec::new(),
@@ -481,7 +484,7 @@ impl Rebuild {
         let tally = &mut self.writer.tally;
         tally.records += 1;
         tally.overflow += i64::try_from(overflow).unwrap_or(0);
-        if self.writer.charged_bytes() > self.writer.bytes_max {
+        if self.writer.charged_bytes() > self.writer.bytes_max && !self.may_exceed_limit {
             return Err(SnapshotError::TooLarge {
                 bytes_max: self.writer.bytes_max,
             });

@@ -26,7 +26,8 @@ use crate::{Epoch, replica};
 /// One change to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Founds the cluster; the first command of every cluster.
+    /// Founds the cluster; the first command of every cluster. From [`super::BRANCHES_SINCE`] on, a later one for the same cluster
+    /// changes the directory's limit.
     Found(Found),
     /// A node becomes a member.
     MemberJoin(MemberJoin),
@@ -275,7 +276,7 @@ pub struct Found {
     pub cluster: ClusterId,
     /// The version of commands that the cluster begins with.
     pub version: u16,
-    /// The directory's memory limit. It must be equal on every node, or replicas would diverge.
+    /// The directory's memory limit, unless the members' capacity allows more.
     pub directory_bytes_max: u64,
     /// The time of the founding.
     pub at_unix_ms: u64,

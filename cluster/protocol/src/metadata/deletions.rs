@@ -79,6 +79,16 @@ impl Deletions {
         Outcome::Applied(Done::Set)
     }
 
+    /// Records that a member may have missed the deletion of any block.
+    pub(super) fn add_unknown(&mut self, node: NodeId, index: u64) {
+        let missed = MissedDeletions {
+            index,
+            is_overflowed: true,
+            blocks: Vec::new(),
+        };
+        self.0.insert(node, missed);
+    }
+
     /// Forgets a member's list of missed deletions, unless it has grown since `index`.
     pub(super) fn confirm(&mut self, node: NodeId, index: u64) -> Outcome {
         if self.0.get(&node).is_none_or(|missed| missed.index > index) {

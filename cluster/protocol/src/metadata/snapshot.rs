@@ -9,9 +9,9 @@
 
 use std::sync::Arc;
 
-use super::COMMANDS_VERSION;
 use super::slots::{SLOTS_PIECES, Slots, SlotsRebuild, piece};
 use super::state::{Core, State, View};
+use super::{BRANCHES_SINCE, COMMANDS_VERSION};
 use crate::directory;
 
 const MAGIC: [u8; 3] = *b"UMS";
@@ -277,7 +277,10 @@ impl Rebuild {
         self.slots = core.founded.map(|_| SlotsRebuild::default());
         self.directory = core
             .founded
-            .map(|found| directory::Rebuild::new(found.directory_bytes_max));
+            .map(|_| directory::Rebuild::new(core.directory_bytes_max()));
+        if let Some(directory) = &mut self.directory {
+            directory.may_exceed_limit = core.version >= BRANCHES_SINCE;
+        }
         self.core = Some(core);
         self.core_bytes = Vec::new();
         Ok(())

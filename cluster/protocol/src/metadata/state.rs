@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use ultrakv_config::StrategyOptions;
 use ultrakv_wire::{Incarnation, NodeId};
 
-use super::ClusterId;
 use super::access::Access;
 use super::command::{Command, Found, JobCreate, MemberJoin, MemberStart, PinSet, ServiceSet};
 use super::deletions::MissedDeletions;
@@ -20,7 +19,13 @@ use super::member::{MemberState, Members};
 use super::outcome::{Done, Outcome, Present, Refusal};
 use super::services::{KeySource, Services, Sharing};
 use super::slots::Slots;
+use super::{BRANCHES_SINCE, ClusterId};
 use crate::directory::{self, Directory, DirectoryIncarnation, Section};
+
+/// The directory may take the members' total budget divided by this, which lists every block if they have 352 KiB or more.
+const TOTAL_BUDGET_DIVISOR: u64 = 4_096;
+/// Every member holds the whole directory, so its share of the total is limited to the smallest budget divided by this.
+const SMALLEST_BUDGET_DIVISOR: u64 = 16;
 
 /// All metadata except the directory's records: small, and cloned by counting references.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,6 +129,29 @@ impl View {
         self.jobs().emptied(node, record.started_unix_ms, has_part)
     }
 
+    /// The members that share a quota: all but those that are down and have lost their place in the plan.
+    pub fn quota_parts(&self) -> usize {
+        let is_planned = |node| {
+            let counts = self.slots().counts().get(&node);
+            counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0)
+        };
+        let members = self.members().present();
+        let sharing = members.filter(|(node, it)| it.state.is_alive() || is_planned(*node));
+        sharing.count().max(1)
+    }
+
+    /// The command that sets the directory's limit, if it is another one and can be changed.
+    pub(crate) fn directory_limit_change(&self, directory_bytes_max: u64) -> Option<Command> {
+        let found = self.core.founded?;
+        let is_due =
+            self.version() >= BRANCHES_SINCE && found.directory_bytes_max != directory_bytes_max;
+        is_due.then_some(Command::Found(Found {
+            version: BRANCHES_SINCE,
+            directory_bytes_max,
+            ..found
+        }))
+    }
+
     /// The completed drain after which a member is to leave, if it has not left yet.
     pub fn leaving(&self, node: NodeId) -> Option<&Job> {
         let record = self.members().get(node);
@@ -216,6 +244,7 @@ impl State {
             self.node_down(index, incarnation, record.changed_index);
             self.member_leave(index, incarnation);
         }
+        self.limit_directory();
         Ok(())
     }
 
@@ -237,13 +266,31 @@ impl State {
             Outcome::Applied(Done::Set | Done::Slot(_) | Done::Purge { .. })
         );
         self.view.core.revision += u64::from(changed);
+        if matches!(outcome, Outcome::Applied(Done::Set)) {
+            self.limit_directory();
+        }
         outcome
+    }
+
+    fn limit_directory(&self) {
+        if let Some(directory) = &self.view.directory {
+            directory.set_bytes_max(self.view.core.directory_bytes_max());
+        }
     }
 
     fn found(&mut self, found: Found) -> Outcome {
         let core = &mut self.view.core;
-        if core.founded.is_some() {
-            return Outcome::Refused(Refusal::FoundedAlready);
+        if let Some(first) = &mut core.founded {
+            let is_new_limit = first.cluster == found.cluster
+                && first.directory_bytes_max != found.directory_bytes_max
+                && core.version.min(found.version) >= BRANCHES_SINCE;
+            if !is_new_limit {
+                return Outcome::Refused(Refusal::FoundedAlready);
+            }
+            first.directory_bytes_max = found.directory_bytes_max;
+            core.revision += 1;
+            self.limit_directory();
+            return Outcome::Applied(Done::Set);
         }
         if found.version == 0 {
             return Outcome::Refused(Refusal::VersionNotSpoken {
@@ -332,7 +379,13 @@ impl State {
     fn member_join(&mut self, index: u64, join: &MemberJoin) -> Outcome {
         let core = &mut self.view.core;
         let (version, since) = (core.version, core.jobs.latest_unix_ms());
-        Arc::make_mut(&mut core.members).join(join, version, index, since)
+        let was_member = core.members.get(join.node).is_some();
+        let outcome = Arc::make_mut(&mut core.members).join(join, version, index, since);
+        // Nobody recorded deletions for it while it was no member.
+        if was_member && version >= BRANCHES_SINCE && outcome == Outcome::Applied(Done::Set) {
+            Arc::make_mut(&mut core.disks.deletions).add_unknown(join.node, index);
+        }
+        outcome
     }
 
     fn service_remove(&mut self, service: &str) -> Outcome {
@@ -453,11 +506,11 @@ impl State {
                     self.view.core.record_removal(node, Some(boot), true);
                     Arc::make_mut(&mut self.view.core.slots).forget_shard(ended);
                 }
-                self.apply_to_directory(&[Section::Open(DirectoryIncarnation {
-                    node,
-                    shard,
-                    boot,
-                })]);
+                // The other shards hold only entries.
+                if shard == 0 || self.view.core.version < BRANCHES_SINCE {
+                    let opened = DirectoryIncarnation { node, shard, boot };
+                    self.apply_to_directory(&[Section::Open(opened)]);
+                }
                 Outcome::Applied(Done::Set)
             }
             Err(refusal) => Outcome::Refused(refusal),
@@ -470,10 +523,10 @@ impl State {
             return Outcome::Stale(Present::Version(core.version));
         }
         // This build's own version must not affect the decision, or replicas would diverge. Decoding the entry already checked it.
-        let is_supported = core
-            .members
-            .present()
-            .all(|(_, record)| record.versions.contains(to));
+        // The proposer decides how long to wait for a member that is down.
+        let is_supported = core.members.present().all(|(_, record)| {
+            record.versions.contains(to) || to >= BRANCHES_SINCE && !record.state.is_alive()
+        });
         if from.checked_add(1) != Some(to) || !is_supported {
             return Outcome::Refused(Refusal::VersionNotSpoken { version: to });
         }
@@ -541,6 +594,18 @@ impl State {
 }
 
 impl Core {
+    /// The directory's limit: the configured one, or a share of the members' budgets if that is more.
+    pub(super) fn directory_bytes_max(&self) -> u64 {
+        let configured = self.founded.map_or(0, |found| found.directory_bytes_max);
+        if self.version < BRANCHES_SINCE {
+            return configured;
+        }
+        let budgets = || self.members.present().map(|(_, it)| it.capacity.bytes_max);
+        let total = budgets().fold(0, u64::saturating_add) / TOTAL_BUDGET_DIVISOR;
+        let smallest = budgets().min().unwrap_or(0) / SMALLEST_BUDGET_DIVISOR;
+        configured.max(total.min(smallest))
+    }
+
     /// Whether commands could have produced this state. Used to validate untrusted input.
     pub(super) fn is_valid(&self) -> bool {
         let Some(found) = self.founded else {

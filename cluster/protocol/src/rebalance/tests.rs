@@ -5,6 +5,7 @@ use ultrakv_wire::BootId;
 mod leaders;
 mod restarts;
 mod stops;
+mod upkeep;
 
 use ultrakv_cache::SLOT_COUNT;
 

@@ -284,7 +284,7 @@ impl Leadership {
 }
 
 /// Returns the incarnations that a purge still waits for but that are no longer members: drained, or removed by an operator. A node
-/// that is only down is still waited for, because it may keep serving blocks on its own.
+/// that is only down may keep serving blocks on its own, and is waited for until the rebalancer takes it for vanished.
 fn excusable(view: &View) -> Vec<Incarnation> {
     let keyrings = view.services().iter().map(|(_, _, keyring)| keyring);
     keyrings

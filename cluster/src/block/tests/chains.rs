@@ -18,9 +18,30 @@ fn prompt(seed: u32, blocks: usize) -> Vec<BlockAddress> {
 }
 
 impl Fixture {
-    /// Starts nodes that hold `blocks` blocks each. Blocks this small are limited by their count, at one per 4 KiB.
+    /// Starts nodes that hold `blocks` blocks each, and list few of them. Blocks this small are limited by their count, at one per
+    /// 4 KiB.
     async fn with_blocks(options: BlockOptions, blocks: u64) -> Self {
-        Self::with_bytes(options, blocks << 12).await
+        let fixture = Self::with_bytes(options, blocks << 12).await;
+        for member in &fixture.members {
+            member.parts.reports.set_sparse();
+        }
+        fixture
+    }
+
+    /// Waits until the directory has every record, and then gives each node a router that remembers no write and no announcement.
+    async fn rely_on_directory(&mut self) {
+        let is_reported = |member: &Member| member.parts.reports.is_idle();
+        let deadline = self.deadline(A);
+        let mut applied = self.log.applied.subscribe();
+        while !self.members.iter().all(is_reported) {
+            assert!(!deadline.passed(self.members[A].parts.clock.now()));
+            // A batch is settled after it is applied.
+            let _ = tokio::time::timeout(Duration::from_millis(5), applied.changed()).await;
+        }
+        for member in &mut self.members {
+            member.router = member.parts.router();
+            *member.parts.reports.announced.lock() = Default::default();
+        }
     }
 
     async fn locate(&self, at: usize, chain: &[BlockAddress], start: usize) -> ChainLocation {
@@ -31,28 +52,18 @@ impl Fixture {
 
     /// Stores the missing blocks of a chain through a node.
     async fn store(&self, at: usize, chain: &[BlockAddress], affinity: Affinity) {
-        let (router, domain) = (&self.members[at].router.inner, self.domain(at, 1));
-        let mut depth = self.locate(at, chain, 0).await.holders.len();
-        while depth < chain.len() {
-            let bytes = u64::try_from(PAYLOAD_BYTES).unwrap();
-            let deadline = self.deadline(at);
-            let branch = Branch::open(router, &domain, chain, depth, bytes, affinity, deadline);
-            let mut branch = branch.await.unwrap();
-            let end = branch.end().min(chain.len());
-            let run = (depth..end).map(|depth| BlockPut {
-                depth: u32::try_from(depth).unwrap(),
-                ..block(
-                    &chain[depth],
-                    depth.checked_sub(1).map(|parent| chain[parent].key),
-                )
-            });
-            let stored = branch
-                .put(&run.collect::<Vec<_>>(), self.deadline(at))
-                .await;
-            assert!(!stored.unwrap().contains(&Stored::NotAdmitted));
-            branch.publish().await;
-            depth = end;
-        }
+        let (router, domain) = (&self.members[at].router, self.domain(at, 1));
+        let first = self.locate(at, chain, 0).await.holders.len();
+        let puts = (first..chain.len()).map(|depth| BlockPut {
+            depth: u32::try_from(depth).unwrap(),
+            ..block(
+                &chain[depth],
+                depth.checked_sub(1).map(|parent| chain[parent].key),
+            )
+        });
+        let puts: Vec<_> = puts.collect();
+        let stored = router.store_chain(&domain, chain, &puts, affinity, self.deadline(at));
+        assert!(!stored.await.unwrap().contains(&Stored::NotAdmitted));
     }
 
     async fn store_prompts(&self, count: u32, affinity: Affinity) -> Vec<Vec<BlockAddress>> {
@@ -178,23 +189,23 @@ async fn copies_are_whole_and_so_are_those_that_a_repair_makes() {
     fixture.net.cut.lock().insert(node(B));
     fixture.map.set(B, NodeAvailability::Down);
     let blocks = prompts.concat();
-    let is_repaired = |block| {
-        [A, C]
-            .iter()
-            .all(|at| fixture.holders(block).contains(&node(*at)))
+    let mut rounds = [A, C].map(|at| fixture.members[at].mover.changes());
+    let repair = async {
+        while fixture.held(A, &blocks).await + fixture.held(C, &blocks).await < 2 * blocks.len() {
+            let [a, c] = &mut rounds;
+            tokio::select! { _ = a.changed() => {} _ = c.changed() => {} }
+        }
     };
-    fixture
-        .until("repaired", || blocks.iter().all(is_repaired))
-        .await;
+    tokio::time::timeout(TIMEOUT, repair).await.unwrap();
     assert_eq!(fixture.whole(&prompts).await, [12, counts[B], 12]);
 }
 
 #[tokio::test]
 async fn a_join_moves_no_chain_and_a_drain_moves_each_whole() {
-    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    let mut fixture = Fixture::with_blocks(options(), 4_096).await;
     fixture.map.retarget(&[A]);
     let prompts = fixture.store_prompts(16, Affinity::None).await;
-    fixture.until_listed(&prompts.concat(), 1).await;
+    fixture.rely_on_directory().await;
     let mut changes = fixture.members[A].mover.changes();
     // The round in progress may have started before the change; the next one cannot have.
     for _ in 0..2 {
@@ -208,6 +219,87 @@ async fn a_join_moves_no_chain_and_a_drain_moves_each_whole() {
     until_drained(&fixture, A).await;
     let [_, on_b, on_c] = fixture.whole(&prompts).await;
     assert!(on_b + on_c == 16 && on_b > 0 && on_c > 0, "{on_b} {on_c}");
+    fixture.map.set(A, NodeAvailability::Down);
+    fixture.rely_on_directory().await;
+    for chain in &prompts {
+        assert_eq!(fixture.locate(B, chain, 0).await.holders.len(), LENGTH);
+    }
+}
+
+#[tokio::test]
+async fn few_records_lead_to_every_block_and_to_none_that_is_gone() {
+    let mut fixture = Fixture::with_blocks(options(), 8_192).await;
+    let prompts: Vec<_> = (0..9).map(|seed| prompt(seed, 1_500)).collect();
+    for chain in &prompts {
+        // In pieces, as from a chunked prefill.
+        for length in (100..=chain.len()).step_by(100) {
+            fixture.store(A, &chain[..length], Affinity::None).await;
+            fixture.rely_on_directory().await;
+        }
+    }
+    let records = fixture.members[A].directory.stats().holders;
+    assert!(records < 9 * 1_500 / 200, "{records}");
+    for (at, chain) in [A, B, C].into_iter().cycle().zip(&prompts) {
+        let (router, domain) = (&fixture.members[at].router, fixture.domain(at, 1));
+        let deadline = fixture.deadline(at);
+        fixture.reads_all(at, &chain[700..710]).await;
+        assert_eq!(
+            router.match_prefix(&domain, chain, deadline).await,
+            Ok(1_500)
+        );
+        fixture.rely_on_directory().await;
+        let router = &fixture.members[at].router;
+        assert_eq!(
+            router.remove(&domain, &chain[901..902], deadline).await,
+            Ok(1)
+        );
+        assert_eq!(
+            router
+                .get_prefix(&domain, chain, deadline)
+                .await
+                .unwrap()
+                .len(),
+            901
+        );
+        let found = router.exists(&domain, chain, None, deadline).await.unwrap();
+        assert_eq!(found.prefix_blocks(), 901);
+    }
+}
+
+#[tokio::test]
+async fn a_lookup_promises_nothing_of_a_node_that_does_not_respond() {
+    let mut fixture = Fixture::with_blocks(options(), 4_096).await;
+    fixture.map.retarget(&[B]);
+    let chain = prompt(1, LENGTH);
+    fixture.store(B, &chain, Affinity::Node).await;
+    fixture.rely_on_directory().await;
+    fixture.map.set(B, NodeAvailability::Doubted);
+    assert_eq!(fixture.locate(A, &chain[..2], 0).await.holders, []);
+    fixture.map.set(B, NodeAvailability::Up);
+    assert_eq!(
+        fixture.locate(A, &chain, 0).await.holders,
+        [node(B); LENGTH]
+    );
+    fixture.net.cut.lock().insert(node(B));
+    assert_eq!(fixture.locate(A, &chain, 0).await.holders, []);
+}
+
+#[tokio::test]
+async fn new_chains_stop_probing_peers_that_respond_late() {
+    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    let router = &fixture.members[A].router.inner;
+    let mut chains = (0..).map(|seed| chain(seed, 4));
+    fixture.net.held.send_replace(true);
+    let deadline = fixture.deadline(A);
+    while !(router.is_slow(node(B)) && router.is_slow(node(C))) {
+        assert!(!deadline.passed(router.parts.clock.now()));
+        fixture.locate(A, &chains.next().unwrap(), 0).await;
+    }
+    let calls = fixture.net.calls.load(Ordering::SeqCst);
+    let chain = chains.next().unwrap();
+    fixture.store(A, &chain, Affinity::None).await;
+    assert_eq!(fixture.held(A, &chain).await, 4);
+    assert_eq!(fixture.net.calls.load(Ordering::SeqCst), calls);
 }
 
 #[tokio::test]

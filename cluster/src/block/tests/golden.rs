@@ -16,6 +16,7 @@ fn messages_keep_their_golden_bytes() {
     check::<BlockWriteRequest>("block.write", to_vec_named);
     check::<ActionRequest>("block.action", to_vec_named);
     check::<ProbeResponse>("block.probe.response", to_vec_named);
+    check::<AncestorsResponse>("block.ancestors.response", to_vec_named);
     check::<CodesResponse>("block.codes", to_vec_named);
 }
 

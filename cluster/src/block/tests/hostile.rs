@@ -73,6 +73,7 @@ async fn more_names_than_a_frame_may_have_and_payloads_that_do_not_fit_are_refus
         blocks: Packed(vec![]),
         committed: false,
         within_ms: 1_000,
+        listed: false,
     };
     let message = PeerMessage::new(Kind::BlockWrite, &request, Bytes::from_static(b"x")).unwrap();
     let refused = service.serve(node(A), message).await.unwrap_err();

@@ -29,7 +29,7 @@ fn wants(fixture: &Fixture, blocks: &[BlockAddress]) -> Vec<WantedBlock> {
         holders: fixture.members[B]
             .directory
             .holders(RecordLocation::of(address)),
-        written_to: None,
+        likely: Vec::new(),
     };
     blocks.iter().map(want).collect()
 }

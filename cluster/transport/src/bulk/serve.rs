@@ -24,7 +24,7 @@ const REFUSED_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// The incoming connections and their limits.
 pub(super) struct Inbound {
-    connections: Arc<Semaphore>,
+    pub(super) connections: Arc<Semaphore>,
     handshakes: Arc<HandshakeLimit>,
     per_peer_max: usize,
     held: Mutex<BTreeMap<NodeId, usize>>,

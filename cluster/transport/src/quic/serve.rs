@@ -17,7 +17,7 @@ use crate::handshakes::{HandshakeLimit, HandshakePermit};
 
 /// The incoming connections and their limits.
 pub(super) struct Inbound {
-    connections: Arc<Semaphore>,
+    pub(super) connections: Arc<Semaphore>,
     handshakes: Arc<HandshakeLimit>,
     per_peer_max: usize,
     held: Mutex<BTreeMap<NodeId, Vec<Connection>>>,

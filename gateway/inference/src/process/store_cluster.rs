@@ -48,10 +48,17 @@ impl Store for ClusterHandle {
             session,
         } = prefetch;
         let session = session.map(SessionName);
-        // If the prefetch actor is busy, the blocks are fetched on demand instead.
-        let _busy = self
-            .prefetch()
-            .arrived(&domain, chain, block_tokens, session);
+        let cluster = self.clone();
+        // Bounded by the queue of requests and by the deadline.
+        tokio::spawn(async move {
+            // The prefetcher sends no probes, so it depends on what this lookup finds.
+            let deadline = cluster.clock().deadline(HINT_TIMEOUT);
+            let _cached = cluster.match_prefix(&domain, &chain, deadline).await;
+            // If the prefetch actor is busy, the blocks are fetched on demand instead.
+            let _busy = cluster
+                .prefetch()
+                .arrived(&domain, chain, block_tokens, session);
+        });
     }
 
     fn expected(&self, domain: Domain, prefetch: PrefetchHint, ms: u64) -> BoxFuture<'static, ()> {

@@ -159,7 +159,7 @@ impl GpuRegion {
     ) -> Result<u32, Problem> {
         let addresses = request.item_addresses();
         let (mut items, mut addresses) = (request.items.as_slice(), addresses.as_slice());
-        let mut loaded = 0;
+        let (mut loaded, chain) = (0, Arc::from(request.addresses()));
         while !items.is_empty() {
             self.check_client()?;
             if let Some(loss) = self.gpu.loss() {
@@ -174,6 +174,7 @@ impl GpuRegion {
                 region: Arc::clone(&self),
                 cluster: cluster.clone(),
                 domain: request.domain,
+                chain: (Arc::clone(&chain), request.depth_after(window)),
                 deadline: request.deadline,
             };
             let filled = tokio::spawn(fill.run(wanted.to_vec(), pages)).await;
@@ -194,6 +195,8 @@ struct Fill {
     region: Arc<GpuRegion>,
     cluster: ClusterHandle,
     domain: Domain,
+    /// The request's chain, and its length up to the window's last block.
+    chain: (Arc<[BlockAddress]>, usize),
     deadline: Deadline,
 }
 
@@ -243,7 +246,10 @@ impl Fill {
         self.cluster.count_reads(copied, copied);
         if !missing.is_empty() {
             // On another GPU, on disk or on another node, or in a codec that only the host decodes.
-            let lent = self.cluster.lend(domain, &missing, false, self.deadline);
+            let (chain, _) = self.chain.0.split_at(self.chain.1);
+            let lent = self
+                .cluster
+                .lend_from_chain(domain, chain, &missing, false, self.deadline);
             let mut lent = lent.await?.into_iter().map_while(|lease| lease).fuse();
             let lent = filled
                 .iter()

@@ -60,7 +60,10 @@ impl Session {
             let (window, wanted);
             ((window, items), (wanted, addresses)) =
                 (items.split_at(length), addresses.split_at(length));
-            let blocks = cluster.lend(domain, wanted, is_use, deadline).await?;
+            let chain = request.addresses().split_at(request.depth_after(window)).0;
+            let blocks = cluster
+                .lend_from_chain(domain, chain, wanted, is_use, deadline)
+                .await?;
             let later = addresses
                 .iter()
                 .zip(is_resident.iter().skip(request.items.len() - items.len()));

@@ -21,12 +21,6 @@ impl Session {
         mut unresolved: &[&[u8]],
     ) -> Result<Vec<u8>, Problem> {
         let cluster = &self.shared.state.cluster;
-        if request.prefetch {
-            let chain = request.addresses().to_vec();
-            // With no tokens the fetch is not weighed against the embedded model's prefill: an engine loads its hit in any case.
-            // A busy prefetcher only costs time.
-            let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
-        }
         let affinity = match self.socket.is_local() {
             true => Affinity::Machine,
             false => Affinity::None,
@@ -42,6 +36,12 @@ impl Session {
             let more = unresolved.len().min(8 * request.addresses().len());
             request.extend(unresolved.split_off(..more).unwrap_or_default());
         };
+        if request.prefetch {
+            let chain = request.addresses().to_vec();
+            // With no tokens the fetch is not weighed against the embedded model's prefill: an engine loads its hit in any case.
+            // A busy prefetcher only costs time.
+            let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
+        }
         let total = request.addresses().len() + unresolved.len();
         let attached = self
             .describe_hit(&request, found.holders.len(), total)
@@ -101,19 +101,23 @@ impl Session {
             let addresses: Vec<BlockAddress> = (start..chain.len())
                 .filter_map(|last| BlockAddress::attached(chain.get(..=last)?, name))
                 .collect();
-            let found = cluster.locate(&addresses, request.deadline).await?;
+            let found = cluster
+                .find_attachments(&request.domain, chain, &addresses, request.deadline)
+                .await?;
             let end = found
                 .iter()
-                .rposition(|it| it.is_cached)
+                .rposition(|is_cached| *is_cached)
                 .map_or(0, |last| last + 1);
             usable = usable.min(end);
             if let Some(wanted) = &mut wanted {
                 // A load needs only the last window or state.
                 let backwards = addresses.iter().zip(&found).take(end).rev();
-                wanted.extend(backwards.map_while(|(address, it)| it.is_cached.then_some(address)));
+                wanted.extend(
+                    backwards.map_while(|(address, is_cached)| is_cached.then_some(address)),
+                );
                 wanted.truncate(KEYS_MAX);
             }
-            flags.extend(found.iter().map(|it| u8::from(it.is_cached)));
+            flags.extend(found.iter().map(|is_cached| u8::from(*is_cached)));
             tokio::task::yield_now().await;
         }
         if let Some(wanted) = wanted {

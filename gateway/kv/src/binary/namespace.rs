@@ -339,6 +339,12 @@ impl Request {
         }
     }
 
+    /// The length of the chain up to the last of these items.
+    pub(super) fn depth_after(&self, items: &[Item]) -> usize {
+        let last = items.iter().map(Item::position).max();
+        last.map_or(0, |last| self.length.min(last + 1))
+    }
+
     /// The addresses of the blocks that the request's items name.
     pub(super) fn item_addresses(&self) -> Vec<BlockAddress> {
         let blocks = self.items.iter().filter_map(|item| self.block_of(item));

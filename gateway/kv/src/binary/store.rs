@@ -79,6 +79,9 @@ impl Session {
             Ok(writer) => writer,
             Err(error) => return self.decline(error.into(), first, outcomes).await,
         };
+        if !request.attachments.is_empty() {
+            writer.for_attachment();
+        }
         let consecutive = items.iter().zip(first.position()..writer.end());
         let count = consecutive
             .take_while(|(item, position)| item.position() == *position)

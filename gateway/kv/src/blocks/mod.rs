@@ -3,6 +3,7 @@
 //! Block data is opaque and immutable; the first write of a name wins. [`crate::name`] maps names to keys.
 
 mod batch;
+mod chains;
 mod exists;
 mod frame;
 mod hint;
@@ -20,6 +21,7 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub(crate) use self::chains::OpenChains;
 use crate::KvState;
 use crate::name;
 

@@ -8,13 +8,14 @@ use axum::body::Bytes;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockPut, Domain, RequestError, Stored};
-use ultrakv_cache::{BlockHeader, BlockLayout, Pin};
-use ultrakv_cluster::block::{Ack, Location};
+use ultrakv_actors::{BlockPut, Domain, Stored};
+use ultrakv_cache::{BlockAddress, BlockHeader, BlockLayout, Pin};
+use ultrakv_cluster::block::Ack;
 use ultrakv_gateway_core::extract::Streamed;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
+use super::chains::OpenChain;
 use crate::upload::{Source, Upload};
 use crate::{KvState, name};
 
@@ -44,7 +45,7 @@ impl Offer<'_> {
         deadline: Deadline,
     ) -> Result<Stored, Problem> {
         check_block(self.length, self.tokens, length_max(state))?;
-        let mut put = BlockPut {
+        let put = BlockPut {
             address: name::address(domain, self.name),
             parent: self.parent.map(|parent| name::key(domain, parent)),
             depth: self.depth,
@@ -53,45 +54,80 @@ impl Offer<'_> {
             pin: self.pin.into(),
             ttl_ms: self.ttl_ms,
         };
+        // Wait for the first bytes, so that a request that sends nothing reserves no memory.
+        poll_fn(|context| body.poll_next(context, 0)).await?;
         if state.cluster.lanes().is_none() {
             return self.upload(state, domain, put, body, deadline).await;
         }
-        // Named blocks are placed one by one, so each is linked to its nearest ancestor on the node that it goes to.
-        let key = put.address.key;
-        let locations = state.cluster.locate(&[put.address], deadline).await?;
-        let Location { node, is_cached } = *locations.first().ok_or(RequestError::Stopped)?;
-        let mut tip = state.tips.lock().take(put.parent);
-        let stored = if tip.is_broken() && !is_cached && put.pin == Pin::None {
-            Stored::NotAdmitted
-        } else {
-            put.parent = tip.ancestor(&node).or(put.parent);
-            self.upload(state, domain, put, body, deadline).await?
+        let (key, now) = (put.address.key, state.clock.now());
+        let open = put
+            .parent
+            .and_then(|parent| state.open_chains.lock().take(&parent, now));
+        // A block that is cached stays where it is.
+        let is_new = open.is_some() && !is_cached(state, put.address, deadline).await?;
+        let mut chain = match open.filter(|_| is_new) {
+            Some(open) if open.writer.is_some() => open,
+            Some(open) if put.pin == Pin::None => {
+                state.open_chains.lock().insert(key, open, now);
+                return Ok(Stored::NotAdmitted);
+            }
+            _ => OpenChain {
+                writer: state.cluster.write_named(domain, &put, deadline).await?,
+                since: now,
+            },
         };
-        tip.push(key, (stored != Stored::NotAdmitted).then_some(node));
-        state.tips.lock().insert(key, tip);
+        let stored = match &mut chain.writer {
+            Some(writer) => {
+                let writer = writer.next_block(self.ack.into());
+                let mut upload =
+                    Upload::begin_run(state, domain, writer, vec![put], deadline).await?;
+                self.receive(&mut upload, body).await?;
+                let stored = upload.commit_run(writer, 1).await?.pop();
+                writer.publish(0, deadline).await;
+                stored.unwrap_or(Stored::NotAdmitted)
+            }
+            None => self.upload(state, domain, put, body, deadline).await?,
+        };
+        if stored == Stored::NotAdmitted {
+            chain.writer = None;
+        }
+        // The successor of a block that was there already may be anywhere, or begin a branch.
+        if stored == Stored::NotAdmitted || stored != Stored::Known && chain.writer.is_some() {
+            state.open_chains.lock().insert(key, chain, now);
+        }
         Ok(stored)
     }
 
+    /// Stores the block on its slot's targets.
     async fn upload(
-        self,
+        &self,
         state: &KvState,
         domain: &Domain,
         put: BlockPut,
         body: &mut Streamed,
         deadline: Deadline,
     ) -> Result<Stored, Problem> {
-        // Wait for the first bytes, so that a request that sends nothing reserves no memory.
-        poll_fn(|context| body.poll_next(context, 0)).await?;
         let mut upload = Upload::begin(state, domain, put, self.ack.into(), deadline).await?;
+        self.receive(&mut upload, body).await?;
+        Ok(upload.commit().await?)
+    }
+
+    async fn receive(&self, upload: &mut Upload<'_>, body: &mut Streamed) -> Result<(), Problem> {
         // The request's deadline bounds a stall.
         upload
             .receive(body, self.checksum.is_some(), Duration::MAX)
             .await?;
-        if let Some(checksum) = self.checksum {
-            upload.check(checksum)?;
-        }
-        Ok(upload.commit().await?)
+        self.checksum.map_or(Ok(()), |sum| upload.check(sum))
     }
+}
+
+async fn is_cached(
+    state: &KvState,
+    address: BlockAddress,
+    deadline: Deadline,
+) -> Result<bool, Problem> {
+    let found = state.cluster.locate(&[address], deadline).await?;
+    Ok(found.iter().any(|location| location.is_cached))
 }
 
 impl Source for Streamed {

@@ -47,7 +47,10 @@ fn quorum(status: &ClusterStatus) -> Vec<Finding> {
                 quorum.needed
             ),
         };
-        let detail = format!("this node {cause}, so entries and cluster changes are refused");
+        let detail = format!(
+            "this node {cause}, so entries, cluster changes and tokens from `ultrakv token create` are refused, and a \
+             restarted node does not serve its disk"
+        );
         let advice = "start the members that are missing, and check that they reach each other at cluster.bind (UDP)";
         found.push(Finding::problem("quorum", "quorum_lost", detail, advice));
     } else if status.slots_ownerless > 0 {

@@ -37,6 +37,18 @@ pub(super) fn findings(state: &AppState, stats: &StatsSnapshot, gpus: &GpuReport
             &advice,
         ));
     }
+    for limit in state.cluster.limits().iter().filter(|it| it.is_near()) {
+        let detail = format!(
+            "{} is at {} of {}; at the limit, {}",
+            limit.name, limit.used, limit.max, limit.effect
+        );
+        found.push(Finding::problem(
+            "quorum",
+            "cluster_limit",
+            detail,
+            limit.advice,
+        ));
+    }
     disk(&mut found, state, stats);
     upstreams(&mut found, state);
     if let Some(check) = stats.checks.iter().find(|it| it.name == "entries") {

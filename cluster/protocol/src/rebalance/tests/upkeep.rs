@@ -1,0 +1,122 @@
+//! Tests of what the leader does about vanished members and the directory's limit.
+
+use super::*;
+use crate::metadata::{
+    BRANCHES_SINCE, COMMANDS_VERSION, EntryLogState, Rebuild, Secret, ServiceSet, Sharing,
+};
+
+const GRACE_MS: u64 = 30_000;
+const FORGET_MS: u64 = 100_000;
+
+impl Rig {
+    /// Three members with settled slots, of which the third supports commands up to `third_version`.
+    fn with_third_at(third_version: u16) -> Self {
+        let mut rig = Self::new();
+        rig.rebalancer = Rebalancer::new(RebalancerRules::default())
+            .with_upkeep(Some(Upkeep::new(FORGET_MS, 1 << 10)));
+        for (number, max) in (1..).zip([COMMANDS_VERSION, COMMANDS_VERSION, third_version]) {
+            rig.assert_applied(Command::MemberJoin(MemberJoin {
+                versions: VersionRange { min: 1, max },
+                ..join_request(number, number)
+            }));
+            rig.come_up(number, number);
+        }
+        rig.wait(0);
+        rig
+    }
+
+    /// Lets the leader see the present state, and act on it again after `ms`.
+    fn wait(&mut self, ms: u64) {
+        self.step();
+        self.now = self.now.add_ms(ms);
+        (0..COMMANDS_VERSION).for_each(|_| _ = self.step());
+    }
+
+    fn is_member(&self, number: u128) -> bool {
+        let view = self.state.view();
+        view.members().is_present(incarnation(number, number))
+    }
+
+    fn directory_bytes_max(&self) -> u64 {
+        self.state.view().directory().unwrap().stats().bytes_max
+    }
+}
+
+#[test]
+fn a_vanished_member_stops_counting_and_is_forgotten_later() {
+    let mut rig = Rig::with_third_at(BRANCHES_SINCE - 1);
+    let sharing = Sharing::Alone("default".to_owned());
+    rig.assert_applied(Command::ServiceSet(ServiceSet {
+        service: "default".to_owned(),
+        sharing: sharing.clone(),
+        secret: Secret::from_bytes([1; 32]),
+    }));
+    rig.mark_down(3, 3);
+    rig.assert_applied(Command::Purge {
+        sharing: sharing.clone(),
+        generation: 0,
+    });
+    let counted = |rig: &Rig| {
+        let view = rig.state.view();
+        let awaited = view.services().keyring(&sharing).unwrap().waiting_for(1);
+        (view.quota_parts(), awaited.count(), view.version())
+    };
+    rig.wait(GRACE_MS - 1);
+    assert_eq!(counted(&rig), (3, 3, BRANCHES_SINCE - 1));
+    rig.wait(1);
+    assert_eq!(counted(&rig), (2, 2, COMMANDS_VERSION));
+    rig.wait(FORGET_MS - GRACE_MS - 1);
+    assert!(rig.is_member(3));
+    rig.wait(1);
+    assert!(!rig.is_member(3));
+    rig.assert_applied(Command::MemberJoin(MemberJoin {
+        versions: VersionRange {
+            min: 1,
+            max: COMMANDS_VERSION,
+        },
+        ..join_request(3, 4)
+    }));
+    let missed = rig.state.view().missed_deletions(node(3)).unwrap().blocks();
+    assert_eq!(missed, None, "any block on its disk may have been deleted");
+}
+
+#[test]
+fn a_member_whose_disk_has_the_only_copy_is_not_forgotten() {
+    for has_log in [true, false] {
+        let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+        let log = has_log.then_some(EntryLogState {
+            id: BootId::from_u128(9),
+            is_failing: false,
+        });
+        rig.assert_applied(Command::entry_log_set(incarnation(3, 3), log));
+        let view = rig.state.view();
+        let mut slots = view.slots().iter();
+        let (slot, record) = slots.find(|(_, it)| it.targets[0] == node(3)).unwrap();
+        rig.assert_applied(Command::SlotClaim(SlotClaim {
+            slot,
+            epoch: record.ownership.epoch,
+            member: incarnation(3, 3),
+        }));
+        rig.mark_down(3, 3);
+        rig.wait(FORGET_MS);
+        assert_eq!(rig.is_member(3), has_log);
+    }
+}
+
+#[test]
+fn the_directory_limit_follows_the_members_and_the_setting_also_in_snapshots() {
+    let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+    assert_eq!(rig.directory_bytes_max(), (3 << 30) / 4_096);
+    rig.mark_down(3, 3);
+    rig.wait(FORGET_MS);
+    assert_eq!(rig.directory_bytes_max(), (2 << 30) / 4_096);
+    rig.rebalancer.upkeep = Some(Upkeep::new(FORGET_MS, 1 << 30));
+    rig.wait(0);
+    assert_eq!(rig.directory_bytes_max(), 1 << 30);
+    let (mut freeze, mut rebuild) = (rig.state.freeze().unwrap(), Rebuild::new());
+    while let Some(chunk) = freeze.next_chunk() {
+        rebuild.push(&chunk).unwrap();
+    }
+    rig.state = rebuild.finish().unwrap();
+    assert_eq!(rig.directory_bytes_max(), 1 << 30);
+}

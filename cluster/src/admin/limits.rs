@@ -1,0 +1,85 @@
+//! The limits that a growing cluster can reach, and how much of each is used.
+
+use ultrakv_cluster_protocol::directory::INCARNATIONS_MAX;
+use ultrakv_cluster_protocol::metadata::MEMBERS_MAX;
+
+use crate::handle::ClusterHandle;
+use crate::membership::ReconcilerShared;
+
+/// The name of the directory's limit in bytes.
+pub(crate) const DIRECTORY_BYTES: &str = "directory_bytes";
+
+/// One limit of a cluster, or of this member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Limit {
+    /// The limit's name in metrics and messages.
+    pub name: &'static str,
+    /// The amount in use.
+    pub used: u64,
+    /// The greatest amount.
+    pub max: u64,
+    /// What happens at the limit.
+    pub effect: &'static str,
+    /// What an operator can do about it.
+    pub advice: &'static str,
+}
+
+impl Limit {
+    /// Whether nine tenths of the limit are used.
+    #[must_use]
+    pub const fn is_near(&self) -> bool {
+        self.used >= self.max - self.max / 10
+    }
+}
+
+impl ReconcilerShared {
+    pub(crate) fn limits(&self) -> Vec<Limit> {
+        let view = self.consensus.view();
+        let (Some(transports), Some(directory)) = (&self.transports, view.directory()) else {
+            return Vec::new();
+        };
+        let wide = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
+        let connections = |name, (used, max)| Limit {
+            name,
+            used: wide(used),
+            max: wide(max),
+            effect: "further connections of other nodes are refused",
+            advice: "split the cluster",
+        };
+        let stats = directory.stats();
+        vec![
+            Limit {
+                name: DIRECTORY_BYTES,
+                used: stats.charged_bytes,
+                max: stats.bytes_max,
+                effect: "the directory lists no further blocks, so other nodes miss them",
+                advice: "raise cluster.directory_bytes_max on every node, restarting one at a time",
+            },
+            Limit {
+                name: "directory_shards",
+                used: stats.lives,
+                max: wide(INCARNATIONS_MAX),
+                effect: "the directory lists no blocks of further nodes, disk tiers and GPUs",
+                advice: "remove members that are down with `ultrakv node forget`, or split the cluster",
+            },
+            Limit {
+                name: "members",
+                used: wide(view.members().present().count()),
+                max: wide(MEMBERS_MAX),
+                effect: "no further node can join",
+                advice: "remove members that are down with `ultrakv node forget`, or lower cluster.forget_after",
+            },
+            connections("quic_connections", transports.quic.inbound_connections()),
+            connections("tcp_connections", transports.bulk.inbound_connections()),
+        ]
+    }
+}
+
+impl ClusterHandle {
+    /// The limits that a growing cluster can reach; none on a standalone node.
+    #[must_use]
+    pub fn limits(&self) -> Vec<Limit> {
+        self.inner.reconciler.limits()
+    }
+}

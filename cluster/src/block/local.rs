@@ -1,0 +1,111 @@
+//! Stores blocks on this node, and has the directory list those that readers could not find otherwise.
+
+use std::sync::Arc;
+
+use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_actors::{
+    BlockPut, BlockWatcher as _, CacheHandle, Domain, PutError, RequestError, Stored,
+};
+use ultrakv_cache::BlockAddress;
+use ultrakv_cluster_protocol::directory::RecordLocation;
+use ultrakv_wire::NodeId;
+
+use super::environment::{DirectorySource, RecordSink};
+use super::feed::{BlockReports, HOST_SHARD};
+use super::router::BlockParts;
+
+/// What a write needs of the directory for its first block. Any block that other nodes list is listed too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Listing {
+    /// Readers find the block through an earlier one of its chain.
+    Optional,
+    Required,
+    /// The write also waits until the record is committed.
+    Committed,
+}
+
+/// Writes blocks to this node.
+#[derive(Clone)]
+pub(super) struct LocalWriter {
+    me: NodeId,
+    cache: CacheHandle,
+    clock: Clock,
+    reports: Arc<BlockReports>,
+    directory: DirectorySource,
+    sink: Arc<dyn RecordSink>,
+}
+
+impl LocalWriter {
+    pub(super) fn new(parts: &BlockParts) -> Self {
+        Self {
+            me: parts.me,
+            cache: parts.cache.clone(),
+            clock: parts.clock.clone(),
+            reports: Arc::clone(&parts.reports),
+            directory: Arc::clone(&parts.directory),
+            sink: Arc::clone(&parts.sink),
+        }
+    }
+
+    pub(super) async fn put(
+        &self,
+        domain: &Domain,
+        put: BlockPut,
+        listing: Listing,
+        deadline: Deadline,
+    ) -> Result<Stored, PutError> {
+        let address = put.address;
+        let is_listed = self.reports.listed.is_sparse()
+            && (listing != Listing::Optional
+                || !(self.directory)()
+                    .holders(RecordLocation::of(&address))
+                    .is_empty());
+        let store = self.cache.put(domain, put, deadline);
+        let listed = is_listed.then_some(&address);
+        let stored = self.listing(listed, store, deadline).await?;
+        if listing == Listing::Committed && stored != Stored::NotAdmitted {
+            self.committed(&address, deadline).await?;
+        }
+        Ok(stored)
+    }
+
+    /// Awaits `store`, and has the block at `address` listed if this node then holds it.
+    pub(super) async fn listing<T>(
+        &self,
+        address: Option<&BlockAddress>,
+        store: impl Future<Output = T>,
+        deadline: Deadline,
+    ) -> T {
+        let listed = &self.reports.listed;
+        let address = address.filter(|_| listed.is_sparse());
+        let _mark = address.map(|address| listed.mark(&address.key));
+        let stored = store.await;
+        // A block that was here already did not appear again.
+        if let Some(address) = address.filter(|address| !listed.contains(&address.key))
+            && self.cache.are_resident(&[*address], deadline).await == Ok(vec![true])
+            && let Ok(Some((block, _))) = self.cache.describe(address.key, deadline).await
+        {
+            self.reports
+                .listed(HOST_SHARD, &block.key, block.slot, block.codec);
+        }
+        stored
+    }
+
+    /// Waits until this node's directory lists a block at one of this node's shards, which means that its record is committed.
+    async fn committed(
+        &self,
+        address: &BlockAddress,
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        let _waiter = self.reports.expedite();
+        let mut applied = self.sink.applied();
+        let listed = applied.wait_for(|_| {
+            let holders = (self.directory)().holders(RecordLocation::of(address));
+            let mut here = holders.iter().filter(|holder| holder.node() == self.me);
+            here.any(|holder| self.reports.is_present(holder.life.boot))
+        });
+        let listed = tokio::time::timeout(self.clock.remaining(deadline), listed).await;
+        let is_listed = listed.is_ok_and(|listed| listed.is_ok());
+        is_listed.then_some(()).ok_or(RequestError::Deadline)
+    }
+}
