@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::{ChangeMembers, ServerState};
+use ultrakv_cluster_protocol::metadata::{BRANCHES_SINCE, MemberState};
 
 use super::handle::{Consensus, Inner};
 use super::timing::micros;
 use super::types::{Addresses, RaftId};
-use super::voters::{self, LeaderView, MemberView, Step};
+use super::voters::{self, LeaderView, MemberView, Step, VOTERS_KEPT};
 use super::watchdog::{Observation, Watchdog};
 
 /// Timeout after which a membership change is re-evaluated. The change may still complete.
@@ -205,16 +206,41 @@ impl Consensus {
             }
         });
         let view = self.view();
-        let wanted = view.members().present().map(|(node, record)| RaftId {
-            node,
-            disk: record.disk,
-        });
-        LeaderView {
+        let mut leader_view = LeaderView {
             me: self.inner.id,
             configs: membership.get_joint_config().clone(),
             known: known.collect(),
-            wanted: wanted.collect(),
+            ..LeaderView::default()
+        };
+        for (node, record) in view.members().present() {
+            let disk = record.disk;
+            let id = RaftId { node, disk };
+            leader_view.wanted.insert(id);
+            leader_view.zones.insert(id, record.zone.clone());
+            if record.state == MemberState::Draining {
+                leader_view.leaving.insert(id);
+            }
         }
+        leader_view
+    }
+
+    /// Whether this member, which is draining, has a vote that the leader is yet to hand to the members that stay.
+    #[must_use]
+    pub fn awaits_vote_handover(&self) -> bool {
+        let (view, status) = (self.view(), self.status());
+        let metrics = self.inner.raft.metrics();
+        let changed_at = *metrics.borrow().membership_config.log_id();
+        let is_changing =
+            status.is_joint || changed_at.is_some_and(|at| at.index > status.applied_index);
+        let is_learner_up = |id: &RaftId| {
+            let record = view.members().get(id.node);
+            record.is_some_and(|record| record.state == MemberState::Up)
+        };
+        let is_dispensable =
+            status.voters.len() > VOTERS_KEPT || status.learners.iter().any(is_learner_up);
+        // A leader of an earlier release hands over no vote.
+        view.version() >= BRANCHES_SINCE
+            && (is_changing || status.has_voter(self.node()) && is_dispensable)
     }
 }
 

@@ -7,15 +7,20 @@
 //! changes.
 //!
 //! Voters are added in pairs when adding one would make the number even. A joint configuration adds both at once.
+//!
+//! # Which
+//! Voters are spread over the zones, so that with three zones none has a majority. A member that is stopping or being drained
+//! hands its vote to a learner. If there is none, it gives the vote up as long as three voters remain: with fewer, a cluster that
+//! was stopped node by node could only be started again by particular nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::types::RaftId;
 
 /// The maximum number of Raft voters.
 pub(super) const VOTERS_MAX: usize = 5;
-/// A dead voter is dropped without a replacement only when this many others remain.
-const VOTERS_KEPT: usize = 3;
+/// A dead or leaving voter is dropped without a replacement only when this many others remain.
+pub(super) const VOTERS_KEPT: usize = 3;
 
 /// A member as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +43,37 @@ pub(super) struct LeaderView {
     pub(super) known: Vec<MemberView>,
     /// The target membership: members that have not left, with their current disks.
     pub(super) wanted: BTreeSet<RaftId>,
+    /// The members that are stopping or being drained.
+    pub(super) leaving: BTreeSet<RaftId>,
+    pub(super) zones: BTreeMap<RaftId, String>,
+}
+
+impl LeaderView {
+    /// How many of `voters` are in a member's zone.
+    fn voters_beside(&self, id: &RaftId, voters: &BTreeSet<RaftId>) -> usize {
+        let is_beside = |voter: &&RaftId| self.zones.get(voter) == self.zones.get(id);
+        voters.iter().filter(is_beside).count()
+    }
+
+    /// Moves up to `count` learners from `ready` to `voters`, each from the zone that has the fewest voters.
+    fn promote(&self, count: usize, ready: &mut BTreeSet<RaftId>, voters: &mut BTreeSet<RaftId>) {
+        for _ in 0..count {
+            let best = ready.iter().min_by_key(|id| self.voters_beside(id, voters));
+            voters.extend(best.copied().and_then(|id| ready.take(&id)));
+        }
+    }
+
+    /// A voter of the zone that has the most, other than the leader.
+    fn most_redundant(&self, voters: &BTreeSet<RaftId>) -> Option<RaftId> {
+        let others = voters.iter().copied().filter(|id| *id != self.me);
+        others.max_by_key(|id| self.voters_beside(id, voters))
+    }
+
+    /// Whether a majority of these members could commit a change that makes them the voters.
+    fn has_majority(&self, voters: &BTreeSet<RaftId>) -> bool {
+        let is_ready = |member: &&MemberView| member.is_caught_up && voters.contains(&member.id);
+        2 * self.known.iter().filter(is_ready).count() > voters.len()
+    }
 }
 
 /// One change to the set of voters or learners.
@@ -77,21 +113,20 @@ fn better_voters(view: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSe
             .iter()
             .any(|member| member.id == *id && member.is_dead)
     };
-    let mut ready: Vec<RaftId> = view
+    let mut ready: BTreeSet<RaftId> = view
         .known
         .iter()
         .filter(|member| member.is_caught_up && !member.is_dead)
         .map(|member| member.id)
-        .filter(|id| view.wanted.contains(id) && !voters.contains(id))
-        .rev()
+        .filter(|id| view.wanted.contains(id) && !voters.contains(id) && !view.leaving.contains(id))
         .collect();
     // A voter that left or lost its disk never returns, and only makes a quorum harder to reach.
-    let departed: BTreeSet<RaftId> = voters.difference(&view.wanted).copied().collect();
-    let mut next: BTreeSet<RaftId> = voters.difference(&departed).copied().collect();
+    let mut next: BTreeSet<RaftId> = voters.intersection(&view.wanted).copied().collect();
+    let departed = voters.len() - next.len();
     let target = odd_voter_count(view.wanted.len());
-    next.extend(ready.split_off(ready.len() - departed.len().min(ready.len())));
+    view.promote(departed, &mut ready, &mut next);
     // Replace one dead voter at a time with a caught-up learner, or drop it if enough voters remain.
-    if departed.is_empty()
+    if departed == 0
         && let Some(dead) = next
             .iter()
             .copied()
@@ -99,20 +134,56 @@ fn better_voters(view: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSe
         && (!ready.is_empty() || next.len() > VOTERS_KEPT.max(target))
     {
         next.remove(&dead);
-        next.extend(ready.pop());
+        view.promote(1, &mut ready, &mut next);
     }
     if next.len() < target {
         let missing = target - next.len();
         let pair = odd_voter_count(next.len() + ready.len()).saturating_sub(next.len());
-        next.extend(ready.split_off(ready.len() - missing.min(pair).min(ready.len())));
+        view.promote(missing.min(pair), &mut ready, &mut next);
     }
     while next.len() > target {
         let dead = next.iter().copied().find(|id| is_dead(id));
-        let other = next.iter().copied().rev().find(|id| *id != view.me);
-        let Some(id) = dead.or(other) else { break };
+        let Some(id) = dead.or_else(|| view.most_redundant(&next)) else {
+            break;
+        };
         next.remove(&id);
     }
-    (!next.is_empty() && next != *voters).then_some(next)
+    if next == *voters {
+        next = without_leaving(view, voters, ready.clone())
+            .or_else(|| more_spread(view, voters, ready))
+            .filter(|next| view.has_majority(next))?;
+    }
+    (!next.is_empty()).then_some(next)
+}
+
+/// Returns the voters after the leaving ones have handed over their votes, if any can.
+fn without_leaving(
+    view: &LeaderView,
+    voters: &BTreeSet<RaftId>,
+    mut ready: BTreeSet<RaftId>,
+) -> Option<BTreeSet<RaftId>> {
+    let mut next = voters.clone();
+    for id in voters.intersection(&view.leaving) {
+        if !ready.is_empty() || next.len() > VOTERS_KEPT {
+            next.remove(id);
+            view.promote(1, &mut ready, &mut next);
+        }
+    }
+    (next != *voters).then_some(next)
+}
+
+/// Returns the voters with one of them replaced by a learner from a zone that has at least two voters fewer, if there is one.
+fn more_spread(
+    view: &LeaderView,
+    voters: &BTreeSet<RaftId>,
+    mut ready: BTreeSet<RaftId>,
+) -> Option<BTreeSet<RaftId>> {
+    let redundant = view.most_redundant(voters)?;
+    let most = view.voters_beside(&redundant, voters);
+    ready.retain(|id| view.voters_beside(id, voters) + 2 <= most);
+    let mut next = voters.clone();
+    view.promote(1, &mut ready, &mut next);
+    (next != *voters && next.remove(&redundant)).then_some(next)
 }
 
 /// The largest odd number of voters that `members` members allow.

@@ -384,8 +384,8 @@ impl ClusterHandle {
         self.remove_member(node, deadline).await
     }
 
-    /// Hands this node's slots to other members before it stops. Returns once it neither owns nor follows any slot, or at the
-    /// deadline. The node stays a member.
+    /// Hands this node's slots and its vote to other members before it stops. Returns once they have them, or at the deadline. The
+    /// node stays a member.
     pub async fn step_aside(&self, deadline: Deadline) -> SteppedAside {
         let reconciler = &self.inner.reconciler;
         reconciler.stepping_aside.send_replace(true);
@@ -411,7 +411,8 @@ impl ClusterHandle {
             let left = reconciler.clock.remaining(deadline);
             // Also wait for slots without an in-sync follower, since their targets are copying them. If all members are stopping,
             // none waits.
-            let is_done = is_marked && kept + following == 0 || !self.has_successor();
+            let is_free = kept + following == 0 && !reconciler.consensus.awaits_vote_handover();
+            let is_done = is_marked && is_free || !self.has_successor();
             if is_done || left.is_zero() {
                 return SteppedAside {
                     handed_over: before.saturating_sub(kept),

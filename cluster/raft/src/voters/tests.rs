@@ -22,7 +22,58 @@ fn leader_view(members: u64, voters: u64) -> LeaderView {
         configs: vec![ids(1..=voters)],
         known: ids(1..=members).into_iter().map(healthy_member).collect(),
         wanted: ids(1..=members),
+        ..LeaderView::default()
     }
+}
+
+/// Applies changes of voters until there is none, and returns the voters.
+fn settled(view: &mut LeaderView) -> BTreeSet<RaftId> {
+    for _ in 0..10 {
+        match next(view) {
+            Some(Step::SetVoters(voters)) => view.configs = vec![voters],
+            _ => return view.configs[0].clone(),
+        }
+    }
+    panic!("the voters never settle");
+}
+
+#[test]
+fn none_of_three_zones_has_a_majority_of_the_voters() {
+    for (zones, first_voters) in [
+        ("aaabbcc", 5),
+        ("aaaaabbc", 5),
+        ("aaaaabbc", 1),
+        ("aabc", 3),
+    ] {
+        let mut view = leader_view(u64::try_from(zones.len()).unwrap(), first_voters);
+        let labels = zones.chars().map(String::from);
+        view.zones = view.wanted.iter().copied().zip(labels).collect();
+        let voters = settled(&mut view);
+        assert_eq!(voters.len(), odd_voter_count(zones.len()));
+        for voter in &voters {
+            assert!(2 * view.voters_beside(voter, &voters) < voters.len());
+        }
+    }
+}
+
+#[test]
+fn leaving_members_hand_over_their_votes_while_three_voters_remain() {
+    let after = |members, voters, leaving| {
+        let mut view = leader_view(members, voters);
+        view.leaving = ids(1..=leaving);
+        settled(&mut view)
+    };
+    assert_eq!(after(7, 5, 3), ids(4..=7));
+    assert_eq!(after(7, 5, 5), ids(5..=7));
+    assert_eq!(after(3, 3, 2), ids(1..=3));
+    assert_eq!(after(2, 1, 1), ids([2]));
+    let mut two_dead = leader_view(5, 5);
+    two_dead.leaving = ids([1]);
+    (
+        two_dead.known[3].is_caught_up,
+        two_dead.known[4].is_caught_up,
+    ) = (false, false);
+    assert_eq!(next(&two_dead), None, "two of four could commit nothing");
 }
 
 #[test]
@@ -117,6 +168,7 @@ proptest! {
             configs: vec![ids(voters.iter().copied())],
             known: Vec::new(),
             wanted,
+            ..LeaderView::default()
         };
         for number in 1..9_u64 {
             let id = RaftId::from(number);
