@@ -1,4 +1,5 @@
 # vLLM beside the Helm release `ultrakv` with gpu.shared=true; see docs/deployment.md, "Beside engines on GPUs".
+# The secret vllm-ultrakv holds a token from the nodes' token file: one from `ultrakv token create` needs a majority of the nodes.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

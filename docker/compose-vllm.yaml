@@ -3,6 +3,7 @@
 #   VLLM_IMAGE=... VLLM_TOKEN_FILE=... docker compose -f docker/compose.yaml -f docker/compose-vllm.yaml up -d --build
 #
 # VLLM_IMAGE is vLLM's image with UltraKV's Python package installed, and VLLM_TOKEN_FILE holds a token that can write.
+# Take that from docker/tokens: one from `ultrakv token create` stops working when the cluster has no majority.
 services:
   node-1:
     # CUDA IPC needs one IPC namespace and one PID namespace.

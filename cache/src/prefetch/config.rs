@@ -3,7 +3,7 @@
 /// Read-ahead may use the in-flight limit divided by this, because a waiting request comes first.
 const READ_AHEAD_SHARE: u64 = 2;
 
-/// Prefetches for sessions may use the in-flight limit divided by this, so that a wrong guess never delays other fetches by much.
+/// Prefetches for sessions may use the in-flight limit divided by this, so that they never delay other fetches by much.
 const SESSION_SHARE: u64 = 5;
 
 /// Limits of a prefetcher, and which of its sources (arrival, read-ahead, session) are on.

@@ -82,10 +82,10 @@ class Cluster:
     """Nodes of one cluster on loopback, with these settings beside their addresses; gone when the `with` block ends.
 
     `headers` open their admin doors, where the settings close them. Blocks travel as fast as loopback does, or `link_bytes` a second to
-    each node and from it. `overrides` replaces sections of the settings, by node number.
+    each node and from it. `overrides` replaces sections of the settings, by node number. The nodes take the `zones` in turn.
     """
 
-    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None):
+    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None):
         self.headers = headers
         self.folder = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         folder = pathlib.Path(self.folder.name)
@@ -101,6 +101,8 @@ class Cluster:
             if link_bytes:
                 self.links.append(Link(bulk, link_bytes))
                 lanes["bulk_advertise"] = f"127.0.0.1:{self.links[-1].port}"
+            if zones:
+                lanes["zone"] = zones[number % len(zones)]
             config = {**settings, **(overrides or {}).get(number, {}), "cluster": {**settings.get("cluster", {}), **lanes}}
             way = ["--found"] if seed is None else ["--join", seed]
             seed = seed or f"127.0.0.1:{control}"
