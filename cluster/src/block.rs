@@ -25,6 +25,7 @@ mod feed;
 mod fetch;
 mod hedge;
 mod hold;
+mod holders;
 mod listed;
 mod loads;
 mod local;

@@ -1,5 +1,7 @@
 //! Stores the new blocks of a chain on the nodes that were chosen for them, behind a copy of the chain's head.
 
+mod head;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +15,12 @@ use ultrakv_cache::{BlockAddress, Pin, PutRefusal};
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 
-use super::fetch::WantedBlock;
 use super::loads::Load;
 use super::local::Listing;
 use super::message::Code;
 use super::router::Inner;
 use super::serve::code_of;
-use super::survey::{HOLDER_TIMEOUT, PROBE_TIMEOUT, Survey};
+use super::survey::{PROBE_TIMEOUT, Survey};
 use super::telemetry;
 use super::write::count_offered;
 
@@ -193,111 +194,6 @@ impl Branch {
             let next = ranked.iter().position(is_apart).unwrap_or(0);
             self.nodes.push(ranked.remove(next));
         }
-    }
-
-    /// Copies to a node the blocks in the branch's range of depths that it lacks before the last block of `chain`. Returns whether it then
-    /// has them all.
-    async fn copy_head(
-        &self,
-        node: NodeId,
-        chain: &[BlockAddress],
-        survey: &mut Survey,
-        deadline: Deadline,
-    ) -> bool {
-        let (router, first) = (&self.router, chain.len() - 1);
-        let mut holders: Vec<NodeId> = survey.parent_holders(first).collect();
-        holders.sort_by_key(|holder| router.is_slow(*holder));
-        if node != router.parts.me && !holders.contains(&node) {
-            let probes = vec![(node, self.span.start..first, HOLDER_TIMEOUT)];
-            router
-                .send_probes(&self.domain, chain, survey, probes, deadline)
-                .await;
-        }
-        // Only leaves are evicted, so a node that holds a block also holds all blocks before it.
-        let held = (self.span.start..first).rev().find(|depth| {
-            router.read_directory(survey, chain, *depth);
-            survey.holds(node, *depth)
-        });
-        let (mut depth, mut count) = (held.map_or(self.span.start, |depth| depth + 1), 1);
-        while let Some(addresses @ [_, ..]) = chain.get(depth..first.min(depth + count)) {
-            let Some(run) = self
-                .read(chain, depth..depth + addresses.len(), &holders, deadline)
-                .await
-            else {
-                return false;
-            };
-            if !self
-                .write(node, &run, Listing::Optional, deadline)
-                .await
-                .iter()
-                .all(Code::is_stored)
-            {
-                return false;
-            }
-            telemetry::count(
-                telemetry::HEADS_COPIED,
-                u64::try_from(run.len()).unwrap_or(0),
-            );
-            let options = &router.parts.options;
-            let largest = run
-                .iter()
-                .map(|put| put.header.payload_bytes)
-                .max()
-                .unwrap_or(1);
-            let fitting =
-                usize::try_from(options.frame_bytes_max / largest.max(1)).unwrap_or(usize::MAX);
-            (depth, count) = (
-                depth + run.len(),
-                fitting.min(options.frame_blocks_max).max(1),
-            );
-        }
-        true
-    }
-
-    /// Reads the chain's blocks at these depths, locally or from other nodes, as writes; `None` if one is missing.
-    async fn read(
-        &self,
-        chain: &[BlockAddress],
-        depths: Range<usize>,
-        holders: &[NodeId],
-        deadline: Deadline,
-    ) -> Option<Vec<BlockPut>> {
-        let (router, addresses) = (&self.router, chain.get(depths.clone())?);
-        let here = router
-            .parts
-            .cache
-            .peek(&self.domain, addresses, deadline)
-            .await
-            .ok()?;
-        let missing = addresses
-            .iter()
-            .zip(&here)
-            .filter(|(_, block)| block.is_none());
-        let wants = missing.map(|(address, _)| router.want(address, holders.iter().copied()));
-        let wants: Vec<WantedBlock> = wants.collect();
-        let mut fetched = router
-            .fetcher
-            .fetch(&self.domain, &wants, deadline)
-            .await
-            .into_iter();
-        let puts = depths
-            .zip(addresses)
-            .zip(here)
-            .map(|((depth, address), block)| {
-                let block = block.or_else(|| fetched.next()?)?;
-                Some(BlockPut {
-                    address: *address,
-                    parent: depth
-                        .checked_sub(1)
-                        .and_then(|parent| Some(chain.get(parent)?.key)),
-                    depth: u32::try_from(depth).unwrap_or(u32::MAX),
-                    header: block.header,
-                    payload: block.payload,
-                    pin: Pin::None,
-                    ttl_ms: block.ttl_ms,
-                })
-            });
-        puts.collect()
     }
 
     /// Notifies the owner of the first block's slot of the chosen node, concurrently with the transfer.

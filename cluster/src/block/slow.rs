@@ -5,29 +5,49 @@ use std::collections::BTreeMap;
 use ultrakv_actors::clock::Now;
 use ultrakv_wire::NodeId;
 
+/// A response that takes this long is late.
+const LATE_MS: u64 = 225;
+/// So is one that takes this long, if it follows another such within `REPEAT_MS`.
+const SLUGGISH_MS: u64 = 100;
+const REPEAT_MS: u64 = 1_000;
 /// How long a peer is avoided after its second late response. Each further one doubles it. One alone may be a pause of this node.
 const AVOID_MS: u64 = 2_000;
 const DOUBLINGS_MAX: u32 = 3;
-/// A late response is forgotten after this long without another.
+/// A peer is forgotten after this long without a sluggish response.
 const FORGET_MS: u64 = 30_000;
 
-/// For each peer, the number of its late responses and the time of the last.
 #[derive(Debug, Default)]
-pub(super) struct SlowPeers(BTreeMap<NodeId, (u32, Now)>);
+struct Peer {
+    late_responses: u32,
+    late_at: Now,
+    sluggish_at: Option<Now>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct SlowPeers(BTreeMap<NodeId, Peer>);
 
 impl SlowPeers {
-    /// Records that the response to a request that was `sent` then was late. Requests that waited together count once.
+    /// Records the end of a request that was `sent` then. Requests that waited together count once.
     pub(super) fn record(&mut self, node: NodeId, sent: Now, now: Now) {
-        self.0.retain(|_, (_, at)| now.since_ms(*at) < FORGET_MS);
-        let (count, at) = self.0.entry(node).or_insert((1, now));
-        if *at <= sent {
-            (*count, *at) = (count.saturating_add(1), now);
+        if now.since_ms(sent) < SLUGGISH_MS {
+            return;
+        }
+        let is_recent = |at| now.since_ms(at) < FORGET_MS;
+        self.0
+            .retain(|_, peer| peer.sluggish_at.is_some_and(is_recent));
+        let peer = self.0.entry(node).or_default();
+        let before = peer.sluggish_at.replace(now);
+        let is_repeated = before.is_some_and(|at| at <= sent && sent.since_ms(at) < REPEAT_MS);
+        if peer.late_at <= sent && (is_repeated || now.since_ms(sent) >= LATE_MS) {
+            (peer.late_responses, peer.late_at) = (peer.late_responses.saturating_add(1), now);
         }
     }
 
     pub(super) fn contains(&self, node: NodeId, now: Now) -> bool {
-        self.0.get(&node).is_some_and(|(count, at)| {
-            *count > 1 && now.since_ms(*at) < AVOID_MS << (count - 2).min(DOUBLINGS_MAX)
+        self.0.get(&node).is_some_and(|peer| {
+            let doublings = peer.late_responses.checked_sub(2);
+            doublings
+                .is_some_and(|it| now.since_ms(peer.late_at) < AVOID_MS << it.min(DOUBLINGS_MAX))
         })
     }
 }
@@ -51,5 +71,16 @@ mod tests {
         now = now.add_ms(FORGET_MS);
         slow.record(node, now, now.add_ms(250));
         assert!(!slow.contains(node, now.add_ms(250)));
+    }
+
+    #[test]
+    fn sluggish_responses_are_late_only_if_they_follow_each_other() {
+        for (period_ms, is_avoided) in [(400, true), (2_000, false)] {
+            let (mut slow, node) = (SlowPeers::default(), NodeId::from_u128(1));
+            for sent in [0, period_ms, 2 * period_ms] {
+                slow.record(node, Now(sent), Now(sent + 150));
+            }
+            assert_eq!(slow.contains(node, Now(2 * period_ms + 150)), is_avoided);
+        }
     }
 }

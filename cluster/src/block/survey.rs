@@ -14,7 +14,6 @@ use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, RequestError};
 use ultrakv_cache::BlockAddress;
-use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_cluster_transport::peer::PeerError;
 use ultrakv_wire::NodeId;
 
@@ -24,8 +23,6 @@ use super::router::Inner;
 /// The timeout of a probe, which asks a peer which blocks it holds, if the peer is not known to hold any. By then the directory
 /// lists what the probe would have found.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A response that takes this long is late; see [`super::slow`].
-const LATE: Duration = Duration::from_millis(225);
 /// The timeout of a probe of a holder, without whose response its blocks are missed.
 pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Blocks that a probe of a peer covers before the first missing one, to find evicted ones, and at least also after it.
@@ -35,8 +32,6 @@ const ROUND_BLOCKS_MAX: usize = 8 * NAMES_MAX;
 /// Most rounds of probes when locating a chain's blocks: enough to follow a chain of the greatest length of which the directory lists no
 /// block.
 const ROUNDS_MAX: usize = 96;
-/// Up to this many holders of a listed block are all probed. More share a head, behind which each lists its own branches.
-const FEW_HOLDERS: usize = 3;
 
 /// Why a probe has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,71 +187,6 @@ impl Inner {
                 .await;
         }
         survey
-    }
-
-    /// The depth of a chain's deepest listed block that has available holders, and those in the order in which they reported it.
-    pub(super) fn deepest_listed(&self, chain: &[BlockAddress]) -> Option<(usize, Vec<NodeId>)> {
-        if self.is_alone() {
-            return None;
-        }
-        let directory = (self.parts.directory)();
-        chain.iter().enumerate().rev().find_map(|(depth, address)| {
-            let holders = directory.holders(RecordLocation::of(address));
-            // This node's own records may not be committed yet.
-            let is_here = self.parts.reports.listed.contains(&address.key);
-            let listed = holders.iter().map(|holder| holder.node());
-            let mut nodes = Vec::new();
-            for node in listed.chain(is_here.then_some(self.parts.me)) {
-                if !nodes.contains(&node) && self.is_available(node) {
-                    nodes.push(node);
-                }
-            }
-            (!nodes.is_empty()).then_some((depth, nodes))
-        })
-    }
-
-    /// The peers to ask for the blocks near the end of `chain`.
-    pub(super) fn sampled_holders(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
-        let holders = self.deepest_listed(chain).map(|(_, holders)| holders);
-        self.sample(holders.unwrap_or_default(), chain)
-    }
-
-    /// As [`Self::sampled_holders`], and then those of the part before, if the chain changes its node near its end. A copy of a head
-    /// has no attachments, and the parts of a chain that outgrew its node do not overlap.
-    pub(super) fn holders_near_end(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
-        let Some((depth, last)) = self.deepest_listed(chain) else {
-            return Vec::new();
-        };
-        let mut nodes = self.sample(last.clone(), chain);
-        let mut before = chain.split_at(depth).0;
-        while let Some((earlier, holders)) = self.deepest_listed(before)
-            && depth - before.len() < ROUND_BLOCKS_MAX
-        {
-            if holders.iter().any(|node| !last.contains(node)) {
-                let sampled = self.sample(holders, chain).into_iter();
-                nodes.extend(sampled.filter(|node| !last.contains(node)));
-                break;
-            }
-            before = before.split_at(earlier).0;
-        }
-        nodes
-    }
-
-    /// Chooses the peers to ask among the holders of a listed block of `chain`. Of many, these are the first, which alone may have a
-    /// continuation without a record, and another by the chain's last key unless this node has the head itself.
-    fn sample(&self, mut holders: Vec<NodeId>, chain: &[BlockAddress]) -> Vec<NodeId> {
-        let (me, copies) = (self.parts.me, self.parts.options.copies.max(1));
-        if !holders.iter().all(|node| self.is_slow(*node)) {
-            holders.retain(|node| !self.is_slow(*node));
-        }
-        if holders.len() > FEW_HOLDERS.max(copies) {
-            let later = holders.split_off(copies);
-            let drawn = chain.last().map_or(0, |last| usize::from(last.key.slot()));
-            let drawn = later.get(drawn % later.len());
-            holders.extend(drawn.filter(|_| !holders.contains(&me) && !later.contains(&me)));
-        }
-        holders.retain(|node| *node != me);
-        holders
     }
 
     /// Moves the survey's end to the first missing block from `from` on.
@@ -438,7 +368,7 @@ impl Inner {
             turnover,
         };
         let call = self.writer.act(node, domain.tag, act, blocks, deadline);
-        let (sent, late) = (clock.now(), clock.deadline(LATE));
+        let sent = clock.now();
         let is_valid =
             |it: &ProbeResponse| it.held.0.len() == blocks.len() && it.load.turnover.is_finite();
         let response = match tokio::time::timeout(clock.remaining(deadline), call).await {
@@ -446,9 +376,7 @@ impl Inner {
             Ok(Err(PeerError::Refused { .. })) => Err(ProbeFailure::Refused),
             _ => Err(ProbeFailure::NoResponse),
         };
-        if late.passed(clock.now()) {
-            self.slow.lock().record(node, sent, clock.now());
-        }
+        self.slow.lock().record(node, sent, clock.now());
         let load = response.as_ref().ok().map(|response| response.load);
         let mut loads = loads.lock();
         // Catch up here too, since a node that gets all the writes is never probed by others.

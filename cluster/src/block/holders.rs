@@ -1,0 +1,79 @@
+//! Reads from the directory which nodes to ask for a chain, most of whose blocks have no record.
+
+use ultrakv_cache::BlockAddress;
+use ultrakv_cluster_protocol::directory::RecordLocation;
+use ultrakv_wire::NodeId;
+
+use super::router::Inner;
+
+/// Up to this many holders of a listed block are all probed. More share a head, behind which each lists its own branches.
+const FEW_HOLDERS: usize = 3;
+/// How far before a chain's deepest record a change of its node is looked for.
+const NEAR_BLOCKS: usize = 8_192;
+
+impl Inner {
+    /// The depth of a chain's deepest listed block that has available holders, and those in the order in which they reported it.
+    pub(super) fn deepest_listed(&self, chain: &[BlockAddress]) -> Option<(usize, Vec<NodeId>)> {
+        if self.is_alone() {
+            return None;
+        }
+        let directory = (self.parts.directory)();
+        chain.iter().enumerate().rev().find_map(|(depth, address)| {
+            let holders = directory.holders(RecordLocation::of(address));
+            // This node's own records may not be committed yet.
+            let is_here = self.parts.reports.listed.contains(&address.key);
+            let listed = holders.iter().map(|holder| holder.node());
+            let mut nodes = Vec::new();
+            for node in listed.chain(is_here.then_some(self.parts.me)) {
+                if !nodes.contains(&node) && self.is_available(node) {
+                    nodes.push(node);
+                }
+            }
+            (!nodes.is_empty()).then_some((depth, nodes))
+        })
+    }
+
+    /// The peers to ask for the blocks near the end of `chain`.
+    pub(super) fn sampled_holders(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
+        let holders = self.deepest_listed(chain).map(|(_, holders)| holders);
+        self.sample(holders.unwrap_or_default(), chain)
+    }
+
+    /// As [`Self::sampled_holders`], and then those of the part before, if the chain changes its node near its end. A copy of a head
+    /// has no attachments, and the parts of a chain that outgrew its node do not overlap.
+    pub(super) fn holders_near_end(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
+        let Some((depth, last)) = self.deepest_listed(chain) else {
+            return Vec::new();
+        };
+        let mut nodes = self.sample(last.clone(), chain);
+        let mut before = chain.split_at(depth).0;
+        while let Some((earlier, holders)) = self.deepest_listed(before)
+            && depth - before.len() < NEAR_BLOCKS
+        {
+            if holders.iter().any(|node| !last.contains(node)) {
+                let sampled = self.sample(holders, chain).into_iter();
+                nodes.extend(sampled.filter(|node| !last.contains(node)));
+                break;
+            }
+            before = before.split_at(earlier).0;
+        }
+        nodes
+    }
+
+    /// Chooses the peers to ask among the holders of a listed block of `chain`. Of many, these are the first, which alone may have a
+    /// continuation without a record, and another by the chain's last key unless this node has the head itself.
+    pub(super) fn sample(&self, mut holders: Vec<NodeId>, chain: &[BlockAddress]) -> Vec<NodeId> {
+        let (me, copies) = (self.parts.me, self.parts.options.copies.max(1));
+        if !holders.iter().all(|node| self.is_slow(*node)) {
+            holders.retain(|node| !self.is_slow(*node));
+        }
+        if holders.len() > FEW_HOLDERS.max(copies) {
+            let later = holders.split_off(copies);
+            let drawn = chain.last().map_or(0, |last| usize::from(last.key.slot()));
+            let drawn = later.get(drawn % later.len());
+            holders.extend(drawn.filter(|_| !holders.contains(&me) && !later.contains(&me)));
+        }
+        holders.retain(|node| *node != me);
+        holders
+    }
+}
