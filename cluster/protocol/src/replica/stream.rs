@@ -12,6 +12,7 @@ use super::request::{Delay, SlotResponse};
 use super::target::SlotTarget;
 use super::types::{Record, Seq};
 use crate::Epoch;
+use crate::metadata::COPIES_MAX;
 
 impl Replica {
     /// Runs after every event: commits the writes that all replicas have, releases their responses, makes the proposals that have
@@ -415,11 +416,19 @@ fn without_unwanted(
     let is_removed = |member: &Incarnation| {
         !stay.contains(member) && target.is_dispensable(member.node, has_all)
     };
-    in_sync
+    let mut kept: Vec<Incarnation> = in_sync
         .iter()
         .copied()
         .filter(|it| !is_removed(it))
-        .collect()
+        .collect();
+    // Plans that change faster than a slot moves each leave a replica behind, and Raft refuses a set that is too large.
+    let is_unplanned = |it: &Incarnation| !stay.contains(it) && !target.plan.contains(&it.node);
+    while kept.len() > COPIES_MAX
+        && let Some(surplus) = kept.iter().position(is_unplanned)
+    {
+        kept.remove(surplus);
+    }
+    kept
 }
 
 /// Sends as many writes as fit one message.
@@ -455,4 +464,24 @@ pub(super) fn append<'a>(
             records,
         },
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_wire::BootId;
+
+    use super::*;
+
+    #[test]
+    fn a_full_set_drops_an_unplanned_replica_for_a_joiner() {
+        let member = |number| Incarnation {
+            node: NodeId::from_u128(number),
+            boot: BootId::from_u128(number),
+        };
+        // Node 1 is the owner, 9 joins, and 10 has yet to.
+        let target = SlotTarget::new(&[2, 9, 10].map(NodeId::from_u128).into(), |_| true);
+        let in_sync = (1..=9).map(member).collect();
+        let kept = without_unwanted(in_sync, &target, &[member(9), member(1)], |_| true);
+        assert_eq!(kept, [1, 2, 4, 5, 6, 7, 8, 9].map(member));
+    }
 }
