@@ -1,6 +1,7 @@
 """A cluster of our own on loopback, for scripts that measure what its users see."""
 
 import collections
+import concurrent.futures
 import contextlib
 import json
 import pathlib
@@ -82,21 +83,22 @@ class Cluster:
     """Nodes of one cluster on loopback, with these settings beside their addresses; gone when the `with` block ends.
 
     `headers` open their admin doors, where the settings close them. Blocks travel as fast as loopback does, or `link_bytes` a second to
-    each node and from it. `overrides` replaces sections of the settings, by node number. The nodes take the `zones` in turn.
+    each node and from it. `overrides` replaces sections of the settings, by node number. The nodes take the `zones` in turn. They
+    start one after another, or `together` with each other as seeds.
     """
 
-    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None):
+    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None, together=False):
         self.headers = headers
         self.folder = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         folder = pathlib.Path(self.folder.name)
         certs = [binary, "certs"]
         subprocess.run([*certs, "init", "--out", folder / "ca", "--cluster", "show"], check=True, stdout=subprocess.DEVNULL)
         self.nodes, self.links = [], []
-        seed = None
-        for number in range(count):
+        ports, starts = [free_ports(2) for _ in range(count)], []
+        seeds = ",".join(f"127.0.0.1:{control}" for control, _ in ports[: count if together else 1])
+        for number, (control, bulk) in enumerate(ports):
             home = folder / f"node-{number}"
             subprocess.run([*certs, "node", "--ca", folder / "ca", "--out", home], check=True, stdout=subprocess.DEVNULL)
-            control, bulk = free_ports(2)
             lanes = {"bind": f"127.0.0.1:{control}", "bulk_bind": f"127.0.0.1:{bulk}"}
             if link_bytes:
                 self.links.append(Link(bulk, link_bytes))
@@ -104,13 +106,17 @@ class Cluster:
             if zones:
                 lanes["zone"] = zones[number % len(zones)]
             config = {**settings, **(overrides or {}).get(number, {}), "cluster": {**settings.get("cluster", {}), **lanes}}
-            way = ["--found"] if seed is None else ["--join", seed]
-            seed = seed or f"127.0.0.1:{control}"
-            started = common.Node(binary, json.dumps(config), ["--certs", home, "--data", folder / f"data-{number}", *way])
-            self.nodes.append(started)
+            way = ["--found"] * (number == 0) + ["--join", seeds] * (together or number > 0)
+            starts.append((json.dumps(config), ["--certs", home, "--data", folder / f"data-{number}", *way]))
+        with concurrent.futures.ThreadPoolExecutor(count if together else 1) as pool:
+            self.nodes += pool.map(lambda start: common.Node(binary, *start), starts)
 
     def __enter__(self):
-        self.settle()
+        try:
+            self.settle()
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *_):
