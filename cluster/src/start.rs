@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use ultrakv_actors::{ChildSpec, EntropyError, Node, StartError};
+use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
 use ultrakv_cluster_protocol::metadata::{
-    Addresses, COMMANDS_VERSION, MemberCapacity, MemberJoin, VersionRange,
+    Addresses, COMMANDS_VERSION, MemberCapacity, MemberJoin, VersionRange, slot_shard,
 };
 use ultrakv_cluster_raft::tenure::{TenureCell, TenurePlan, Tenures};
 use ultrakv_cluster_raft::{
@@ -394,6 +395,13 @@ fn entry_host(
             .saturating_mul(FAILOVER_ELECTIONS);
         let failover_ms = u64::try_from(failover.as_millis()).unwrap_or(u64::MAX);
         host.unserved_ms_max = host.unserved_ms_max.max(failover_ms);
+        // Where Raft is given more time, so are replicas. Otherwise they are removed, copied and removed again.
+        let (timing, election_ms) = (
+            &mut host.timing,
+            failover_ms / u64::from(FAILOVER_ELECTIONS),
+        );
+        timing.silence_ms_max = timing.silence_ms_max.max(election_ms);
+        timing.propose_ms = timing.propose_ms.max(election_ms / 4);
     }
     EntryHost::new(host, links)
 }
@@ -550,6 +558,10 @@ fn join_info(
     consensus: &Consensus,
 ) -> MemberJoin {
     let cache = node.cache();
+    let shards = u16::try_from(cache.shards()).unwrap_or(u16::MAX);
+    let is_even = (0..SLOT_COUNT).all(|slot| {
+        slot_shard(slot, shards).map(usize::from) == Some(cache.box_shard(EntryBox(slot)))
+    });
     MemberJoin {
         node: network.me,
         disk: consensus.id().disk,
@@ -562,7 +574,8 @@ fn join_info(
         },
         addresses: network.addresses.clone(),
         capacity: MemberCapacity {
-            shards: u16::try_from(cache.shards()).unwrap_or(u16::MAX),
+            // Others cannot tell which of several weighted shards hosts a slot. A shard that never registers keeps them from guessing.
+            shards: shards.saturating_add(u16::from(!is_even)),
             bytes_max: cache.bytes_max(),
             tokens_max: cache.tokens_max(),
         },

@@ -271,7 +271,7 @@ fn read_trace(path: &Path) -> Result<Vec<Vec<u32>>> {
     Ok(requests)
 }
 
-/// Looks each request up at the node of an engine in turn, loads its hit from the holders, and stores the rest where it is told to.
+/// Looks each request up at the node of an engine in turn, loads its hit from the holders, and stores the rest on the chosen node.
 async fn replay(
     requests: &[Vec<u32>],
     members: &[Member],

@@ -43,7 +43,16 @@ impl Process {
                 self.propose(Arc::new(Command::SlotRestore(claim)), context);
                 continue;
             }
-            match next_step(self.shard, is_listed, &ownership, &target, is_alive) {
+            let step = next_step(self.shard, is_listed, &ownership, &target, is_alive);
+            let planned = self
+                .table
+                .view()
+                .and_then(|view| view.slots().planned_replicas(slot, view.members()));
+            // Not always, so that empty slots are also copied, as under load.
+            if planned.is_some_and(|it| it != ownership.in_sync) && self.rng.below(2) == 0 {
+                self.move_if_empty(slot, context);
+            }
+            match step {
                 Some(Step::Claim) => self.propose(Arc::new(Command::SlotClaim(claim)), context),
                 Some(Step::Event(event)) => self.queue_event(slot, event),
                 None => {}

@@ -498,6 +498,17 @@ impl Process {
         }
     }
 
+    pub(super) fn move_if_empty(&mut self, slot: u16, context: &mut StepContext) {
+        let mut effects = Vec::new();
+        if let Some(HostedReplica { replica, store, .. }) = self.replicas.get_mut(&slot) {
+            let (sleep, now) = (&context.sleep, now_ms(context.now_us));
+            replica.move_if_empty(&mut SuspendingStore { store, sleep }, now, &mut effects);
+        }
+        for effect in effects {
+            self.effect(slot, effect, context);
+        }
+    }
+
     fn effect(&mut self, slot: u16, effect: Effect, context: &mut StepContext) {
         match effect {
             Effect::Answer {

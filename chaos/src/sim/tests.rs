@@ -10,15 +10,15 @@ const PLAN: Plan = Plan {
 
 /// A seed that catches each bug. After a change to the random sequence, `ultrakv-sim bugs --seconds-simulated 30` finds new ones.
 const CAUGHT_BY: [(Bug, u64); 10] = [
-    (Bug::EpochUnchecked, 6),
+    (Bug::EpochUnchecked, 16),
     (Bug::AnswerEarly, 1),
     (Bug::TenureFirst, 1),
     (Bug::BootForgotten, 1),
-    (Bug::GrantUnconfirmed, 7),
-    (Bug::GrantUnheard, 58),
+    (Bug::GrantUnconfirmed, 4),
+    (Bug::GrantUnheard, 74),
     (Bug::PromiseForgotten, 10),
     (Bug::DownEarly, 1),
-    (Bug::SoleClaimed, 3),
+    (Bug::SoleClaimed, 4),
     (Bug::SyncSkipped, 1),
 ];
 

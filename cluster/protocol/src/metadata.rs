@@ -36,17 +36,20 @@ pub use member::{
 };
 pub use outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
 pub use services::{KeySource, Keyring, SERVICES_MAX, Secret, Services, Sharing};
-pub use slots::{COPIES_MAX, SlotCounts, SlotRecord, Slots, SlotsStage};
+pub use slots::{COPIES_MAX, SlotCounts, SlotRecord, Slots, SlotsStage, slot_shard};
 pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Versions 4 to 6 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`]
-/// and [`BRANCHES_SINCE`].
-pub const COMMANDS_VERSION: u16 = 6;
+/// ([`Command::since`]). Versions 4 to 7 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
+/// [`BRANCHES_SINCE`] and [`EMPTY_MOVES_SINCE`].
+pub const COMMANDS_VERSION: u16 = 7;
 
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
 pub const BRANCHES_SINCE: u16 = 6;
+
+/// The version from which a slot without entries starts on all its targets at once, without being copied.
+pub const EMPTY_MOVES_SINCE: u16 = 7;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -13,6 +14,7 @@ use openraft::Raft;
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 use ultrakv_cluster_protocol::metadata::{Command, EntryBuilder, Outcome};
 
 use super::control::ControlError;
@@ -128,6 +130,7 @@ impl Drop for ResultHandle {
 struct Item {
     command: Command,
     bytes: usize,
+    interval: Duration,
     handle: ResultHandle,
 }
 
@@ -190,8 +193,12 @@ impl Ticket {
 }
 
 impl Queue {
-    /// Queues all of the commands, or none of them.
-    pub(super) fn push(&self, commands: Vec<Command>) -> Result<Ticket, ControlError> {
+    /// Queues all of the commands, or none of them. They may wait until `interval` after the previous log entry.
+    pub(super) fn push(
+        &self,
+        commands: Vec<Command>,
+        interval: Duration,
+    ) -> Result<Ticket, ControlError> {
         let (sender, receiver) = oneshot::channel();
         let count = commands.len();
         let job = Arc::new(Job(Mutex::new(JobState {
@@ -219,6 +226,7 @@ impl Queue {
             let item = Item {
                 bytes: size(&command),
                 command,
+                interval,
                 handle: ResultHandle {
                     job: Arc::clone(&job),
                     index,
@@ -260,6 +268,8 @@ struct PendingItem {
     /// The result handles of the log entry's commands, in the order in which they were pushed.
     handles: Vec<ResultHandle>,
     is_full: bool,
+    /// The shortest interval of its commands.
+    interval: Option<Duration>,
 }
 
 impl PendingItem {
@@ -272,6 +282,7 @@ impl PendingItem {
             }
             if self.builder.push(&item.command) {
                 self.handles.push(item.handle);
+                self.interval = Some(item.interval.min(self.interval.unwrap_or(Duration::MAX)));
             } else if self.builder.is_empty() {
                 item.handle
                     .settle(CommandResult::NotProposed(ControlError::TooLarge));
@@ -288,20 +299,25 @@ impl PendingItem {
 pub(super) async fn run(raft: Raft<RaftTypes>, queue: Arc<Queue>) {
     let mut in_flight = FuturesUnordered::new();
     let mut filling = PendingItem::default();
+    let mut proposed_at = Instant::now();
     loop {
         filling.fill(&queue);
-        let is_eager = in_flight.len() < EAGER_MAX || filling.is_full;
+        let due = proposed_at + filling.interval.unwrap_or_default();
+        let is_due = due <= Instant::now();
+        let is_eager = is_due && in_flight.len() < EAGER_MAX || filling.is_full;
         if !filling.builder.is_empty() && is_eager && in_flight.len() < IN_FLIGHT_MAX {
             let full = std::mem::take(&mut filling);
             // Submitted here rather than inside the in-flight future, so that entries reach the log in the order in which they were
             // filled.
             in_flight.push(propose(&raft, full).await);
+            proposed_at = Instant::now();
             continue;
         }
         tokio::select! {
             biased;
             Some(()) = in_flight.next() => {}
             () = queue.notify.notified() => {}
+            () = tokio::time::sleep_until(due), if !is_due => {}
         }
     }
 }
@@ -398,10 +414,12 @@ mod tests {
         let queue = Queue::default();
         let records = || Command::Directory(DirectoryBatch(vec![1; 60 << 10]));
         let raise = Command::VersionRaise { from: 1, to: 2 };
-        let first = queue.push(vec![records(), records()]).unwrap();
-        let left = queue.push(vec![raise.clone()]).unwrap();
+        let first = queue
+            .push(vec![records(), records()], Duration::ZERO)
+            .unwrap();
+        let left = queue.push(vec![raise.clone()], Duration::ZERO).unwrap();
         assert_eq!(left.cancel(), ControlError::Deadline);
-        let late = queue.push(vec![raise]).unwrap();
+        let late = queue.push(vec![raise], Duration::ZERO).unwrap();
         let mut filling = PendingItem::default();
         filling.fill(&queue);
         assert_eq!(filling.handles.len(), 2, "one control command, one batch");
@@ -411,30 +429,47 @@ mod tests {
     }
 
     #[test]
+    fn one_urgent_command_ends_the_wait_of_batched_ones() {
+        let (queue, mut filling) = (Queue::default(), PendingItem::default());
+        let intervals = [400, 0, 400].map(|ms| {
+            let records = Command::Directory(DirectoryBatch(vec![1]));
+            queue
+                .push(vec![records], Duration::from_millis(ms))
+                .unwrap();
+            filling.fill(&queue);
+            filling.interval.unwrap().as_millis()
+        });
+        assert_eq!(intervals, [400, 0, 0]);
+    }
+
+    #[test]
     fn the_queue_is_bounded_by_bytes() {
         let queue = Queue::default();
         let records = || Command::Directory(DirectoryBatch(vec![1; 60 << 10]));
-        let taken = (0..10_000).take_while(|_| queue.push(vec![records()]).is_ok());
+        let taken = (0..10_000).take_while(|_| queue.push(vec![records()], Duration::ZERO).is_ok());
         let taken = taken.count();
         assert!((500..600).contains(&taken), "{taken}");
         let mut filling = PendingItem::default();
         filling.fill(&queue);
-        assert!(queue.push(vec![records()]).is_ok(), "there is room again");
+        assert!(
+            queue.push(vec![records()], Duration::ZERO).is_ok(),
+            "there is room again"
+        );
     }
 
     #[tokio::test]
     async fn callers_do_not_wait_for_a_stopped_batcher() {
         let queue = Queue::default();
         let raise = || Command::VersionRaise { from: 1, to: 2 };
-        let mut taken = queue.push(vec![raise()]).unwrap();
+        let mut taken = queue.push(vec![raise()], Duration::ZERO).unwrap();
         let mut filling = PendingItem::default();
         filling.fill(&queue);
-        let mut waiting = queue.push(vec![raise()]).unwrap();
+        let mut waiting = queue.push(vec![raise()], Duration::ZERO).unwrap();
         drop(filling);
         assert_eq!(taken.response().await, Err(ControlError::Unknown));
         queue.close();
         assert_eq!(waiting.response().await, Err(ControlError::Unavailable));
-        let late = queue.push(vec![raise()]).map(drop);
+        let late = queue.push(vec![raise()], Duration::ZERO).map(drop);
         assert_eq!(late, Err(ControlError::Unavailable));
     }
 }

@@ -23,6 +23,11 @@ use super::types::RaftId;
 
 /// The maximum encoded size of one call's commands; below the frame size limit.
 const CALL_BYTES_MAX: usize = 2 << 20;
+/// The cluster version from which every leader knows [`ForwardRequest::ProposeBatched`].
+const BATCHED_SINCE: u16 = 7;
+/// The time between log entries of batched commands, for each member, and at most.
+const BATCH_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(30);
+const BATCH_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a former leader's response is still awaited after the leadership has changed.
@@ -49,6 +54,8 @@ enum ForwardRequest {
     /// Return whether the receiver is in a cluster. Any node may receive this.
     #[serde(rename = "Standing")]
     JoinStatus,
+    /// As `Propose`, for [`Consensus::propose_batched`].
+    ProposeBatched,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -104,18 +111,44 @@ impl Consensus {
         commands: Vec<Command>,
         deadline: Deadline,
     ) -> Result<Vec<Outcome>, ControlError> {
+        self.propose_with(commands, false, deadline).await
+    }
+
+    /// Like [`Consensus::propose`], for commands that nothing waits for. Each log entry costs every member a flush, so the leader
+    /// collects such commands for longer the more members there are.
+    ///
+    /// # Errors
+    /// As [`Consensus::propose`].
+    pub async fn propose_batched(
+        &self,
+        commands: Vec<Command>,
+        deadline: Deadline,
+    ) -> Result<Vec<Outcome>, ControlError> {
+        let is_batched = self.view().version() >= BATCHED_SINCE;
+        self.propose_with(commands, is_batched, deadline).await
+    }
+
+    async fn propose_with(
+        &self,
+        commands: Vec<Command>,
+        is_batched: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<Outcome>, ControlError> {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
         loop {
             let failed = match self.leader() {
                 Some(leader) if leader == self.node() => {
-                    match self.propose_here(commands.clone(), deadline).await {
+                    match self.enqueue(commands.clone(), is_batched, deadline).await {
                         Ok(outcomes) => return Ok(outcomes),
                         Err(error) => error,
                     }
                 }
-                Some(leader) => match self.propose_there(leader, &commands, deadline).await {
+                Some(leader) => match self
+                    .propose_there(leader, &commands, is_batched, deadline)
+                    .await
+                {
                     Ok(outcomes) => return Ok(outcomes),
                     Err(error) => error,
                 },
@@ -134,6 +167,15 @@ impl Consensus {
         commands: Vec<Command>,
         deadline: Deadline,
     ) -> Result<Vec<Outcome>, ControlError> {
+        self.enqueue(commands, false, deadline).await
+    }
+
+    async fn enqueue(
+        &self,
+        commands: Vec<Command>,
+        is_batched: bool,
+        deadline: Deadline,
+    ) -> Result<Vec<Outcome>, ControlError> {
         if let Some(error) = self.stopped() {
             return Err(error);
         }
@@ -145,7 +187,16 @@ impl Consensus {
         if let Some(refused) = self.too_new(&commands) {
             return Ok(refused);
         }
-        let mut ticket = self.inner.queue.push(commands)?;
+        let members = if is_batched {
+            self.view().members().present().count()
+        } else {
+            0
+        };
+        let interval = BATCH_INTERVAL_PER_MEMBER * u32::try_from(members).unwrap_or(0);
+        let mut ticket = self
+            .inner
+            .queue
+            .push(commands, interval.min(BATCH_INTERVAL_MAX))?;
         let left = self.clock().remaining(deadline);
         match tokio::time::timeout(left, ticket.response()).await {
             Ok(response) => response,
@@ -337,6 +388,7 @@ impl Consensus {
         &self,
         leader: NodeId,
         commands: &[Command],
+        is_batched: bool,
         deadline: Deadline,
     ) -> Result<Vec<Outcome>, ControlError> {
         if let Some(refused) = self.too_new(commands) {
@@ -346,8 +398,13 @@ impl Consensus {
         if payload.len() > CALL_BYTES_MAX {
             return Err(ControlError::TooLarge);
         }
+        let request = if is_batched {
+            ForwardRequest::ProposeBatched
+        } else {
+            ForwardRequest::Propose
+        };
         match self
-            .forward(leader, ForwardRequest::Propose, payload.into(), deadline)
+            .forward(leader, request, payload.into(), deadline)
             .await
         {
             Ok((Reply::Outcomes, payload)) => {
@@ -439,16 +496,25 @@ impl Consensus {
         let within_ms = head.within_ms.saturating_sub(RESPONSE_MARGIN_MS);
         let deadline = self.clock().deadline(Duration::from_millis(within_ms));
         let (reply, payload) = match head.request {
-            ForwardRequest::Propose => match rmp_serde::from_slice(&message.payload) {
-                Ok(commands) => match self.propose_here(commands, deadline).await {
-                    Ok(outcomes) => match rmp_serde::to_vec(&outcomes) {
-                        Ok(outcomes) => (Reply::Outcomes, outcomes.into()),
-                        Err(_) => (Reply::Failed(ControlError::Unknown), Bytes::new()),
+            kind @ (ForwardRequest::Propose | ForwardRequest::ProposeBatched) => {
+                match rmp_serde::from_slice(&message.payload) {
+                    Ok(commands) => match self
+                        .enqueue(
+                            commands,
+                            matches!(kind, ForwardRequest::ProposeBatched),
+                            deadline,
+                        )
+                        .await
+                    {
+                        Ok(outcomes) => match rmp_serde::to_vec(&outcomes) {
+                            Ok(outcomes) => (Reply::Outcomes, outcomes.into()),
+                            Err(_) => (Reply::Failed(ControlError::Unknown), Bytes::new()),
+                        },
+                        Err(error) => (Reply::Failed(error), Bytes::new()),
                     },
-                    Err(error) => (Reply::Failed(error), Bytes::new()),
-                },
-                Err(_) => (Reply::Failed(ControlError::TooLarge), Bytes::new()),
-            },
+                    Err(_) => (Reply::Failed(ControlError::TooLarge), Bytes::new()),
+                }
+            }
             ForwardRequest::ReadPoint => {
                 let index = self.read_point_here(deadline).await;
                 (

@@ -25,7 +25,7 @@ use super::telemetry;
 use super::write::count_offered;
 
 /// The time within which the directory lists a newly stored block.
-const LISTED_WITHIN: Duration = Duration::from_secs(1);
+const LISTED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The new blocks of a chain, which are stored on one node and on the nodes that hold their extra copies.
 pub(crate) struct Branch {

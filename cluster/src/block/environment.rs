@@ -99,6 +99,11 @@ pub trait RecordSink: fmt::Debug + Send + Sync + 'static {
     /// Commits a batch, and returns the result of applying it.
     fn propose(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>>;
 
+    /// As [`Self::propose`], for a batch that may wait for those of other nodes.
+    fn propose_batched(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>> {
+        self.propose(batch)
+    }
+
     /// Returns a receiver that is notified after batches are applied to this node's directory.
     fn applied(&self) -> watch::Receiver<u64>;
 }

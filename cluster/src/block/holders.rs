@@ -1,5 +1,7 @@
 //! Reads from the directory which nodes to ask for a chain, most of whose blocks have no record.
 
+use std::collections::BTreeSet;
+
 use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_wire::NodeId;
@@ -8,6 +10,8 @@ use super::router::Inner;
 
 /// Up to this many holders of a listed block are all probed. More share a head, behind which each lists its own branches.
 const FEW_HOLDERS: usize = 3;
+/// The holders of one block that are probed after the first ones had only a part of a chain.
+const AROUND_HOLDERS_MAX: usize = 8;
 /// How far before a chain's deepest record a change of its node is looked for.
 const NEAR_BLOCKS: usize = 8_192;
 
@@ -37,6 +41,15 @@ impl Inner {
     pub(super) fn sampled_holders(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
         let holders = self.deepest_listed(chain).map(|(_, holders)| holders);
         self.sample(holders.unwrap_or_default(), chain)
+    }
+
+    /// Some holders of the nearest listed blocks before and after a depth of `chain`.
+    pub(super) fn holders_around(&self, chain: &[BlockAddress], depth: usize) -> BTreeSet<NodeId> {
+        let (before, after) = chain.split_at(depth.min(chain.len()));
+        let next = after.chunks(1).find_map(|block| self.deepest_listed(block));
+        let listed = self.deepest_listed(before).into_iter().chain(next);
+        let holders = listed.flat_map(|(_, holders)| holders.into_iter().take(AROUND_HOLDERS_MAX));
+        holders.filter(|node| !self.is_slow(*node)).collect()
     }
 
     /// As [`Self::sampled_holders`], and then those of the part before, if the chain changes its node near its end. A copy of a head

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use ultrakv_actors::clock::Clock;
+use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_actors::{BootId, CacheHandle, ChildSpec};
 use ultrakv_cluster_protocol::directory::Applied;
 use ultrakv_wire::NodeId;
@@ -18,12 +18,10 @@ use super::telemetry;
 
 /// The interval between checks for batches to resend, and for inventories.
 const TICK: Duration = Duration::from_millis(100);
-/// The number of batches that may be sent in a burst; each tick allows some more. Each batch is a Raft commit, which costs every
-/// node a flush. Beyond the burst, changes are batched for longer, unless a writer waits for them.
-const QUICK_BATCHES_MAX: u32 = 4;
-const QUICK_BATCHES_PER_TICK: u32 = 1;
-/// How much longer changes are collected beyond the burst.
-const LOADED_PAUSE_FACTOR: u32 = 10;
+/// A batch up to this size may wait at the leader for those of other nodes. Waiting with larger ones would limit a node's rate.
+const SMALL_BATCH_BYTES_MAX: usize = 8 << 10;
+/// For this long after a writer has waited for a record, no batch waits, since it would delay the next one.
+const AWAITED_MS: u64 = 10_000;
 /// The time after which a batch's outcome counts as unknown.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for one page of a shard's inventory.
@@ -78,8 +76,7 @@ pub struct ReportingState {
     rotation: usize,
     /// Whether a `Cut` message, which sends the pending changes, is scheduled for the end of the batching delay.
     is_due: bool,
-    /// Batches sent beyond what the ticks allow, up to [`QUICK_BATCHES_MAX`] and one tick's worth.
-    excess: u32,
+    urgent_until: Now,
 }
 
 impl DirectoryReporting {
@@ -99,8 +96,15 @@ impl DirectoryReporting {
                 break;
             };
             state.in_flight += 1;
-            state.excess = (state.excess + 1).min(QUICK_BATCHES_MAX + QUICK_BATCHES_PER_TICK);
-            let proposed = tokio::time::timeout(PROPOSE_TIMEOUT, self.sink.propose(batch.bytes));
+            if self.reports.is_awaited() {
+                state.urgent_until = now.add_ms(AWAITED_MS);
+            }
+            let proposed =
+                match now < state.urgent_until || batch.bytes.len() > SMALL_BATCH_BYTES_MAX {
+                    true => self.sink.propose(batch.bytes),
+                    false => self.sink.propose_batched(batch.bytes),
+                };
+            let proposed = tokio::time::timeout(PROPOSE_TIMEOUT, proposed);
             let (myself, incarnations) = (myself.clone(), batch.incarnations);
             // Bounded by the limit on batches in flight and by their timeout.
             tokio::spawn(async move {
@@ -149,10 +153,7 @@ impl DirectoryReporting {
     fn cut_soon(&self, myself: &ActorRef<ReportingMsg>, state: &mut ReportingState) {
         if !state.is_due {
             state.is_due = true;
-            let mut pause = Duration::from_millis(self.options.report_ms);
-            if state.excess >= QUICK_BATCHES_MAX {
-                pause *= LOADED_PAUSE_FACTOR;
-            }
+            let pause = Duration::from_millis(self.options.report_ms);
             myself.send_after(pause, || ReportingMsg::Cut);
         }
     }
@@ -212,7 +213,6 @@ impl Actor for DirectoryReporting {
             }
             ReportingMsg::Paged => self.cut(&myself, state),
             ReportingMsg::Tick => {
-                state.excess = state.excess.saturating_sub(QUICK_BATCHES_PER_TICK);
                 if !state.is_due {
                     self.cut(&myself, state);
                 }

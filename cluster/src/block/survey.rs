@@ -1,7 +1,7 @@
 //! Finds where a chain is, including the blocks that the directory does not list.
 //!
 //! The directory lists few blocks of a chain ([`super::listed`]), so the holders of the deepest listed one are probed first. It also
-//! lags by up to some 100 ms, yet a lookup must see every completed store. At the first block that is still missing, two kinds of
+//! lags by up to a second, yet a lookup must see every completed store. At the first block that is still missing, two kinds of
 //! node are therefore probed: the holders of the blocks before it, on which the chain may have grown, and the owner of its slot, to
 //! which a store announces where its first block goes.
 
@@ -20,8 +20,8 @@ use ultrakv_wire::NodeId;
 use super::message::{BlockAction, NAMES_MAX, ProbeResponse};
 use super::router::Inner;
 
-/// The timeout of a probe, which asks a peer which blocks it holds, if the peer is not known to hold any. By then the directory
-/// lists what the probe would have found.
+/// The timeout of a probe, which asks a peer which blocks it holds, if the peer is not known to hold any. The directory
+/// soon lists what the probe would have found.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The timeout of a probe of a holder, without whose response its blocks are missed.
 pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -271,6 +271,14 @@ impl Inner {
             .map(|node| (node, near.clone(), PROBE_TIMEOUT))
             .collect();
         probes.extend(of_holders(holders));
+        // A gap before a record, or a chain that ends at a leaf, may be due to eviction. Other holders may have more.
+        let is_leaf = end
+            .checked_sub(1)
+            .and_then(|last| survey.children.get(&last))
+            == Some(&0);
+        if probes.is_empty() && (is_leaf || deepest.is_some_and(|(depth, _)| *depth >= end)) {
+            return of_holders(self.holders_around(chain, end));
+        }
         probes
     }
 

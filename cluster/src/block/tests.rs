@@ -146,6 +146,8 @@ struct Log {
     /// The number of upcoming report batches to acknowledge without applying them.
     batches_to_drop: AtomicU64,
     batches: AtomicU64,
+    /// The batches that a leader would have been free to delay.
+    unhurried: AtomicU64,
 }
 
 /// One node's sink for batches to the test log.
@@ -200,6 +202,11 @@ impl RecordSink for LogSink {
                 ..Applied::default()
             })
         })
+    }
+
+    fn propose_batched(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>> {
+        self.log.unhurried.fetch_add(1, Ordering::SeqCst);
+        self.propose(batch)
     }
 
     fn applied(&self) -> watch::Receiver<u64> {
@@ -294,6 +301,7 @@ impl Fixture {
             applied: watch::Sender::new(0),
             batches_to_drop: AtomicU64::new(0),
             batches: AtomicU64::new(0),
+            unhurried: AtomicU64::new(0),
         });
         let map = Arc::new(Map {
             nodes: Mutex::new((0..count).map(node).collect()),

@@ -14,7 +14,7 @@ use ultrakv_actors::{Clock, UnixMs};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::directory::Applied;
 use ultrakv_cluster_protocol::metadata::{
-    Command, DirectoryBatch, Done, Outcome, SlotChange, SlotClaim,
+    Command, DirectoryBatch, Done, Outcome, SlotChange, SlotClaim, View,
 };
 use ultrakv_cluster_protocol::replica::{Proposal, Urgency};
 use ultrakv_cluster_raft::Consensus;
@@ -60,6 +60,17 @@ impl fmt::Debug for SlotProposals {
             .field("waiting", &self.waiting.lock().commands.len())
             .finish_non_exhaustive()
     }
+}
+
+/// Whether a slot has already left the epoch that a command expects.
+fn is_decided(command: &Command, view: &View) -> bool {
+    let (Command::SlotChange(SlotChange { slot, epoch, .. })
+    | Command::SlotClaim(SlotClaim { slot, epoch, .. })) = command
+    else {
+        return false;
+    };
+    let record = view.slots().get(*slot);
+    record.is_some_and(|record| record.ownership.epoch > *epoch)
 }
 
 /// Returns how long pending commands may wait for batching; `None` if they must be sent now.
@@ -131,7 +142,9 @@ impl SlotProposals {
         loop {
             self.pending.notified().await;
             self.gather(consensus.clock()).await;
-            let commands = self.take();
+            let (mut commands, view) = (self.take(), consensus.view());
+            // Replicas repeat a proposal until they hear of the decision, and every node would have to log and refuse it.
+            commands.retain(|command| !is_decided(command, &view));
             if commands.is_empty() {
                 continue;
             }
@@ -179,20 +192,37 @@ impl fmt::Debug for Records {
     }
 }
 
-impl RecordSink for Records {
-    fn propose(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>> {
+impl Records {
+    fn commit(
+        &self,
+        batch: Vec<u8>,
+        is_batched: bool,
+    ) -> BoxFuture<'static, Result<Applied, SinkError>> {
         let consensus = self.0.clone();
         async move {
             let failed = |reason: String| SinkError { reason };
             let deadline = consensus.clock().deadline(RECORD_TIMEOUT);
-            let command = Command::Directory(DirectoryBatch(batch));
-            let outcomes = consensus.propose(vec![command], deadline).await;
+            let commands = vec![Command::Directory(DirectoryBatch(batch))];
+            let outcomes = match is_batched {
+                true => consensus.propose_batched(commands, deadline).await,
+                false => consensus.propose(commands, deadline).await,
+            };
             match outcomes.map_err(|error| failed(error.to_string()))?.pop() {
                 Some(Outcome::Applied(Done::Directory(applied))) => Ok(applied),
                 other => Err(failed(format!("{other:?}"))),
             }
         }
         .boxed()
+    }
+}
+
+impl RecordSink for Records {
+    fn propose(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>> {
+        self.commit(batch, false)
+    }
+
+    fn propose_batched(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>> {
+        self.commit(batch, true)
     }
 
     fn applied(&self) -> watch::Receiver<u64> {

@@ -247,6 +247,7 @@ impl Command {
             | Self::DeletionsMissed { .. }
             | Self::DeletionsApplied { .. } => 3,
             Self::StrategySet { .. } => 2,
+            Self::SlotChange(change) if change.in_sync.is_empty() => super::EMPTY_MOVES_SINCE,
             _ => 1,
         }
     }
@@ -382,7 +383,9 @@ pub struct SlotChange {
     pub slot: u16,
     /// The epoch that the slot is expected to be at.
     pub epoch: Epoch,
-    /// The slot's new in-sync replicas; the first is the owner, and must be in sync already.
+    /// The slot's new in-sync replicas; the first is the owner, and must be in sync already. From
+    /// [`super::EMPTY_MOVES_SINCE`] on, none means that the owner has no entry and has stopped serving: the slot starts again on its
+    /// targets.
     #[serde(with = "packed")]
     pub in_sync: Vec<Incarnation>,
 }

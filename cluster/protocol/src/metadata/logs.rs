@@ -205,7 +205,7 @@ impl Core {
         if self.disks.has_current(claim.slot) {
             return self.slots.stale(claim.slot);
         }
-        Arc::make_mut(&mut self.slots).claim(claim, &self.members)
+        Arc::make_mut(&mut self.slots).claim(claim, &self.members, self.version)
     }
 
     pub(super) fn restore_slot(&mut self, claim: &SlotClaim) -> Outcome {

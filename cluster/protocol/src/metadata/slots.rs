@@ -19,7 +19,8 @@ pub(super) use codec::{SLOTS_PIECES, SlotsRebuild, piece};
 use serde::Serialize;
 pub use stage::SlotsStage;
 use ultrakv_cache::SLOT_COUNT;
-use ultrakv_wire::NodeId;
+use ultrakv_wire::{Incarnation, NodeId};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::totals::SlotTotals;
 use super::member::{MemberState, Members};
@@ -98,6 +99,12 @@ fn are_few_and_distinct(mut nodes: impl ExactSizeIterator<Item = NodeId>) -> boo
     nodes.len() <= COPIES_MAX && nodes.all(|node| seen.insert(node))
 }
 
+/// The shard that hosts a slot, on a node whose shards have equal weights.
+#[must_use]
+pub fn slot_shard(slot: u16, shards: u16) -> Option<u16> {
+    (0..shards).max_by_key(|shard| xxh3_64_with_seed(&slot.to_le_bytes(), u64::from(*shard)))
+}
+
 /// One node's slot counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SlotCounts {
@@ -151,6 +158,19 @@ impl SlotRecord {
 }
 
 impl Slots {
+    /// The replicas that the plan names for a slot; `None` unless each of their nodes is up and has registered all its shards.
+    #[must_use]
+    pub fn planned_replicas(&self, slot: u16, members: &Members) -> Option<Vec<Incarnation>> {
+        let replica = |&node: &NodeId| {
+            let member = members.get(node).filter(|it| it.state == MemberState::Up)?;
+            let shards = member.capacity.shards;
+            let boot = *member.shards.get(&slot_shard(slot, shards)?)?;
+            (member.shards.len() == usize::from(shards)).then_some(Incarnation { node, boot })
+        };
+        let targets = &self.get(slot).filter(|it| !it.targets.is_empty())?.targets;
+        targets.iter().map(replica).collect()
+    }
+
     /// The record of a slot; `None` if the number is out of range.
     #[must_use]
     pub fn get(&self, slot: u16) -> Option<&SlotRecord> {

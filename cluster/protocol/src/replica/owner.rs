@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ultrakv_cache::Now;
 use ultrakv_wire::Incarnation;
 
+use super::environment::Store;
 use super::machine::{Replica, Role};
 use super::message::{Effect, Proposal, ProposalReason};
 use super::prepared::{List, Prepared};
@@ -314,6 +315,46 @@ impl Replica {
         {
             owner.serving = Serving::HandingOver { to, since: now };
         }
+    }
+
+    /// If this replica is the serving owner of a slot without entries or pending writes, stops serving and proposes that the slot
+    /// starts again on its targets, which needs no copy. Returns whether it did. The cluster must be at
+    /// [`crate::metadata::EMPTY_MOVES_SINCE`].
+    pub fn move_if_empty(
+        &mut self,
+        store: &mut dyn Store,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let (epoch, to) = (self.epoch(), self.me);
+        let Role::Owner(owner) = &mut self.role else {
+            return false;
+        };
+        let is_empty = owner.serving == Serving::Open
+            && !owner.has_proposed()
+            && owner.parked.is_empty()
+            && self.list.is_empty()
+            && self.durability.is_idle()
+            && matches!(store.page(None, 0, now), page if page.is_last && page.entries.is_empty());
+        if is_empty {
+            owner.serving = Serving::HandingOver { to, since: now };
+            // Nothing is replicated until the next epoch.
+            owner.peers.clear();
+            owner.joiners.clear();
+            let proposal = Proposal {
+                epoch,
+                in_sync: Vec::new(),
+                why: ProposalReason::HandOver(to),
+            };
+            owner.propose(proposal, now, effects);
+        }
+        is_empty
+    }
+
+    /// Whether this replica is the owner, and has stopped serving until the next epoch.
+    #[must_use]
+    pub fn is_handing_over(&self) -> bool {
+        matches!(&self.role, Role::Owner(owner) if matches!(owner.serving, Serving::HandingOver { .. }))
     }
 
     /// Whether this replica is the serving owner, has no pending proposal that would end a hand-over, and `to` has every

@@ -294,7 +294,7 @@ pub struct Ownership {
     /// The slot's epoch, which grows with every change of its ownership record.
     pub epoch: Epoch,
     /// The epoch at which the slot last started empty; data from before it is invalid. A slot starts empty when it is first
-    /// claimed, and when it is claimed again after its last member was lost.
+    /// claimed, when it is claimed again after its last member was lost, and when it moves without entries.
     pub founded: Epoch,
     /// The members that hold every acknowledged write; the first is the owner. Empty if the slot has no owner.
     pub in_sync: Vec<Incarnation>,

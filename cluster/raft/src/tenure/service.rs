@@ -34,7 +34,7 @@ const POINTS_MAX: usize = 64;
 pub struct TenurePlan {
     /// This node's incarnation, as registered with the cluster.
     pub me: Incarnation,
-    /// Interval between tenure requests.
+    /// The shortest interval between tenure requests.
     pub ask_every: Duration,
     /// How long metadata is trusted after it was last confirmed as current.
     pub metadata_lease: Duration,
@@ -55,8 +55,8 @@ impl TenurePlan {
     }
 }
 
-/// When a tenure request was sent, and its response if one came.
-type TenureExchange = (u64, Option<TenureResponse>);
+/// To whom and when a tenure request was sent, and its response if one came.
+type TenureExchange = (NodeId, u64, Option<TenureResponse>);
 
 struct Shared {
     consensus: Consensus,
@@ -192,11 +192,13 @@ impl Shared {
         let mut marking_up: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut points = VecDeque::new();
         let mut mark_up_after_us = 0;
+        let mut granted_by = None;
         loop {
             tokio::select! {
                 _ = tick.tick() => {
                     if in_flight.len() < REQUESTS_IN_FLIGHT_MAX
                         && let Some(leader) = self.consensus.leader()
+                        && (granted_by != Some(leader) || self.is_renewal_due(tick.period()))
                     {
                         in_flight.push(Arc::clone(&self).request(leader));
                     }
@@ -206,7 +208,8 @@ impl Shared {
                         marking_up.push(Arc::clone(&self).mark_up());
                     }
                 }
-                Some((sent_us, response)) = in_flight.next() => {
+                Some((leader, sent_us, response)) = in_flight.next() => {
+                    granted_by = response.and_then(|it| it.grant).map(|_| leader);
                     if let Some(response) = response {
                         self.on_response(response);
                         points.push_back((sent_us, response.read_index));
@@ -219,6 +222,20 @@ impl Shared {
             }
             self.update_freshness(&mut points);
         }
+    }
+
+    /// Whether a quarter of the tenure or of the metadata lease has passed. With long timeouts, not every tick needs a request.
+    fn is_renewal_due(&self, tick: Duration) -> bool {
+        let period = self
+            .consensus
+            .timing()
+            .election_max
+            .min(self.plan.metadata_lease);
+        let (now_us, fresh_us) = (
+            self.consensus.clock().boot_us(),
+            self.fresh_us.load(Ordering::SeqCst),
+        );
+        now_us.saturating_sub(fresh_us) + micros(tick) > micros(period) / 4
     }
 
     /// Sends one tenure request. The send time is read before the request leaves.
@@ -239,7 +256,7 @@ impl Shared {
             } else {
                 self.request_remote(leader, request, timeout).await
             };
-            (sent_us, response)
+            (leader, sent_us, response)
         })
     }
 

@@ -98,6 +98,31 @@ async fn every_node_changes_and_reads_the_same_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batched_commands_of_any_node_wait_for_the_interval_between_entries() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(2).await;
+    for from in 1..7 {
+        let raise = Command::VersionRaise { from, to: from + 1 };
+        let raised = nodes[0].consensus.propose(vec![raise], cluster.deadline());
+        assert!(raised.await.unwrap()[0].is_applied());
+    }
+    for (number, node) in nodes.iter().enumerate() {
+        node.consensus.read_point(cluster.deadline()).await.unwrap();
+        until("it has the version", || {
+            node.consensus.view().version() == 7
+        })
+        .await;
+        let began = tokio::time::Instant::now();
+        for round in 0..4 {
+            let commands = vec![service(&format!("s{number}-{round}"))];
+            let outcomes = node.consensus.propose_batched(commands, cluster.deadline());
+            assert!(outcomes.await.unwrap()[0].is_applied());
+        }
+        assert!(began.elapsed() >= 3 * Duration::from_millis(60));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_newer_than_the_clusters_version_is_refused_and_never_logged() {
     let mut cluster = TestCluster::new();
     let nodes = cluster.cluster(2).await;

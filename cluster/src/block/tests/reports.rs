@@ -431,14 +431,10 @@ async fn shards_never_wait_for_a_stalled_log() {
 }
 
 #[tokio::test]
-async fn a_sustained_load_is_reported_in_at_most_fifty_batches_a_second() {
+async fn reports_that_nobody_awaits_are_left_to_the_leader_to_batch() {
     let fixture = Fixture::start(options()).await;
-    let watch = fixture.members[A].parts.clock.stopwatch();
-    // Each block waits for a batch of its own. After a burst of fewer than 40, each takes at least 20 ms on average.
-    for seed in 0..80 {
-        let blocks = chain_at(&fixture, A, seed * 1_000, 1);
-        fixture.put_chain(A, &blocks).await;
-        fixture.until_listed(&blocks, 1).await;
-    }
-    assert!(watch.elapsed() >= Duration::from_millis(20) * 40);
+    let blocks = chain_at(&fixture, A, 1_000, 1);
+    fixture.put_chain(A, &blocks).await;
+    fixture.until_listed(&blocks, 1).await;
+    assert!(fixture.log.unhurried.load(Ordering::SeqCst) > 0);
 }

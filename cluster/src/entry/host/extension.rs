@@ -323,6 +323,9 @@ impl EntryShard {
             message,
         } in messages
         {
+            if moves::copy_request(&message).is_some() && self.move_if_empty(slot, world) {
+                continue;
+            }
             // Drop messages for a previous incarnation, which could not be handled anyway.
             if to == self.me && !self.is_deferred(slot, &message, world.now) {
                 self.feed(slot, Event::Message { from, to, message }, world);

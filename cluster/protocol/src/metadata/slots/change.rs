@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::{Incarnation, NodeId};
 
+use super::super::EMPTY_MOVES_SINCE;
 use super::super::command::{SlotChange, SlotClaim};
 use super::super::member::{MemberState, Members};
 use super::super::outcome::{Done, FieldName, Outcome, Present, Refusal};
@@ -47,11 +48,18 @@ impl Slots {
             return refused(FieldName::Slot);
         };
         let (present, wanted) = (&record.ownership, &change.in_sync);
-        if wanted.is_empty() || !are_few_and_distinct(wanted.iter().map(|member| member.node)) {
+        if !are_few_and_distinct(wanted.iter().map(|member| member.node)) {
             return refused(FieldName::InSync);
         }
         if present.epoch != change.epoch {
             return stale(record);
+        }
+        if wanted.is_empty() && !present.in_sync.is_empty() {
+            // Without a new epoch the owner would not serve again.
+            return match self.planned_replicas(change.slot, members) {
+                Some(planned) => self.found(change.slot, planned),
+                None => self.set(change.slot, |_| {}),
+            };
         }
         let is_member = |member: &Incarnation| present.in_sync.contains(member);
         // The owner must hold every acknowledged write, so it must already be in sync.
@@ -75,7 +83,12 @@ impl Slots {
     }
 
     /// Gives a slot that has no in-sync replica to the claiming shard. The slot starts empty.
-    pub(in super::super) fn claim(&mut self, claim: &SlotClaim, members: &Members) -> Outcome {
+    pub(in super::super) fn claim(
+        &mut self,
+        claim: &SlotClaim,
+        members: &Members,
+        version: u16,
+    ) -> Outcome {
         let SlotClaim {
             slot,
             epoch,
@@ -93,9 +106,17 @@ impl Slots {
         if !is_due {
             return stale(record);
         }
+        let planned = self.planned_replicas(slot, members);
+        let planned =
+            planned.filter(|it| version >= EMPTY_MOVES_SINCE && it.first() == Some(&member));
+        self.found(slot, planned.unwrap_or_else(|| vec![member]))
+    }
+
+    /// Starts a slot empty on these replicas.
+    fn found(&mut self, slot: u16, in_sync: Vec<Incarnation>) -> Outcome {
         self.set(slot, |ownership| {
-            ownership.founded = next(epoch);
-            ownership.in_sync = vec![member];
+            ownership.founded = ownership.epoch;
+            ownership.in_sync = in_sync;
         })
     }
 

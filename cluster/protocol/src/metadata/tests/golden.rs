@@ -73,6 +73,20 @@ fn a_log_entry_with_a_directory_batch_keeps_its_golden_bytes() {
     assert_eq!(Entry::decode(&bytes).unwrap().0, commands);
 }
 
+#[test]
+fn the_move_of_an_empty_slot_keeps_its_golden_bytes_and_its_shards() {
+    let mut builder = EntryBuilder::new();
+    let (slot, epoch, in_sync) = (3, Epoch(4), Vec::new());
+    assert!(builder.push(&Command::SlotChange(SlotChange {
+        slot,
+        epoch,
+        in_sync
+    })));
+    check_bytes("metadata.entry.empty_move", &builder.finish().0);
+    let shards = (0..32).map(|slot| u8::try_from(slot_shard(slot, 100).unwrap()).unwrap());
+    check_bytes("metadata.slot_shards", &shards.collect::<Vec<_>>());
+}
+
 /// A snapshot has 300 kB, so its golden bytes are a digest.
 #[test]
 fn a_snapshot_keeps_its_golden_bytes() {

@@ -82,6 +82,44 @@ impl Rig {
 }
 
 #[test]
+fn an_empty_slot_starts_on_all_its_targets_once_they_are_ready() {
+    let mut rig = Rig::with_shards(3);
+    rig.assert_applied(&stage(0, 7, &[&[1, 2]]));
+    let shards = rig
+        .state
+        .view()
+        .members()
+        .get(node(1))
+        .unwrap()
+        .capacity
+        .shards;
+    for (id, number) in (1..=3).flat_map(|id| (1..shards).map(move |number| (id, number))) {
+        rig.assert_applied(&start_shard(id, 1, number));
+    }
+    let [one, two, three] = [1, 2, 3].map(|id| shard(id, 1, slot_shard(7, shards).unwrap()));
+    rig.set(&claim(7, 0, one), 1, &[one]);
+    assert_eq!(
+        rig.refused(&change(7, 1, &[])),
+        "cluster_version_not_reached"
+    );
+    for from in 1..EMPTY_MOVES_SINCE {
+        rig.assert_applied(&Command::VersionRaise { from, to: from + 1 });
+    }
+    rig.assert_applied(&stage(1, 7, &[&[3, 2], &[1, 3]]));
+    rig.stale(&change(7, 0, &[]), 1);
+    rig.set(&change(7, 1, &[]), 2, &[three, two]);
+    assert_eq!(rig.slot(7).founded, Epoch(2));
+    let [owner, follower] = [1, 3].map(|id| shard(id, 1, slot_shard(8, shards).unwrap()));
+    assert_eq!(rig.refused(&change(8, 0, &[])), "metadata_field");
+    rig.set(&claim(8, 0, owner), 1, &[owner, follower]);
+    // With a target down, the owner only gets a new epoch, in which it serves again.
+    rig.assert_applied(&stage(2, 7, &[&[1, 2]]));
+    rig.mark_down(incarnation(1, 1));
+    rig.set(&change(7, 2, &[]), 3, &[three, two]);
+    assert_eq!(rig.slot(7).founded, Epoch(2));
+}
+
+#[test]
 fn slot_is_claimed_by_the_first_live_target_and_changes_need_its_epoch() {
     let mut rig = Rig::with_shards(3);
     let [one, two, three] = [1, 2, 3].map(|id| shard(id, 1, 0));
@@ -107,8 +145,8 @@ fn slot_is_claimed_by_the_first_live_target_and_changes_need_its_epoch() {
     rig.stale(&change(7, 1, &[one]), 2);
     rig.set(&change(7, 2, &[two, one]), 3, &[two, one]);
     assert_eq!(rig.slot(7).founded, Epoch(1));
-    // The owner must already be in sync, no node may be named twice, and the set must not be empty.
-    for wrong in [&[three, two][..], &[two, shard(2, 1, 1)], &[]] {
+    // The owner must already be in sync, and no node may be named twice.
+    for wrong in [&[three, two][..], &[two, shard(2, 1, 1)]] {
         assert_eq!(rig.refused(&change(7, 3, wrong)), "metadata_field");
     }
     assert_eq!(

@@ -1,5 +1,7 @@
 //! Scripted replication scenarios, each with a fixed order of events.
 
+use ultrakv_cache::Now;
+
 use super::fixture::{TIMING, TestCluster, key, put};
 use crate::replica::*;
 
@@ -205,6 +207,35 @@ fn joiner_copies_while_writes_stream_in_and_takes_the_slot_over() {
     assert!(!cluster.raft.last().unwrap().in_sync.contains(&old));
     assert!(cluster.nodes[0].store.entries.is_empty());
     cluster.check_agreement();
+}
+
+#[test]
+fn only_an_owner_without_entries_or_pending_writes_gives_up_its_slot() {
+    let mut cluster = founded(3, 2);
+    let moves = |cluster: &mut TestCluster, at: usize| {
+        let (node, mut effects) = (&mut cluster.nodes[at], Vec::new());
+        let is_moved = node
+            .replica
+            .move_if_empty(&mut node.store, Now(0), &mut effects);
+        assert_eq!(
+            is_moved,
+            matches!(&*effects, [Effect::Propose(it)] if it.in_sync.is_empty())
+        );
+        is_moved
+    };
+    assert!(!moves(&mut cluster, 1), "a follower");
+    cluster.request(0, key(1), put(1, OnlyIf::Always, None));
+    assert!(!moves(&mut cluster, 0), "a write that is not committed");
+    cluster.run_fault_free(50);
+    assert!(!moves(&mut cluster, 0), "an entry");
+    let only_if = OnlyIf::Always;
+    done(&call(&mut cluster, 0, 1, Op::Delete { only_if }));
+    assert!(moves(&mut cluster, 0));
+    let late = cluster.request(0, key(1), put(2, OnlyIf::Always, None));
+    assert_eq!(
+        cluster.responses[&late],
+        SlotResponse::Retry(Delay::HandingOver)
+    );
 }
 
 #[test]

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ultrakv_actors::ExtensionContext;
-use ultrakv_cache::Now;
+use ultrakv_cache::{EntryBox, Now};
+use ultrakv_cluster_protocol::metadata::EMPTY_MOVES_SINCE;
 use ultrakv_cluster_protocol::replica::{
     Event, Message, PlanAction, Replica, is_giving_up, is_moving, next_action,
 };
@@ -12,14 +13,20 @@ use ultrakv_wire::NodeId;
 use super::{EntryShard, mark};
 use crate::entry::host::round_robin::{first_step, next_slots};
 use crate::entry::host::slot_states::SlotState;
+use crate::entry::host::store::BoxStore;
 use crate::entry::ticks;
 
 /// Slots advanced towards the plan per step.
 const STEPS_MAX: usize = 64;
+/// Slots checked for entries per step.
+const EMPTY_STEPS_MAX: usize = 256;
 
 /// The limit on one shard's joining slots, including those that have their copy and wait for Raft to commit. Each costs its owner a
 /// little, plus the writes that arrive meanwhile.
 const JOINING_MAX: usize = 128;
+
+/// The limit on a node's empty slots that wait for their move to be committed, since they serve nothing meanwhile.
+const EMPTY_MOVES_MAX: usize = 1_024;
 
 /// The interval at which joining replicas are ticked while owners defer half of them. They are ticked together, or each would wake
 /// two nodes for a request that is not served yet.
@@ -42,6 +49,9 @@ struct CopyBackoff {
 pub(super) struct Moves {
     /// Slots that this shard owns and that do not match the plan.
     pub(super) moving: BTreeSet<u16>,
+    /// The moving slots that were not checked for entries yet, and those that had none and wait for Raft.
+    unchecked: BTreeSet<u16>,
+    empty: Vec<u16>,
     /// Slots that are to be copied to this shard, and the one that started last.
     arriving: BTreeSet<u16>,
     begun: Option<u16>,
@@ -72,7 +82,7 @@ impl Moves {
 
     /// Whether any slot waits for an action of this shard.
     pub(super) fn is_pending(&self) -> bool {
-        !self.unsettled.is_empty() || !self.arriving.is_empty()
+        !self.unsettled.is_empty() || !self.arriving.is_empty() || !self.unchecked.is_empty()
     }
 
     /// Removes the joining slots from those that are about to be ticked, unless they are due.
@@ -133,6 +143,7 @@ impl EntryShard {
     pub(super) fn classify_slot(&mut self, state: &SlotState) {
         let is_moving = is_moving(&state.ownership, &state.wish, self.me);
         mark(&mut self.moves.moving, state.slot, is_moving);
+        mark(&mut self.moves.unchecked, state.slot, is_moving);
         let wanted = self.wanted(state);
         mark(
             &mut self.moves.arriving,
@@ -160,8 +171,61 @@ impl EntryShard {
         }
     }
 
+    /// Moves a slot to its targets in one step if it has no entries. Returns whether the slot now waits for Raft.
+    ///
+    /// While clients are active, slots are copied instead, which does not interrupt their requests.
+    pub(super) fn move_if_empty(&mut self, slot: u16, world: &mut ExtensionContext<'_>) -> bool {
+        self.apply_slot_update(slot, world);
+        if !self.moves.unchecked.remove(&slot) || self.pace.is_busy(world.now) {
+            return false;
+        }
+        let view = self.shared.view.load();
+        let planned = || view.slots().planned_replicas(slot, view.members());
+        if view.version() < EMPTY_MOVES_SINCE || self.logging.is_closed || planned().is_none() {
+            return false;
+        }
+        self.feed(slot, Event::Tick, world);
+        let mut store = BoxStore {
+            entries: &mut world.entries,
+            at: EntryBox(slot),
+            retired: &self.live_members.retired,
+            reserved_bytes: self.reserved_bytes,
+        };
+        let (mut effects, replica) = (Vec::new(), self.replicas.get_mut(slot));
+        let is_moved =
+            replica.is_some_and(|it| it.move_if_empty(&mut store, world.now, &mut effects));
+        if is_moved {
+            self.moves.empty.push(slot);
+            self.needs_tick.insert(slot);
+        }
+        for effect in effects {
+            self.apply_effect(slot, effect, world);
+        }
+        is_moved
+    }
+
+    fn move_empty_slots(&mut self, world: &mut ExtensionContext<'_>) {
+        let is_waiting = |slot: &u16| {
+            self.replicas
+                .get(*slot)
+                .is_some_and(Replica::is_handing_over)
+        };
+        self.moves.empty.retain(is_waiting);
+        let limit = EMPTY_MOVES_MAX.div_ceil(self.shared.ports.len().max(1));
+        for _ in 0..limit
+            .saturating_sub(self.moves.empty.len())
+            .min(EMPTY_STEPS_MAX)
+        {
+            let Some(slot) = self.moves.unchecked.first().copied() else {
+                break;
+            };
+            self.move_if_empty(slot, world);
+        }
+    }
+
     /// Advances a limited number of slots towards the plan.
     pub(super) fn advance_moves(&mut self, world: &mut ExtensionContext<'_>) {
+        self.move_empty_slots(world);
         let is_beat = ticks::is_beat(self.shared.links.clock.unix());
         for slot in next_slots(&self.moves.unsettled, &mut self.moves.stepped, STEPS_MAX) {
             self.apply_slot_update(slot, world);
@@ -182,7 +246,12 @@ impl EntryShard {
                     }
                     self.settled(slot);
                 }
+                PlanAction::HandOver(_) | PlanAction::Dismiss(_)
+                    if self.move_if_empty(slot, world) => {}
                 PlanAction::HandOver(to) => {
+                    if self.replicas.get(slot).is_none() {
+                        self.feed(slot, Event::Tick, world);
+                    }
                     let replica = self.replicas.get(slot);
                     let can = replica.is_some_and(|replica| replica.can_hand_over(to));
                     let is_leaving = is_giving_up(&state.wish, self.me.node);
@@ -237,18 +306,26 @@ impl EntryShard {
     /// Returns whether a request for a chunk of a copy is deferred: because a job's rate limit is used up, or because it would
     /// start a copy that only moves a slot while clients are active. The joining replica retries.
     pub(super) fn is_deferred(&mut self, slot: u16, message: &Message, now: Now) -> bool {
-        let Message::CopyAsk { after, .. } = message else {
+        let Some(is_first) = copy_request(message) else {
             return false;
         };
         if self.shared.links.throttle.wait_ms(now) > 0 {
             return true;
         }
-        if after.is_some() {
+        if !is_first {
             return false;
         }
         let state = self.shared.slot_states.get(slot);
         let is_move =
             state.is_some_and(|state| state.ownership.in_sync.len() >= state.wish.ready.len());
         is_move && !self.pace.may_begin(now)
+    }
+}
+
+/// If a message requests a chunk of a copy, whether that is the first.
+pub(super) const fn copy_request(message: &Message) -> Option<bool> {
+    match message {
+        Message::CopyAsk { after, .. } => Some(after.is_none()),
+        _ => None,
     }
 }
