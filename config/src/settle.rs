@@ -322,20 +322,49 @@ fn derive(loaded: &mut Loaded) {
     if !is_set("limits.upload_bytes_max") && is_set("limits.body_bytes_max") {
         settings.limits.upload_bytes_max = settings.limits.body_bytes_max;
     }
-    if !is_set("process.generations_concurrent_max") && !settings.model.servers.is_empty() {
-        // A GPU server batches hundreds of sequences, and has a queue of its own.
-        let targets = settings
-            .model
-            .servers
-            .iter()
-            .filter_map(|name| settings.outbound.targets.get(name));
-        // One call to each is left for health probes.
-        let calls: u32 = targets
-            .map(|target| target.calls_max.saturating_sub(1))
-            .sum();
-        settings.process.generations_concurrent_max = calls.clamp(1, 1_024);
+    if !settings.model.servers.is_empty() {
+        derive_for_servers(settings, is_set);
     }
     if !is_set("binary.local") && settings.http.tls_client_ca.is_some() {
         settings.binary.local = false;
+    }
+}
+
+/// Sets a gateway's defaults, which let through what its model servers take. A GPU server batches hundreds of sequences, and has a
+/// queue of its own.
+fn derive_for_servers(settings: &mut Settings, is_set: impl Fn(&str) -> bool) {
+    let (process, limits) = (&mut settings.process, &mut settings.limits);
+    for (path, count, default) in [
+        (
+            "process.generations_concurrent_max",
+            &mut process.generations_concurrent_max,
+            1 << 15,
+        ),
+        ("process.queue_max", &mut process.queue_max, 1 << 10),
+        (
+            "limits.requests_concurrent_max",
+            &mut limits.requests_concurrent_max,
+            1 << 15,
+        ),
+        (
+            "limits.connections_max",
+            &mut limits.connections_max,
+            1 << 15,
+        ),
+    ] {
+        if !is_set(path) {
+            *count = default;
+        }
+    }
+    if !is_set("limits.request_timeout") {
+        limits.request_timeout = std::time::Duration::from_mins(10);
+    }
+    for entry in &settings.model.servers {
+        let name = entry.strip_prefix(crate::PREFILL_PREFIX).unwrap_or(entry);
+        if let Some(target) = settings.outbound.targets.get_mut(name)
+            && !is_set(&format!("outbound.targets.{name}.calls_max"))
+        {
+            target.calls_max = 1 << 10;
+        }
     }
 }

@@ -13,6 +13,7 @@ use ultrakv_gateway_business::{BusinessState, webhook};
 use ultrakv_gateway_core::auth::ListenerKind;
 use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_inference::api::{openai, process};
+use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_kv::KvState;
 
 use crate::admin::{
@@ -55,7 +56,7 @@ impl Routes {
             openapi::described(listener)
                 .merge(index::router())
                 .merge(process::router())
-                .merge(openai::router())
+                .merge(openai::router::<Processor>().with_state(self.app.processor.clone()))
                 .merge(cache::router())
                 .merge(webhook::routes::router().with_state(self.business.clone()))
                 .merge(login::router())

@@ -1,7 +1,10 @@
 """Real nodes for the tests. `ULTRAKV_BIN` names the binary."""
 
+import contextlib
+
 import pytest
 from harness import testbed
+from model_server import ModelServer, whole
 from ultrakv import Client
 
 pytest.register_assert_rewrite("harness.misbehaving", "harness.resp", "fake_vllm")
@@ -60,3 +63,17 @@ def connect():
 @pytest.fixture(params=["tcp", "local"])
 def client(request, node, connect):
     return connect(node, transport=request.param)
+
+
+@pytest.fixture
+def serve():
+    """Starts scripted model servers, and stops them after the test."""
+
+    def serve(*models, **options):
+        server = stack.enter_context(ModelServer(*models, **options))
+        stack.callback(server.shutdown)
+        server.play(whole({"content": "ok"}))
+        return server
+
+    with contextlib.ExitStack() as stack:
+        yield serve

@@ -5,6 +5,7 @@ import threading
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+SNAPSHOT = "/hub/models--org--m/snapshots/" + "5f" * 20
 USAGE = {"prompt_tokens": 11, "completion_tokens": 5, "total_tokens": 16, "completion_tokens_details": {"reasoning_tokens": 2}}
 
 
@@ -32,13 +33,13 @@ def stream(*deltas, reason="stop"):
 
 
 class ModelServer(ThreadingHTTPServer):
-    """Responds with the next of `replies`: a `Reply`, or an iterable of events. The last one repeats."""
+    """Responds with the next of `replies`: a `Reply`, or an iterable of events. The last one repeats. `card` has fields of each model."""
 
-    daemon_threads = True
+    daemon_threads, request_queue_size = True, 128
 
-    def __init__(self, *models, address=("127.0.0.1", 0)):
+    def __init__(self, *models, address=("127.0.0.1", 0), **card):
         super().__init__(address, Handler)
-        self.url, self.models = f"http://{address[0]}:{self.server_port}", list(models)
+        self.url, self.models, self.card = f"http://{address[0]}:{self.server_port}", list(models), card
         self.play()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -53,10 +54,11 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         if not self.path.endswith("/models"):
             return self.respond(Reply({"id": self.path.rpartition("/")[2]}))
-        self.respond(Reply({"data": [{"id": name} for name in self.server.models]}, self.server.models_status))
+        self.respond(Reply({"data": [{"id": name} | self.server.card for name in self.server.models]}, self.server.models_status))
 
     def do_POST(self):
         server = self.server
+        server.path, server.headers = self.path, self.headers
         server.bodies.append(self.rfile.read(int(self.headers["content-length"])))
         self.respond(server.replies.pop(0) if len(server.replies) > 1 else server.replies[0])
 

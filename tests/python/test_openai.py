@@ -14,7 +14,7 @@ import openai
 import pytest
 from harness import testbed
 from langchain_openai import ChatOpenAI, OpenAI
-from model_server import USAGE, ModelServer, Reply, chunk, stream, whole
+from model_server import SNAPSHOT, USAGE, ModelServer, Reply, chunk, stream, whole
 
 # Longer than the timeout of the test and the grace that a connection gets after it.
 FLOW_SECONDS = 10
@@ -25,7 +25,7 @@ TOOL = {"type": "function", "function": {"name": "forecast", "description": "Wea
 
 @pytest.fixture(scope="module")
 def server():
-    with ModelServer() as server:
+    with ModelServer("m", root=SNAPSHOT) as server:
         yield server
         server.shutdown()
 

@@ -336,9 +336,9 @@ pub(super) const KEYS: &[Key] = &[
     ),
     setting!(
         "process.generations_concurrent_max",
-        count(1_024),
+        count(1 << 20),
         process.generations_concurrent_max,
-        "Most concurrent generations; with `model.servers`, as many as their `calls_max` allow."
+        "Most concurrent generations; with `model.servers`, their `calls_max` are the limit."
     ),
     setting!(
         "process.queue_max",

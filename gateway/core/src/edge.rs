@@ -98,6 +98,7 @@ pub(crate) struct Edge {
     clock: Clock,
     audit: Audit,
     meters: Meters,
+    generation_seconds: std::sync::OnceLock<metrics::Histogram>,
 }
 
 tokio::task_local! {
@@ -121,6 +122,7 @@ impl Edge {
             clock,
             audit,
             meters: Meters::default(),
+            generation_seconds: std::sync::OnceLock::new(),
         }
     }
 
@@ -134,6 +136,7 @@ impl Edge {
         let id = RequestId::of(request.headers(), &self.clock);
         let trace = trace::Trace::of(request.headers());
         let shape = Shape::of(request.uri().path());
+        let is_anthropic = request.uri().path().starts_with("/v1/messages");
         let language = language::preferred(request.headers());
         // The route's pattern: a bounded set, unlike paths.
         let matched = request.extensions().get::<MatchedPath>().cloned();
@@ -179,6 +182,10 @@ impl Edge {
             self.audit.write(&about.record(&response));
         }
         let mut response = render_errors(response, shape, language, &id);
+        if is_anthropic && let Some(problem) = response.extensions().get::<Problem>() {
+            *response.body_mut() = problem.anthropic_body().to_string().into();
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+        }
         let elapsed = stopwatch.elapsed();
         let elapsed_ms =
             f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0;
@@ -192,7 +199,8 @@ impl Edge {
         self.meters
             .record(self.listener, route, method, status, elapsed);
         if generates {
-            metrics::histogram!("kv_cache_request_duration_seconds").record(elapsed);
+            let seconds = || metrics::histogram!("kv_cache_request_duration_seconds");
+            self.generation_seconds.get_or_init(seconds).record(elapsed);
         }
         response.headers_mut().insert(REQUEST_ID, id.0);
         response

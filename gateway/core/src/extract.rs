@@ -98,9 +98,7 @@ impl<S: Send + Sync> FromRequest<S> for RawJson {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, Problem> {
-        if !is_json(request.headers()) {
-            return Err(not_json());
-        }
+        require_json(request.headers())?;
         let mut scan = Scan::default();
         let body = Body::read(request, |piece| scan.read(piece)).await?;
         body.reservation.keep_for_parsed(scan.parsed_bytes())?;
@@ -203,6 +201,14 @@ fn json_problem(error: &serde_json::Error, path: Option<String>) -> Problem {
                 .hint("send one JSON document and nothing after it")
         }
     }
+}
+
+/// Checks that the content type is JSON.
+///
+/// # Errors
+/// 415.
+pub fn require_json(headers: &HeaderMap) -> Result<(), Problem> {
+    is_json(headers).then_some(()).ok_or_else(not_json)
 }
 
 /// The problem for a body without a JSON content type.

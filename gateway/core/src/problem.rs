@@ -115,13 +115,23 @@ impl Shape {
     /// The format of error bodies for requests to `path`.
     #[must_use]
     pub fn of(path: &str) -> Self {
-        const OPENAI_ROUTES: [&str; 6] = [
+        const OPENAI_ROUTES: [&str; 16] = [
             "/v1/chat",
             "/v1/completions",
             "/v1/models",
             "/v1/responses",
             "/v1/messages",
             "/v1/embeddings",
+            "/v1/audio",
+            "/v1/rerank",
+            "/v2/rerank",
+            "/rerank",
+            "/v1/score",
+            "/score",
+            "/classify",
+            "/pooling",
+            "/tokenize",
+            "/detokenize",
         ];
         let is_openai = OPENAI_ROUTES.iter().any(|route| {
             path.strip_prefix(route)
@@ -319,6 +329,21 @@ impl Problem {
             code: self.0.code,
         };
         OpenAiErrorBody { error }
+    }
+
+    /// The error's response body in the format of Anthropic's Messages API, with the code and parameter of [`Self::openai_body`].
+    #[must_use]
+    pub fn anthropic_body(&self) -> serde_json::Value {
+        let mut error = self.openai_body().error;
+        error.kind = match self.0.status.as_u16() {
+            404 => "not_found_error",
+            413 => "request_too_large",
+            503 => "overloaded_error",
+            504 => "timeout_error",
+            500.. => "api_error",
+            _ => error.kind,
+        };
+        serde_json::json!({"type": "error", "error": error})
     }
 
     /// Renders the response in the given format. The problem is also stored in the response's extensions, so that the outermost

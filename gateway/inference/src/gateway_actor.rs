@@ -11,6 +11,9 @@
 //! finish, queued requests fail with `stopped`, and the restarted actor serves new ones. It does no heavy work, so it always
 //! responds promptly.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use ultrakv_actors::ChildSpec;
 
@@ -41,9 +44,9 @@ pub fn branch(admission: &Admission, services: &Services, service_names: &[Strin
 #[derive(Debug)]
 pub(crate) enum GatewayMessage {
     /// A request for a generation slot.
-    Admit(Ticket, Waiter),
+    Admit(Admission, Ticket, Waiter),
     /// A generation slot became free, or a queued request left.
-    Recheck,
+    Recheck(Admission),
     /// Makes the gateway actor panic while it handles the message.
     #[cfg(test)]
     Panic,
@@ -59,7 +62,8 @@ pub(crate) struct GatewayActor;
 #[derive(Debug)]
 pub(crate) struct QueueState {
     admission: Admission,
-    queue: Queue<Waiter>,
+    /// The node's queue, and those of the models that have waiters.
+    queues: BTreeMap<Option<Arc<str>>, Queue<Waiter>>,
 }
 
 impl Actor for GatewayActor {
@@ -76,7 +80,7 @@ impl Actor for GatewayActor {
         admission.register_actor(myself);
         Ok(QueueState {
             admission,
-            queue: Queue::new(),
+            queues: BTreeMap::new(),
         })
     }
 
@@ -86,15 +90,21 @@ impl Actor for GatewayActor {
         message: GatewayMessage,
         state: &mut QueueState,
     ) -> Result<(), ActorProcessingErr> {
-        match message {
-            GatewayMessage::Admit(ticket, waiter) => {
-                state.admission.receive(&mut state.queue, ticket, waiter);
-            }
-            GatewayMessage::Recheck => {}
+        let (admission, arrival) = match message {
+            GatewayMessage::Admit(admission, ticket, waiter) => (admission, Some((ticket, waiter))),
+            GatewayMessage::Recheck(admission) => (admission, None),
             #[cfg(test)]
             GatewayMessage::Panic => panic!("told to panic"),
+        };
+        let model = admission.model().cloned();
+        let queue = state.queues.entry(model.clone()).or_insert_with(Queue::new);
+        if let Some((ticket, waiter)) = arrival {
+            admission.receive(queue, ticket, waiter);
         }
-        state.admission.grant(&mut state.queue);
+        admission.grant(queue);
+        if model.is_some() && queue.len() == 0 {
+            state.queues.remove(&model);
+        }
         Ok(())
     }
 

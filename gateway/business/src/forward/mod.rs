@@ -32,12 +32,12 @@ use futures::stream;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cluster::{ClusterHandle, EntryOptions, OnlyIf, trace};
-use ultrakv_gateway_core::outbound::{Call, OutboundError, Reply, Target};
+use ultrakv_gateway_core::outbound::{Call, OutboundError, Reply, Target, end_to_end};
 use ultrakv_gateway_inference::process::CacheControl;
 
 use self::flights::{FlightResult, Flights, Joined, Lead};
-pub(crate) use self::rules::{Defaults, is_hop};
-use self::rules::{allowance, end_to_end};
+pub(crate) use self::rules::Defaults;
+use self::rules::allowance;
 use self::stored::{CachedResponse, build_response, ms};
 
 /// The key prefix that separates cached upstream responses from the domain's other entries. It is not UTF-8,

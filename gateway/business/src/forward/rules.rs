@@ -1,30 +1,11 @@
-//! HTTP caching rules: which responses a shared cache may store, for how long, and which headers are forwarded. No I/O.
+//! HTTP caching rules: which responses a shared cache may store, and for how long. No I/O.
 //!
 //! # Source
-//! RFC 9111 (caching), sections 3, 4.2 and 5.2; RFC 5861 (`stale-while-revalidate`, `stale-if-error`); RFC 9110, section 7.6.1
-//! (hop-by-hop headers).
+//! RFC 9111 (caching), sections 3, 4.2 and 5.2; RFC 5861 (`stale-while-revalidate`, `stale-if-error`).
 
 use std::time::Duration;
 
-use axum::http::{HeaderMap, HeaderName, StatusCode, header};
-
-/// The hop-by-hop headers, besides those that `Connection` names.
-const HOP: [&str; 9] = [
-    "connection",
-    "keep-alive",
-    "proxy-authenticate",
-    "proxy-authorization",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
-
-/// Whether a header is always hop-by-hop, regardless of `Connection`.
-pub(crate) fn is_hop(name: &HeaderName) -> bool {
-    HOP.contains(&name.as_str())
-}
+use axum::http::{HeaderMap, StatusCode, header};
 
 /// A profile's freshness defaults, for responses that specify none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -138,26 +119,6 @@ pub(super) fn allowance(
     (!allowance.total().is_zero()).then_some(allowance)
 }
 
-/// Returns a message's end-to-end headers, without the hop-by-hop ones.
-pub(super) fn end_to_end(headers: &HeaderMap) -> HeaderMap {
-    let named = headers.get_all(header::CONNECTION).iter();
-    let named = named.filter_map(|line| line.to_str().ok());
-    let named: Vec<&str> = named
-        .flat_map(|line| line.split(','))
-        .map(str::trim)
-        .collect();
-    let is_hop_by_hop = |name: &HeaderName| {
-        let mut named = named.iter();
-        is_hop(name) || named.any(|named| named.eq_ignore_ascii_case(name.as_str()))
-    };
-    let kept = headers.iter().filter(|(name, _)| !is_hop_by_hop(name));
-    let mut copy = HeaderMap::new();
-    for (name, value) in kept {
-        copy.append(name.clone(), value.clone());
-    }
-    copy
-}
-
 fn varies_by_anything(headers: &HeaderMap) -> bool {
     let lines = headers.get_all(header::VARY).iter();
     lines
@@ -187,6 +148,8 @@ pub(super) fn age(headers: &HeaderMap) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::HeaderName;
+
     use super::*;
 
     fn headers(lines: &[(&str, &str)]) -> HeaderMap {
@@ -265,21 +228,5 @@ mod tests {
         let long = [("cache-control", "max-age=60")];
         assert!(!kept(500, &long) && !kept(302, &long) && !kept(206, &long));
         assert!(kept(404, &long) && !kept(404, &[]));
-    }
-
-    #[test]
-    fn hop_by_hop_headers_are_removed() {
-        let all = headers(&[
-            ("connection", "close, X-Own"),
-            ("x-own", "1"),
-            ("keep-alive", "5"),
-            ("transfer-encoding", "chunked"),
-            ("content-type", "text/plain"),
-            ("x-many", "1"),
-            ("x-many", "2"),
-        ]);
-        let passed = end_to_end(&all);
-        assert_eq!(passed.len(), 3);
-        assert_eq!(passed.get_all("x-many").iter().count(), 2);
     }
 }

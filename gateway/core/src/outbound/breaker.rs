@@ -129,6 +129,11 @@ impl Breaker {
         self.until = Now(now.0.saturating_add(self.pause_ms));
     }
 
+    /// Opens the circuit for the shortest pause.
+    pub(super) const fn open(&mut self, now: Now) {
+        (self.circuit, self.until) = (Circuit::Open, now.add_ms(PAUSE_MS_MIN));
+    }
+
     /// Records that a call was abandoned without an outcome. If it was the probe, the next call becomes the probe.
     pub(super) fn abandoned(&mut self, now: Now) {
         if self.circuit == Circuit::Probing {

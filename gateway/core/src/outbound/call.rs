@@ -8,6 +8,7 @@ use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use ultrakv_actors::clock::Deadline;
 
+use super::direct;
 use super::error::OutboundError;
 use super::sign::Secrets;
 use super::target::Target;
@@ -33,6 +34,7 @@ pub struct Call {
 pub(super) struct Policy {
     pub(super) is_patient: bool,
     pub(super) is_judged_by_caller: bool,
+    pub(super) is_relayed: bool,
 }
 
 impl Call {
@@ -116,6 +118,14 @@ impl Call {
         self.policy.is_judged_by_caller = true;
         self
     }
+
+    /// Marks a call whose caller limits its time, its size and the number of such calls, and decides whether the server is healthy.
+    /// Of the target's limits, only the timeout for connecting applies.
+    #[must_use]
+    pub const fn relayed(mut self) -> Self {
+        (self.policy.is_relayed, self.policy.is_judged_by_caller) = (true, true);
+        self
+    }
 }
 
 /// A target's response, with a streamed body. Dropping it ends the call.
@@ -131,7 +141,7 @@ pub struct Reply {
 /// The state of a streamed response body.
 #[derive(Debug)]
 pub(super) struct Body {
-    pub(super) response: reqwest::Response,
+    pub(super) source: Source,
     pub(super) target: Target,
     pub(super) deadline: Deadline,
     pub(super) policy: Policy,
@@ -141,6 +151,12 @@ pub(super) struct Body {
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
+#[derive(Debug)]
+pub(super) enum Source {
+    Client(Box<reqwest::Response>),
+    Direct(direct::Body),
+}
+
 impl Reply {
     /// The next piece of the body, or its end.
     ///
@@ -148,14 +164,22 @@ impl Reply {
     /// [`OutboundError::Silent`], [`OutboundError::Broken`], [`OutboundError::TooLong`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, OutboundError> {
         let Body {
-            response,
+            source,
             target,
             deadline,
             policy,
             left,
             ..
         } = &mut self.body;
-        let piece = target.within(*deadline, *policy, response.chunk()).await?;
+        let piece = match source {
+            Source::Client(response) => {
+                Box::pin(target.within(*deadline, *policy, response.chunk())).await?
+            }
+            Source::Direct(body) => body
+                .next()
+                .await
+                .map_err(|error| target.direct_error(&error, true))?,
+        };
         let Some(piece) = piece else {
             return Ok(None);
         };

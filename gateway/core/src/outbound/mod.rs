@@ -12,8 +12,11 @@
 mod address;
 mod breaker;
 mod call;
+mod direct;
 mod endpoint;
 mod error;
+mod headers;
+mod path;
 mod resolver;
 mod sign;
 mod target;
@@ -31,6 +34,7 @@ use url::Url;
 pub use breaker::Circuit;
 pub use call::{Call, Reply};
 pub use error::{OutboundError, TargetError};
+pub use headers::{end_to_end, is_hop, sanitize_headers};
 pub use sign::Secrets;
 pub use target::{Target, TargetReport};
 

@@ -23,7 +23,7 @@ pub(super) struct Forbidden;
 
 impl Resolver {
     /// The addresses among `found` that may be connected to.
-    fn checked(
+    pub(super) fn checked(
         &self,
         found: impl Iterator<Item = SocketAddr>,
     ) -> Result<Vec<SocketAddr>, Forbidden> {

@@ -1,38 +1,31 @@
 //! An outbound target: its URL, connections, limits and statistics.
 
-use std::error::Error as _;
+mod send;
+
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
-use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 use ultrakv_actors::Entropy;
-use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_actors::clock::Clock;
 use ultrakv_config::TargetSettings;
 use url::Url;
 use utoipa::ToSchema;
 
 use super::address::AllowedNetworks;
 use super::breaker::{Breaker, Breakers, Circuit};
-use super::call::{Body, Call, Policy, Reply};
+use super::call::Policy;
 use super::endpoint::{Endpoint, client};
 use super::error::{OutboundError, TargetError};
-use super::resolver::Forbidden;
+use super::path::{has_traversal, normal};
 use super::sign::Secrets;
 
-/// A timeout counts against the server only if the call waited at least the target's timeout divided by this. A shorter wait was
-/// the caller's choice.
-const TIMEOUT_SHARE_DIVISOR: u32 = 2;
-/// The backoff before the first retry; it doubles with each.
-const BACKOFF_MS_MIN: u64 = 50;
-/// The longest backoff between retries. Longer outages are left to the circuit breaker.
-const BACKOFF_MS_MAX: u64 = 2_000;
 /// The maximum length of a token.
 const TOKEN_BYTES_MAX: usize = 8_192;
 /// The largest token file that is read.
@@ -59,9 +52,12 @@ struct Inner {
     response_bytes_max: u64,
     is_system: bool,
     permits: Arc<Semaphore>,
+    /// Counts the relayed calls in progress.
+    relayed: Arc<Semaphore>,
     breaker: Mutex<Breaker>,
     breakers_apart: Mutex<Breakers>,
     calls: AtomicU64,
+    responses: OnceLock<metrics::Counter>,
     failures: AtomicU64,
     repeats: AtomicU64,
     refused: AtomicU64,
@@ -152,9 +148,11 @@ impl Target {
             response_bytes_max: settings.answer_bytes_max,
             is_system: settings.system,
             permits: Arc::new(Semaphore::new(permits(settings.calls_max))),
+            relayed: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             breaker: Mutex::new(Breaker::new()),
             breakers_apart: Mutex::default(),
             calls: AtomicU64::new(0),
+            responses: OnceLock::new(),
             failures: AtomicU64::new(0),
             repeats: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -194,6 +192,16 @@ impl Target {
         })
     }
 
+    /// The same target, without this suffix of its URL's path.
+    #[must_use]
+    pub fn without_suffix(&self, suffix: &str) -> Self {
+        let endpoint = Arc::new(self.endpoint.without_suffix(suffix));
+        Self {
+            endpoint,
+            ..self.clone()
+        }
+    }
+
     /// Resolves the target's host name to its addresses within `networks`, in one address family; empty if the lookup fails.
     pub async fn addresses(&self) -> Vec<SocketAddr> {
         self.endpoint.addresses(&self.inner.networks).await
@@ -202,6 +210,12 @@ impl Target {
     /// Sends a GET that bypasses the target's permits, counters and circuit breaker, and returns the body whatever the status. The caller
     /// must apply a timeout.
     pub async fn peek(&self, path: &str) -> Option<Vec<u8>> {
+        self.peek_with_status(path).await.map(|(_, body)| body)
+    }
+
+    /// As [`Self::peek`], with the response's status.
+    pub async fn peek_with_status(&self, path: &str) -> Option<(StatusCode, Vec<u8>)> {
+        self.endpoint.pool.close_expired();
         let mut request = self.endpoint.client.get(self.url_of(path).ok()?);
         if let Some(token) = &self.inner.token {
             request = request.header(header::AUTHORIZATION, token.clone());
@@ -213,7 +227,7 @@ impl Target {
                 return None;
             }
         }
-        Some(body)
+        Some((response.status(), body))
     }
 
     /// The host name or IP address of the target's server.
@@ -273,7 +287,7 @@ impl Target {
         self.inner.timeout
     }
 
-    /// Reports to the circuit breaker whether the server is healthy; see [`Call::judged_by_caller`].
+    /// Reports to the circuit breaker whether the server is healthy; see [`Call::judged_by_caller`](super::Call::judged_by_caller).
     pub fn judge(&self, is_healthy: bool) {
         let now = self.inner.clock.now();
         self.change(|breaker| {
@@ -285,10 +299,32 @@ impl Target {
         });
     }
 
+    /// Opens or closes the circuit, for a caller that judges the server by [relayed](super::Call::relayed) calls.
+    pub fn set_circuit(&self, is_open: bool) {
+        let now = self.inner.clock.now();
+        self.change(|breaker| {
+            if is_open {
+                breaker.open(now)
+            } else {
+                breaker.succeeded()
+            }
+        });
+    }
+
+    /// The limit on concurrent calls.
+    #[must_use]
+    pub fn calls_max(&self) -> usize {
+        permits(self.inner.calls_max)
+    }
+
     /// The number of calls to the target that are in progress.
     #[must_use]
     pub fn in_progress(&self) -> usize {
-        permits(self.inner.calls_max).saturating_sub(self.inner.permits.available_permits())
+        let relayed = Semaphore::MAX_PERMITS - self.inner.relayed.available_permits();
+        relayed
+            + self
+                .calls_max()
+                .saturating_sub(self.inner.permits.available_permits())
     }
 
     /// Returns the target's status and counters.
@@ -312,170 +348,11 @@ impl Target {
         }
     }
 
-    /// Sends a call and retries it where that is safe: if it was never sent, or if it is repeatable and the server is unavailable
-    /// or busy. The backoff is exponential, with jitter.
-    ///
-    /// # Errors
-    /// [`OutboundError`] of the last attempt. A response of any status is not an error.
-    pub async fn call(&self, call: &Call) -> Result<Reply, OutboundError> {
-        let mut repeats = 0;
-        loop {
-            let outcome = self.call_once(call).await;
-            let (again, retry_after) = match &outcome {
-                Ok(reply) if is_transient(reply.status) => (call.repeatable, reply.retry_after()),
-                Ok(_) => (false, None),
-                Err(error) => (
-                    error.is_unsent() || call.repeatable && error.is_passing(),
-                    None,
-                ),
-            };
-            if !again || repeats >= self.inner.retries || !self.is_available() {
-                return outcome;
-            }
-            let pause = self.pause(repeats).max(retry_after.unwrap_or_default());
-            let left = self.inner.clock.remaining(call.deadline);
-            if pause > Duration::from_millis(BACKOFF_MS_MAX) || pause >= left {
-                return outcome;
-            }
-            drop(outcome);
-            repeats += 1;
-            self.inner.repeats.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(pause).await;
-        }
-    }
-
-    /// Sends a call without retries.
-    ///
-    /// # Errors
-    /// [`OutboundError`]. A response of any status is not an error.
-    pub async fn call_once(&self, call: &Call) -> Result<Reply, OutboundError> {
-        let inner = &self.inner;
-        let url = self.url_of(&call.path)?;
-        let refused = |error| {
-            inner.refused.fetch_add(1, Ordering::Relaxed);
-            error
-        };
-        let permit = Arc::clone(&inner.permits).try_acquire_owned();
-        let target = || inner.name.clone();
-        let permit = permit.map_err(|_| refused(OutboundError::Busy { target: target() }))?;
-        let admitted = {
-            let (mut breaker, now) = (self.breaker().lock(), inner.clock.now());
-            if call.policy.is_judged_by_caller && breaker.circuit() != Circuit::Closed {
-                Err(breaker.pause(now))
-            } else {
-                breaker.admit(now)
-            }
-        };
-        admitted.map_err(|pause| {
-            refused(OutboundError::Open {
-                target: target(),
-                pause,
-            })
-        })?;
-        let attempt = Attempt {
-            target: self,
-            policy: call.policy,
-            ended: false,
-        };
-        inner.calls.fetch_add(1, Ordering::Relaxed);
-        let mut request = self.endpoint.client.request(call.method.clone(), url);
-        request = request.headers(crate::edge::onward());
-        request = request.headers(call.headers.clone());
-        if let Some(token) = &inner.token {
-            // Replace a caller's token, since a server that gets two may use either.
-            let token = (header::AUTHORIZATION, token.clone());
-            request = request.headers(HeaderMap::from_iter([token]));
-        }
-        if let Some(id) = &call.message {
-            let now_seconds = inner.clock.unix().seconds();
-            let secrets = call.secrets.as_ref().unwrap_or(&inner.secrets);
-            request = request.headers(secrets.sign(id, now_seconds, &call.body));
-        }
-        if !call.body.is_empty() {
-            request = request.body(call.body.clone());
-        }
-        let response = self
-            .within(call.deadline, call.policy, request.send())
-            .await;
-        let response = attempt.end(response)?;
-        Ok(Reply {
-            status: response.status(),
-            headers: response.headers().clone(),
-            body: Body {
-                response,
-                target: self.clone(),
-                deadline: call.deadline,
-                policy: call.policy,
-                left: inner.response_bytes_max,
-                _permit: permit,
-            },
-        })
-    }
-
-    /// Awaits a client operation until the timeout or the deadline, and records its failure.
-    pub(super) async fn within<T>(
-        &self,
-        deadline: Deadline,
-        policy: Policy,
-        work: impl Future<Output = reqwest::Result<T>>,
-    ) -> Result<T, OutboundError> {
-        let left = self.inner.clock.remaining(deadline);
-        let left = if policy.is_patient {
-            left
-        } else {
-            left.min(self.inner.timeout)
-        };
-        let error = match tokio::time::timeout(left, work).await {
-            Ok(Ok(done)) => return Ok(done),
-            // The URL may contain a caller's data.
-            Ok(Err(error)) => self.classify_error(&error.without_url()),
-            Err(_elapsed) => {
-                let target = self.inner.name.clone();
-                if left < self.inner.timeout / TIMEOUT_SHARE_DIVISOR {
-                    // Otherwise a caller with a short deadline, or a slow sender or reader, could open the circuit for all callers.
-                    self.abandoned(policy);
-                    return Err(OutboundError::Silent { target });
-                }
-                OutboundError::Silent { target }
-            }
-        };
-        let is_unreachable = matches!(error, OutboundError::Unreachable { .. });
-        self.failed(error.code(), is_unreachable || !policy.is_judged_by_caller);
-        Err(error)
-    }
-
-    pub(super) fn too_long(&self) -> OutboundError {
-        OutboundError::TooLong {
-            target: self.inner.name.clone(),
-            bytes_max: self.inner.response_bytes_max,
-        }
-    }
-
-    /// Classifies the client's error. Its message, which may contain addresses, goes only to the log.
-    fn classify_error(&self, error: &reqwest::Error) -> OutboundError {
-        let target = self.inner.name.clone();
-        tracing::warn!(target_name = %target, reason = %with_causes(error), "an outbound call failed");
-        let mut cause = error.source();
-        while let Some(inner) = cause {
-            if inner.is::<Forbidden>() {
-                return OutboundError::Forbidden { target };
-            }
-            cause = inner.source();
-        }
-        if error.is_connect() {
-            OutboundError::Unreachable { target }
-        } else if error.is_timeout() {
-            OutboundError::Silent { target }
-        } else {
-            OutboundError::Broken { target }
-        }
-    }
-
     fn failed(&self, code: &'static str, is_counted: bool) {
         let inner = &self.inner;
         inner.failures.fetch_add(1, Ordering::Relaxed);
         *inner.last_error.lock() = Some(code);
-        count_call(&inner.name, code);
+        calls_counter(&inner.name, code).increment(1);
         if is_counted {
             self.judge(false);
         }
@@ -545,102 +422,14 @@ impl Target {
             None => rest.to_owned(),
         })
     }
-
-    /// The backoff before a retry: exponential, with half of it random.
-    fn pause(&self, repeats: u32) -> Duration {
-        let whole = BACKOFF_MS_MIN
-            .checked_shl(repeats)
-            .map_or(BACKOFF_MS_MAX, |pause| pause.min(BACKOFF_MS_MAX));
-        let jitter = self.inner.entropy.draw().map_or(0, u64::from_le_bytes);
-        Duration::from_millis(whole / 2 + jitter % (whole / 2 + 1))
-    }
 }
 
-/// A call that the breaker admitted. Its outcome is reported to the breaker even if it is dropped.
-struct Attempt<'a> {
-    target: &'a Target,
-    policy: Policy,
-    ended: bool,
-}
-
-impl Attempt<'_> {
-    fn end(
-        mut self,
-        response: Result<reqwest::Response, OutboundError>,
-    ) -> Result<reqwest::Response, OutboundError> {
-        self.ended = true;
-        let response = response?;
-        let (status, is_counted) = (response.status(), !self.policy.is_judged_by_caller);
-        // A 501 for an unimplemented feature is no sign of an unhealthy server.
-        if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
-            self.target.failed("target_fault", is_counted);
-        } else {
-            count_call(&self.target.inner.name, "answered");
-            if is_counted {
-                self.target.judge(true);
-            }
-        }
-        Ok(response)
-    }
-}
-
-impl Drop for Attempt<'_> {
-    fn drop(&mut self) {
-        if !self.ended {
-            self.target.abandoned(self.policy);
-        }
-    }
-}
-
-fn count_call(target: &str, outcome: &'static str) {
+fn calls_counter(target: &str, outcome: &'static str) -> metrics::Counter {
     let labels = [
         ("target", target.to_owned()),
         ("outcome", outcome.to_owned()),
     ];
-    metrics::counter!("ultrakv_outbound_calls_total", &labels).increment(1);
-}
-
-/// Whether a status indicates a transient failure.
-fn is_transient(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 429 | 502 | 503 | 504)
-}
-
-/// Normalizes a path's percent-encoding: `%6fwn` becomes `own`, and `%2f` becomes `%2F`.
-///
-/// # Source
-/// RFC 3986, sections 6.2.2.1 and 6.2.2.2.
-fn normal(path: &str) -> String {
-    let mut parts = path.split('%');
-    let mut normal = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let escape = part.split_at_checked(2);
-        let escape =
-            escape.filter(|(digits, _)| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let Some((digits, rest)) = escape else {
-            normal.push('%');
-            normal.push_str(part);
-            continue;
-        };
-        match u8::from_str_radix(digits, 16) {
-            Ok(byte) if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
-                normal.push(char::from(byte));
-            }
-            _ => {
-                normal.push('%');
-                normal.push_str(&digits.to_ascii_uppercase());
-            }
-        }
-        normal.push_str(rest);
-    }
-    normal
-}
-
-/// Whether a path traverses upwards on a server that decodes escaped slashes, or that ignores what follows a `;` in a segment, as
-/// many Java servers do. The URL parser has already resolved plain `..` segments.
-fn has_traversal(path: &str) -> bool {
-    let read: Vec<u8> = percent_decode_str(path).collect();
-    let mut parts = read.split(|byte| b"/\\".contains(byte));
-    parts.any(|part| part == b".." || part.starts_with(b"..;"))
+    metrics::counter!("ultrakv_outbound_calls_total", &labels)
 }
 
 fn permits(calls_max: u32) -> usize {

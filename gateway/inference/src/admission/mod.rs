@@ -13,6 +13,8 @@
 //! running generations and the node's recent speed. If it would miss its deadline or exceed its service's wait limit, it is
 //! rejected at once, with a retry time. A request that is already queued is rejected only if others have overtaken it for so long
 //! that it cannot meet its deadline at any speed. A request that gives up drops its `Waiting`, which frees its queue position.
+//!
+//! With model servers, each model has slots and a queue of its own too, which a request passes before the node's.
 
 mod pace;
 mod permits;
@@ -23,6 +25,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -51,6 +54,9 @@ const ESTIMATED_WAIT: &str = "ultrakv_generation_wait_foreseen_seconds";
 
 /// Gauge: the recent speed of one generation slot, in tokens per second. Labels: `phase` (`prefill` or `decode`).
 const SPEED: &str = "ultrakv_generation_tokens_per_second";
+
+/// Beyond this many models, the queues of idle ones are dropped.
+const MODELS_KEPT_MAX: usize = 1_024;
 
 /// The assumed maximum speedup over recent generations. A queued request is rejected only if it would be late even at that speed.
 const SPEEDUP_MAX: u32 = 2;
@@ -99,7 +105,15 @@ pub struct Admission {
 /// The state that survives restarts of the gateway actor.
 #[derive(Debug)]
 struct Shared {
-    slots_max: usize,
+    /// The model whose slots these are; `None` for the node's.
+    model: Option<Arc<str>>,
+    /// The admission control of each model, in that of the node.
+    models: Mutex<BTreeMap<Arc<str>, Admission>>,
+    queue_max: usize,
+    /// The requests that were sent to the actor and have no reply yet.
+    waiting: AtomicUsize,
+    /// The histograms of the real and the estimated wait.
+    waits: std::sync::OnceLock<[metrics::Histogram; 2]>,
     weights: BTreeMap<String, u32>,
     clock: Clock,
     queue_permits: QueuePermits,
@@ -107,7 +121,7 @@ struct Shared {
     /// The outstanding generation permits.
     slots: Mutex<Slots>,
     /// The current incarnation of the gateway actor.
-    actor: ArcSwapOption<ActorRef<GatewayMessage>>,
+    actor: Arc<ArcSwapOption<ActorRef<GatewayMessage>>>,
 }
 
 /// A permit to queue and then generate, for a request whose cost is not known yet.
@@ -168,6 +182,9 @@ impl GenerationPermit {
         pace.observe(self.work, spent, held);
         let speeds = pace.tokens_per_second();
         drop(pace);
+        if self.admission.model().is_some() {
+            return;
+        }
         for (phase, speed) in ["prefill", "decode"].into_iter().zip(speeds) {
             metrics::gauge!(SPEED, "phase" => phase).set(speed);
         }
@@ -178,19 +195,102 @@ impl Admission {
     /// Creates admission control with no requests queued or running.
     #[must_use]
     pub fn new(plan: AdmissionPlan) -> Self {
+        Self::with(plan, None, Arc::default())
+    }
+
+    fn with(
+        plan: AdmissionPlan,
+        model: Option<Arc<str>>,
+        actor: Arc<ArcSwapOption<ActorRef<GatewayMessage>>>,
+    ) -> Self {
         let slots_max = plan.slots_max.max(1);
         let shared = Shared {
-            slots_max,
+            model,
+            models: Mutex::default(),
+            queue_max: plan.queue_max,
+            waiting: AtomicUsize::new(0),
+            waits: std::sync::OnceLock::new(),
             queue_permits: QueuePermits::new(slots_max, plan.queue_max, &plan.weights),
             weights: plan.weights,
             clock: plan.clock,
             pace: Mutex::default(),
             slots: Mutex::new(Slots::new(slots_max)),
-            actor: ArcSwapOption::empty(),
+            actor,
         };
         Self {
             shared: Arc::new(shared),
         }
+    }
+
+    pub(crate) fn model(&self) -> Option<&Arc<str>> {
+        self.shared.model.as_ref()
+    }
+
+    /// The admission control of one model, whose servers now take `slots_max` requests.
+    pub(crate) fn of_model(&self, model: &str, slots_max: usize) -> Self {
+        let (shared, mut models) = (&self.shared, self.shared.models.lock());
+        if models.len() > MODELS_KEPT_MAX {
+            models.retain(|_, it| Arc::strong_count(&it.shared) > 1);
+        }
+        let known = models.get(model).cloned();
+        let admission = known.unwrap_or_else(|| {
+            let (weights, clock) = (shared.weights.clone(), shared.clock.clone());
+            let plan = AdmissionPlan {
+                slots_max,
+                queue_max: shared.queue_max,
+                weights,
+                clock,
+            };
+            let admission = Self::with(plan, Some(model.into()), Arc::clone(&shared.actor));
+            models.insert(model.into(), admission.clone());
+            admission
+        });
+        drop(models);
+        admission.shared.queue_permits.resize(slots_max);
+        admission.shared.slots.lock().slots_max = slots_max;
+        admission
+    }
+
+    /// Takes a free generation slot without a message to the actor if nobody waits, and otherwise does as [`Self::admit`].
+    pub(crate) async fn enter(
+        &self,
+        service: &str,
+        request: SlotRequest,
+    ) -> Result<GenerationPermit, ProcessError> {
+        let queue_permit = self.queue_permit(service)?;
+        let ends = self.end_of(request.work);
+        let slot = {
+            let mut slots = self.shared.slots.lock();
+            let is_free = slots.has_free()
+                && !self.has_waiters()
+                && (!request.is_background || slots.accepts_background());
+            is_free.then(|| slots.take(ends, request.is_background))
+        };
+        let Some(slot) = slot else {
+            return Box::pin(self.admit(queue_permit, request)).await;
+        };
+        if self.model().is_none() {
+            let waits = || [WAITED, ESTIMATED_WAIT].map(|name| metrics::histogram!(name));
+            for histogram in self.shared.waits.get_or_init(waits) {
+                histogram.record(0);
+            }
+        }
+        Ok(self.permit(slot, request.work, Duration::ZERO, queue_permit.permit))
+    }
+
+    fn has_waiters(&self) -> bool {
+        self.shared.waiting.load(Ordering::SeqCst) > 0
+    }
+
+    fn slots_max(&self) -> usize {
+        self.shared.slots.lock().slots_max
+    }
+
+    /// When a generation that begins now is expected to end.
+    fn end_of(&self, work: Work) -> Deadline {
+        self.shared
+            .clock
+            .deadline(self.shared.pace.lock().forecast(work))
     }
 
     /// Takes a queue permit for a request of a service.
@@ -242,11 +342,12 @@ impl Admission {
             queue_permit: queue_permit.permit,
             reply,
         };
-        self.send(GatewayMessage::Admit(ticket, waiter))?;
+        self.shared.waiting.fetch_add(1, Ordering::SeqCst);
         let mut waiting = Waiting {
             admission: self,
             permit: Some(permit),
         };
+        self.send(GatewayMessage::Admit(self.clone(), ticket, waiter))?;
         let permit = match waiting.permit.as_mut() {
             Some(permit) => permit.await.map_err(|_closed| ProcessError::Stopped)?,
             None => return Err(ProcessError::Stopped),
@@ -262,10 +363,13 @@ impl Admission {
 
     /// The number of requests that are waiting for a generation slot.
     pub(crate) fn queued(&self) -> usize {
-        self.shared
-            .queue_permits
-            .taken()
-            .saturating_sub(self.running())
+        let of_models: usize = self.shared.models.lock().values().map(Self::queued).sum();
+        of_models
+            + self
+                .shared
+                .queue_permits
+                .taken()
+                .saturating_sub(self.running())
     }
 
     /// Registers a new incarnation of the gateway actor, replacing the previous one.
@@ -313,7 +417,7 @@ impl Admission {
         let mut before = Duration::ZERO;
         let overtakes_background = !request.is_background
             && !self.shared.slots.lock().accepts_background()
-            && self.shared.slots_max > 1;
+            && self.slots_max() > 1;
         queue.before(ticket, |waiter| {
             if !(overtakes_background && waiter.request.is_background) {
                 before = before.saturating_add(pace.forecast(waiter.request.work));
@@ -340,7 +444,7 @@ impl Admission {
     pub(crate) fn grant(&self, queue: &mut Queue<Waiter>) {
         queue.retain(|waiter| !waiter.reply.is_closed());
         // While there is a slot for every waiter, none is rejected as late; see `estimate_wait`.
-        if queue.len() > self.shared.slots_max.saturating_sub(self.running()) {
+        if queue.len() > self.slots_max().saturating_sub(self.running()) {
             for (ticket, late) in self.late(queue) {
                 // A new request would wait about as long as was estimated for this one.
                 let retry_after = late.estimated_wait;
@@ -355,7 +459,7 @@ impl Admission {
                 let _left = late.reply.send(Err(refusal));
             }
         }
-        while self.running() < self.shared.slots_max {
+        while self.shared.slots.lock().has_free() {
             let accepts_background = self.shared.slots.lock().accepts_background();
             let next = queue.pop(|waiter| accepts_background || !waiter.request.is_background);
             let Some((_, waiter)) = next else {
@@ -364,7 +468,14 @@ impl Admission {
             let waited = waiter.waiting_for.elapsed();
             metrics::histogram!(WAITED).record(waited.as_secs_f64());
             metrics::histogram!(ESTIMATED_WAIT).record(waiter.estimated_wait.as_secs_f64());
-            let permit = self.permit(waiter.request, waited, waiter.queue_permit);
+            let SlotRequest {
+                work,
+                is_background,
+                ..
+            } = waiter.request;
+            let ends = self.end_of(work);
+            let slot = self.shared.slots.lock().take(ends, is_background);
+            let permit = self.permit(slot, work, waited, waiter.queue_permit);
             // A waiter that left in this instant gives the permit back by dropping it.
             let _left = waiter.reply.send(Ok(permit));
         }
@@ -372,16 +483,14 @@ impl Admission {
 
     fn permit(
         &self,
-        request: SlotRequest,
+        slot: u64,
+        work: Work,
         waited: Duration,
         queue_permit: OwnedSemaphorePermit,
     ) -> GenerationPermit {
-        let work = request.work;
-        let held = self.shared.pace.lock().forecast(work);
-        let ends = self.shared.clock.deadline(held);
         GenerationPermit {
             admission: self.clone(),
-            slot: self.shared.slots.lock().take(ends, request.is_background),
+            slot,
             work,
             waited,
             running_for: self.shared.clock.stopwatch(),
@@ -391,7 +500,7 @@ impl Admission {
 
     /// Removes and returns the waiters that would be late even if their service had every generation slot from now on.
     fn late(&self, queue: &mut Queue<Waiter>) -> Vec<(Ticket, Waiter)> {
-        let slots = u32::try_from(self.shared.slots_max).unwrap_or(u32::MAX);
+        let slots = u32::try_from(self.slots_max()).unwrap_or(u32::MAX);
         let now = self.shared.clock.now();
         let pace = self.shared.pace.lock();
         let least = |waiter: &Waiter| pace.forecast(waiter.request.work) / SPEEDUP_MAX;
@@ -412,7 +521,7 @@ impl Admission {
 
     /// Makes the actor recheck its queue. Without an actor there is no queue, so a failure is ignored.
     fn request_recheck(&self) {
-        let _no_actor = self.send(GatewayMessage::Recheck);
+        let _no_actor = self.send(GatewayMessage::Recheck(self.clone()));
     }
 }
 
@@ -421,7 +530,9 @@ impl Drop for GenerationPermit {
         // The queue permit goes first, so that a slot that is reported free can be requested.
         drop(self.queue_permit.take());
         self.admission.shared.slots.lock().free(self.slot);
-        self.admission.request_recheck();
+        if self.admission.has_waiters() {
+            self.admission.request_recheck();
+        }
     }
 }
 
@@ -443,6 +554,7 @@ struct Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
+        self.admission.shared.waiting.fetch_sub(1, Ordering::SeqCst);
         // Close the channel first, so that the actor's recheck sees that the waiter is gone.
         if self.permit.take().is_some() {
             self.admission.request_recheck();

@@ -7,12 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// All queue permits of the node: a shared pool, and a reserve for each service.
 #[derive(Debug)]
 pub(super) struct QueuePermits {
-    permits_max: usize,
+    permits_max: Mutex<usize>,
+    queue_max: usize,
     common: Arc<Semaphore>,
     reserved: BTreeMap<String, Arc<Semaphore>>,
 }
@@ -34,11 +36,23 @@ impl QueuePermits {
         let common = permits_max.saturating_sub(reserved.values().sum());
         let reserved = reserved.into_iter();
         Self {
-            permits_max,
+            permits_max: Mutex::new(permits_max),
+            queue_max,
             common: Arc::new(Semaphore::new(common)),
             reserved: reserved
                 .map(|(name, part)| (name.clone(), Arc::new(Semaphore::new(part))))
                 .collect(),
+        }
+    }
+
+    /// Adjusts the shared pool to a new number of slots. Permits that are in use are removed by a later call.
+    pub(super) fn resize(&self, slots_max: usize) {
+        let (mut present, wanted) = (self.permits_max.lock(), slots_max + self.queue_max);
+        if wanted > *present {
+            self.common
+                .add_permits(wanted - std::mem::replace(&mut *present, wanted));
+        } else {
+            *present -= self.common.forget_permits(*present - wanted);
         }
     }
 
@@ -56,7 +70,7 @@ impl QueuePermits {
             .map(|reserved| reserved.available_permits())
             .sum();
         let free = self.common.available_permits().saturating_add(reserved);
-        self.permits_max.saturating_sub(free)
+        self.permits_max.lock().saturating_sub(free)
     }
 }
 

@@ -8,7 +8,7 @@ use ultrakv_actors::clock::{Deadline, Now};
 /// A node's generation slots, each of which runs one generation at a time.
 #[derive(Debug)]
 pub(super) struct Slots {
-    slots_max: usize,
+    pub(super) slots_max: usize,
     taken: u64,
     /// The estimated finish time of each running generation.
     ends: BTreeMap<u64, Deadline>,
@@ -45,6 +45,10 @@ impl Slots {
     /// Whether a free generation slot may go to background work.
     pub(super) fn accepts_background(&self) -> bool {
         self.background.len() < (self.slots_max - 1).max(1)
+    }
+
+    pub(super) fn has_free(&self) -> bool {
+        self.running() < self.slots_max
     }
 
     /// The number of occupied generation slots.

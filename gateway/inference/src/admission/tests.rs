@@ -385,3 +385,27 @@ async fn tasks_leave_a_slot_to_interactive_requests() {
     second.await.unwrap();
     actor.stop(None);
 }
+
+#[tokio::test]
+async fn a_full_model_has_a_queue_of_its_own_and_follows_its_servers() {
+    let node = unweighted(100, 1);
+    let _actor = open(&node).await;
+    let enter = |model: &'static str, slots_max| {
+        let admission = node.of_model(model, slots_max);
+        async move {
+            admission
+                .enter("default", slot_request(Priority::Normal))
+                .await
+        }
+    };
+    let running = enter("full", 1).await.unwrap();
+    let queued = tokio::spawn(enter("full", 1));
+    eventually(|| node.queued() == 1).await;
+    assert!(matches!(
+        enter("full", 1).await,
+        Err(ProcessError::Busy { .. })
+    ));
+    assert!(enter("other", 1).await.is_ok());
+    let grown = enter("full", 3).await.unwrap();
+    drop((running, queued.await.unwrap().unwrap(), grown));
+}

@@ -29,6 +29,17 @@ pub fn cache_control(headers: &HeaderMap) -> CacheControl {
     control
 }
 
+/// Whether `Cache-Control` has `max-stale`.
+pub(crate) fn accepts_stale(headers: &HeaderMap) -> bool {
+    let values = headers
+        .get_all(header::CACHE_CONTROL)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    values
+        .flat_map(|text| text.split(','))
+        .any(|directive| directive.trim().eq_ignore_ascii_case("max-stale"))
+}
+
 /// The media types that the caller accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepted {

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub(crate) use openai::{
-    Api, Completed, Failure, Placement, RawRequest, Rejection, UpstreamEvent, UpstreamRequest,
-    chunks_of,
+    Api, BodyKind, Completed, Edit, Failure, Form, Object, RawRequest, ResponseHead, Sink,
+    UpstreamEvent, UpstreamRequest, data_of, edit_data, event_end, events_of, json_text,
 };
 pub use openai::{ServerReport, Servers};
 use ultrakv_cache::KeyInputs;

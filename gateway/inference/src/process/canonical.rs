@@ -35,7 +35,8 @@ impl RequestKey {
                     .update(&filters.presence_penalty.to_le_bytes())
                     .update(&filters.frequency_penalty.to_le_bytes());
             }
-            Extension::Relay(request) => request.hash(hasher.update(&[2])),
+            Extension::Relay { request, .. } => request.hash(hasher.update(&[2])),
+            Extension::Request(request) => request.hash(hasher.update(&[4])),
             Extension::Score(texts) => {
                 hasher.update(&[3]);
                 for text in texts {
@@ -44,6 +45,11 @@ impl RequestKey {
             }
         }
         Self(*hasher.finalize().as_bytes())
+    }
+
+    /// Derives the key of the same request to model servers whose weights `identity` stands for.
+    pub(crate) fn with_weights(self, identity: &[u8]) -> Self {
+        Self(blake3::keyed_hash(&self.0, identity).into())
     }
 
     /// The key's bytes.

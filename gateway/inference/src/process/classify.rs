@@ -2,9 +2,6 @@
 //!
 //! Both are queued, coalesced and cached like any other request.
 
-use std::sync::Arc;
-
-use serde_json::Value;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
 
@@ -57,13 +54,8 @@ impl Processor {
             &request.sampling,
             labels,
         );
-        let stream = self.open_extended(caller, request, Extension::Relay(raw), deadline);
-        let mut outcome = stream.await?.whole().await?;
-        let response: Value = serde_json::from_str(outcome.text()).unwrap_or_default();
-        let content = response
-            .pointer("/choices/0/message/content")
-            .and_then(Value::as_str);
-        Arc::make_mut(&mut outcome.answer).text = content.unwrap_or_default().to_owned();
-        Ok(outcome)
+        let stream =
+            self.open_extended(caller, request, Extension::Request(Box::new(raw)), deadline);
+        stream.await?.whole().await
     }
 }

@@ -46,6 +46,8 @@ pub(super) struct RequestContext {
     pub(super) extension: Extension,
     pub(super) domain: Domain,
     pub(super) key: RequestKey,
+    /// Whether the response may be cached, if it ends normally.
+    pub(super) is_kept: bool,
     pub(super) deadline: Deadline,
     /// The limit on the wait for a generation slot, in addition to the deadline.
     pub(super) wait_max: Option<Duration>,
@@ -294,7 +296,7 @@ impl RequestContext {
                     output,
                     first_token_us,
                 } => {
-                    self.finish_flight(output, true, first_token_us, lead).await;
+                    self.finish_flight(output, first_token_us, lead).await;
                 }
                 GenerationEvent::Prefilled {
                     tokens,
@@ -368,17 +370,15 @@ impl RequestContext {
     }
 
     /// Finishes a computation that identical requests share. The response is cached first, so that any later request finds it.
-    pub(super) async fn finish_flight(
-        &self,
-        output: ModelOutput,
-        is_cacheable: bool,
-        first_token_us: u64,
-        lead: &Lead,
-    ) {
+    async fn finish_flight(&self, output: ModelOutput, first_token_us: u64, lead: &Lead) {
+        self.keep_response(&output).await;
+        lead.finish(Ok(FlightResult::computed(output, first_token_us)));
+    }
+
+    pub(super) async fn keep_response(&self, output: &ModelOutput) {
         let inner = &self.inner;
-        if is_cacheable
-            && inner.writes_response(&self.request)
-            && let Some(value) = response::encode(&output)
+        if self.is_kept
+            && let Some(value) = response::encode(output)
         {
             let entry = NewEntry {
                 key: response::entry_key(&self.key),
@@ -392,16 +392,6 @@ impl RequestContext {
                 tracing::warn!(code, "a response could not be stored");
             }
         }
-        let cache = if output.reused_tokens > 0 {
-            CacheUse::Prefix
-        } else {
-            CacheUse::None
-        };
-        lead.finish(Ok(FlightResult {
-            output: Arc::new(output),
-            cache,
-            first_token_us,
-        }));
     }
 }
 
@@ -433,7 +423,7 @@ impl Inner {
         }
     }
 
-    fn writes_response(&self, request: &ProcessRequest) -> bool {
+    pub(super) fn writes_response(&self, request: &ProcessRequest) -> bool {
         self.keeps_responses() && request.is_shareable() && request.cache != CacheControl::NoStore
     }
 

@@ -1,9 +1,6 @@
 //! What the `OpenAI` routes and classification add to a [`ProcessRequest`](super::ProcessRequest).
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-
-use crate::backend::{Filters, RawRequest, Rejection};
+use crate::backend::{Filters, RawRequest};
 
 #[derive(Debug, Default)]
 pub(crate) enum Extension {
@@ -11,9 +8,14 @@ pub(crate) enum Extension {
     None,
     /// Further sampling controls for the embedded engine.
     Filters(Filters),
-    /// The request goes to a model server unchanged. The stream's text is then lines of [`Relayed`],
-    /// and the output's text is the whole response as JSON.
-    Relay(RawRequest),
+    /// A client's request goes to a model server, and the stream has the server's bytes. `accepts_stale` says that the client takes a
+    /// cached response even if it cannot be known to be current.
+    Relay {
+        request: Box<RawRequest>,
+        accepts_stale: bool,
+    },
+    /// This request goes to a model server instead of one for the prompt.
+    Request(Box<RawRequest>),
     /// The embedded engine scores these texts instead of generating. The output's text is their probabilities as JSON.
     Score(Vec<String>),
 }
@@ -25,27 +27,5 @@ impl Extension {
             Self::Score(texts) => Some(texts.clone()),
             _ => None,
         }
-    }
-}
-
-/// What a model server sent for a relayed request.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Relayed<C = Value> {
-    Chunk(C),
-    /// The server's error response, after which the stream fails.
-    Rejection(Rejection),
-}
-
-impl<C: Serialize> Relayed<C> {
-    pub(super) fn line(&self) -> String {
-        serde_json::to_string(self).unwrap_or_default() + "\n"
-    }
-}
-
-impl Relayed {
-    /// The records in a piece of a stream's text. A cached response has none.
-    pub(crate) fn parse(text: &str) -> impl Iterator<Item = Self> {
-        text.lines()
-            .filter_map(|line| serde_json::from_str(line).ok())
     }
 }

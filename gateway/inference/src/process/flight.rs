@@ -2,7 +2,8 @@
 //!
 //! A **flight** is one computation, its growing text, and the requests that wait for it. The text is kept in one buffer rather
 //! than sent through a channel. A late follower reads it from the start, a slow reader gets several pieces merged without
-//! delaying the others, and memory use does not depend on the number of readers. Nothing here can block the computation.
+//! delaying the others, and memory use does not depend on the number of readers. A relayed response keeps only its beginning, and
+//! that only while others may join. After that it drops what all have read, and waits for a reader that falls far behind.
 //!
 //! Each waiting request holds a [`Subscription`]; the computation holds the [`Lead`]. When the last subscription is dropped, the
 //! flight is *abandoned*: it can no longer be joined, and the lead stops and frees its thread. If the lead is dropped without an
@@ -12,14 +13,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::backend::Placement;
+use crate::backend::ResponseHead;
 use crate::process::error::ProcessError;
 use crate::process::output::{CacheUse, ModelOutput};
+
+/// A relayed response can be joined until it has this many bytes.
+const JOINABLE_BYTES_MAX: usize = 64 << 10;
+/// A relayed response waits while its slowest reader lacks more bytes than this.
+const UNREAD_BYTES_MAX: usize = 256 << 10;
+/// The capacity that a relayed response's buffer keeps beyond its content.
+const SPARE_BYTES_MAX: usize = 4 << 10;
 
 /// Identifies a flight, the one computation that identical concurrent requests share: a request digest under the caller's domain.
 pub(crate) type FlightKey = [u8; 32];
@@ -38,11 +47,26 @@ pub(crate) struct FlightResult {
     pub(crate) first_token_us: u64,
 }
 
+impl FlightResult {
+    pub(super) fn computed(output: ModelOutput, first_token_us: u64) -> Self {
+        let cache = if output.reused_tokens > 0 {
+            CacheUse::Prefix
+        } else {
+            CacheUse::None
+        };
+        Self {
+            output: Arc::new(output),
+            cache,
+            first_token_us,
+        }
+    }
+}
+
 /// The next event that a subscriber of a running generation sees.
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
-    /// The next piece of generated text.
-    Delta(String),
+    /// The next piece of generated text, or of a relayed body.
+    Delta(Vec<u8>),
     /// The final result of the generation; nothing follows.
     Done(FlightResult),
 }
@@ -58,16 +82,21 @@ pub(crate) struct Flights {
 struct Flight {
     log: watch::Sender<Log>,
     abandoned: CancellationToken,
-    /// The number of subscriptions. Changed only under the table's lock, so that no request joins a flight that is being abandoned.
-    subscriptions: Mutex<usize>,
+    /// How many bytes each subscription has read. They are added and removed only under the table's lock, so that no request joins a
+    /// flight that is being abandoned.
+    subscriptions: Mutex<BTreeMap<u64, usize>>,
+    /// Notified when a subscription has read more, or is gone.
+    read: Notify,
 }
 
-/// The computation's output so far. Bounded by the response's length.
+/// The computation's output so far.
 #[derive(Debug, Default)]
 struct Log {
-    text: String,
+    bytes: Vec<u8>,
+    /// The bytes before `bytes`, which all have read.
+    dropped: usize,
     outcome: Option<FlightOutcome>,
-    placement: Option<Placement>,
+    head: Option<Arc<ResponseHead>>,
 }
 
 /// The caller's role after joining a flight.
@@ -86,7 +115,6 @@ impl Flights {
         if let Some(flight) = table.get(&key)
             && !flight.abandoned.is_cancelled()
         {
-            *flight.subscriptions.lock() += 1;
             return Joined::Follow(self.subscription(Some(key), flight));
         }
         let flight = Flight::new();
@@ -114,12 +142,18 @@ impl Flights {
         self.table
             .lock()
             .values()
-            .map(|flight| *flight.subscriptions.lock())
+            .map(|flight| flight.subscriptions.lock().len())
             .sum()
     }
 
     fn subscription(&self, key: Option<FlightKey>, flight: &Arc<Flight>) -> Subscription {
+        let mut subscriptions = flight.subscriptions.lock();
+        let number = subscriptions
+            .last_key_value()
+            .map_or(0, |(last, _)| last + 1);
+        subscriptions.insert(number, 0);
         Subscription {
+            number,
             log: flight.log.subscribe(),
             flight: Arc::clone(flight),
             flights: self.clone(),
@@ -148,12 +182,12 @@ impl Flights {
 }
 
 impl Flight {
-    /// Creates a computation with one subscriber.
     fn new() -> Arc<Self> {
         Arc::new(Self {
             log: watch::Sender::new(Log::default()),
             abandoned: CancellationToken::new(),
-            subscriptions: Mutex::new(1),
+            subscriptions: Mutex::default(),
+            read: Notify::new(),
         })
     }
 }
@@ -168,18 +202,58 @@ pub(crate) struct Lead {
 
 impl Lead {
     /// Appends to the generated text that subscribers read. Never blocks.
-    pub(crate) fn push(&self, delta: &str) {
+    pub(crate) fn push(&self, delta: impl AsRef<[u8]>) {
+        let delta = delta.as_ref();
         if !delta.is_empty() {
-            self.flight.log.send_modify(|log| log.text.push_str(delta));
+            self.flight
+                .log
+                .send_modify(|log| log.bytes.extend_from_slice(delta));
         }
     }
 
-    /// Records the model server that computes the response, without waking the readers.
-    pub(crate) fn set_placement(&self, placement: Placement) {
+    /// Records the beginning of a relayed response, without waking the readers.
+    pub(crate) fn set_head(&self, head: ResponseHead) {
         self.flight.log.send_if_modified(|log| {
-            log.placement = Some(placement);
+            log.head = Some(Arc::new(head));
             false
         });
+    }
+
+    /// Drops the bytes that no reader needs any more, and returns whether few enough are left to push more.
+    pub(crate) fn has_capacity(&self) -> bool {
+        let (dropped, length) = {
+            let log = self.flight.log.borrow();
+            (log.dropped, log.bytes.len())
+        };
+        if let Some(key) = self.key.filter(|_| dropped == 0) {
+            if length <= JOINABLE_BYTES_MAX {
+                return true;
+            }
+            Flights::remove(&mut self.flights.table.lock(), key, &self.flight);
+        }
+        let read = self.flight.subscriptions.lock().values().min().copied();
+        let read = read.map_or(length, |read| read - dropped);
+        self.flight.log.send_if_modified(|log| {
+            log.bytes.drain(..read);
+            log.bytes.shrink_to(log.bytes.len() * 2 + SPARE_BYTES_MAX);
+            log.dropped += read;
+            false
+        });
+        length - read <= UNREAD_BYTES_MAX
+    }
+
+    /// Waits for capacity. After `lag_max`, the readers that are far behind another lose the response.
+    pub(crate) async fn capacity(&self, lag_max: Duration) {
+        let has_capacity = || async {
+            while !self.has_capacity() {
+                self.flight.read.notified().await;
+            }
+        };
+        while tokio::time::timeout(lag_max, has_capacity()).await.is_err() {
+            let mut subscriptions = self.flight.subscriptions.lock();
+            let furthest = subscriptions.values().max().copied().unwrap_or(0);
+            subscriptions.retain(|_, read| furthest - *read <= UNREAD_BYTES_MAX / 2);
+        }
     }
 
     /// Ends the flight; later requests start a new one. Only the first outcome counts.
@@ -224,12 +298,13 @@ pub(crate) struct Subscription {
     log: watch::Receiver<Log>,
     flights: Flights,
     key: Option<FlightKey>,
+    number: u64,
     read_bytes: usize,
 }
 
 impl Subscription {
-    pub(crate) fn placement(&self) -> Option<Placement> {
-        self.log.borrow().placement.clone()
+    pub(crate) fn head(&self) -> Option<Arc<ResponseHead>> {
+        self.log.borrow().head.clone()
     }
 
     /// The next piece of text, all that has accumulated since the last one, or the end.
@@ -249,15 +324,21 @@ impl Subscription {
     }
 
     /// Returns the generated text that this subscriber has not read yet, or else the final outcome; `None` if there is neither.
-    fn unread(&mut self) -> Option<Result<Progress, ProcessError>> {
+    pub(super) fn unread(&mut self) -> Option<Result<Progress, ProcessError>> {
         let log = self.log.borrow_and_update();
-        if let Some(delta) = log
-            .text
-            .get(self.read_bytes..)
-            .filter(|delta| !delta.is_empty())
-        {
-            let delta = delta.to_owned();
-            self.read_bytes = log.text.len();
+        let Some(from) = self.read_bytes.checked_sub(log.dropped) else {
+            return Some(Err(ProcessError::Lost));
+        };
+        let delta = log.bytes.get(from..);
+        if let Some(delta) = delta.filter(|delta| !delta.is_empty()).map(<[u8]>::to_vec) {
+            drop(log);
+            self.read_bytes += delta.len();
+            self.flight
+                .subscriptions
+                .lock()
+                .entry(self.number)
+                .and_modify(|read| *read = self.read_bytes);
+            self.flight.read.notify_one();
             return Some(Ok(Progress::Delta(delta)));
         }
         log.outcome
@@ -270,8 +351,9 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         let mut table = self.flights.table.lock();
         let mut subscriptions = self.flight.subscriptions.lock();
-        *subscriptions = subscriptions.saturating_sub(1);
-        if *subscriptions > 0 {
+        subscriptions.remove(&self.number);
+        if !subscriptions.is_empty() {
+            self.flight.read.notify_one();
             return;
         }
         if let Some(key) = self.key {
@@ -326,10 +408,24 @@ mod tests {
         let mut text = String::new();
         loop {
             match subscription.next().await? {
-                Progress::Delta(delta) => text.push_str(&delta),
+                Progress::Delta(delta) => text.push_str(str::from_utf8(&delta).unwrap()),
                 Progress::Done(result) => return Ok((text, result)),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_reader_that_stops_does_not_hold_up_the_others() {
+        let flights = Flights::default();
+        let (lead, mut reading) = lead(&flights);
+        let mut stopped = follow(&flights);
+        lead.push(vec![b'x'; 2 * UNREAD_BYTES_MAX]);
+        reading.next().await.unwrap();
+        assert!(!lead.has_capacity());
+        lead.capacity(Duration::from_millis(1)).await;
+        lead.push("y");
+        assert!(matches!(reading.next().await, Ok(Progress::Delta(it)) if it == b"y"));
+        assert!(matches!(stopped.next().await, Err(ProcessError::Lost)));
     }
 
     #[tokio::test]
@@ -402,6 +498,23 @@ mod tests {
         drop(lead);
         assert_eq!(waiting.await.unwrap(), Err(ProcessError::Lost));
         assert_eq!(flights.len(), 0);
+    }
+
+    #[test]
+    fn a_long_relayed_response_keeps_only_what_its_slowest_reader_lacks() {
+        let flights = Flights::default();
+        let (lead, mut fast) = lead(&flights);
+        lead.push([1; JOINABLE_BYTES_MAX]);
+        assert!(fast.unread().is_some() && lead.has_capacity());
+        let mut slow = follow(&flights);
+        lead.push([2; UNREAD_BYTES_MAX]);
+        assert!(fast.unread().is_some() && !lead.has_capacity());
+        assert_eq!(flights.len(), 0, "it can no longer be joined");
+        let Some(Ok(Progress::Delta(all))) = slow.unread() else {
+            panic!("nothing to read")
+        };
+        assert_eq!(all.len(), JOINABLE_BYTES_MAX + UNREAD_BYTES_MAX);
+        assert!(lead.has_capacity() && lead.flight.log.borrow().bytes.is_empty());
     }
 
     #[tokio::test]
@@ -488,7 +601,7 @@ mod tests {
                         let model = &naive[*flight];
                         match reader.unread() {
                             Some(Ok(Progress::Delta(delta))) => {
-                                prop_assert_eq!(&delta, &model.text[*read..]);
+                                prop_assert_eq!(&delta, &model.text.as_bytes()[*read..]);
                                 *read = model.text.len();
                             }
                             Some(end) => {

@@ -37,7 +37,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use error::{Fault, ProcessError};
-pub(crate) use extension::{Extension, Relayed};
+pub(crate) use extension::Extension;
+use futures::FutureExt as _;
 pub use output::{CacheUse, Finish, ModelOutput, ProcessOutcome};
 pub use request::{
     CacheControl, InferenceApi, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt,
@@ -45,9 +46,10 @@ pub use request::{
 };
 pub use stats::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, THROUGHPUT_WINDOW_S};
 pub use stats::{ms, seconds};
+pub(crate) use stream::Piece;
 pub use stream::{ProcessEvent, ProcessStream};
 use ultrakv_actors::clock::{Clock, Deadline};
-use ultrakv_actors::{Node, StartError};
+use ultrakv_actors::{Domain, Node, StartError};
 use ultrakv_cache::{KeyInputs, opaque_key};
 use ultrakv_cluster::{ClusterHandle, trace};
 use ultrakv_config::Settings;
@@ -60,7 +62,8 @@ use crate::backend::{ChatMessage, Model, ModelCard, Servers};
 use crate::gateway_actor;
 use crate::process::canonical::RequestKey;
 use crate::process::compute::RequestContext;
-use crate::process::flight::{Flights, Joined};
+use crate::process::flight::{FlightKey, Flights, Joined};
+use crate::process::response::ResponseLookup;
 use crate::process::stats::Recorder;
 use crate::process::store::Store;
 use crate::service_actor::Services;
@@ -293,10 +296,17 @@ impl Processor {
             .store
             .domain(&caller.service, request.cache_salt.as_deref());
         let domain = domain.inspect_err(|error| inner.recorder.failed(error))?;
-        let key = RequestKey::new(&inner.model_identity, &request).extended(&extension);
+        let lookup = inner
+            .look_up(&caller.service, &request, &extension, domain)
+            .await;
         let mut stream =
             ProcessStream::new(Arc::clone(inner), &caller.service, deadline, stopwatch);
-        if let Some(output) = inner.cached_response(&request, domain, &key).await {
+        let ResponseLookup {
+            key,
+            is_kept,
+            found,
+        } = lookup;
+        if let Some(output) = found {
             stream.set_cached(output);
             return Ok(stream);
         }
@@ -304,20 +314,9 @@ impl Processor {
         let quotas = quotas.inspect_err(|error| inner.recorder.failed(error))?;
         let joins = request.is_shareable() && request.cache == CacheControl::Normal;
         let joined = if joins {
-            // The key is derived in the caller's domain, so a follower is entitled to the result. It also separates interactive
-            // from background requests, and long deadlines from short ones, because a flight is refused if it would be too late for
-            // its leader.
-            let is_interactive = u8::from(!is_background);
-            let timeout_class = magnitude(inner.clock.remaining(deadline));
-            let mut flight = blake3::Hasher::new();
-            flight
-                .update(key.as_bytes())
-                .update(&[is_interactive, timeout_class]);
-            if let Extension::Relay(relayed) = &extension {
-                relayed.hash_delivery(&mut flight);
-            }
-            let flight = *opaque_key(&domain.effective, flight.finalize().as_bytes()).as_bytes();
-            inner.flights.join(flight)
+            inner
+                .flights
+                .join(inner.flight_key(&key, &extension, domain, is_background, deadline))
         } else {
             let (lead, subscription) = inner.flights.start_private();
             Joined::Lead(lead, subscription)
@@ -329,7 +328,9 @@ impl Processor {
                 let inner = Arc::clone(inner);
                 let own_ttl = inner.services.response_ttl(&caller.service);
                 let wait_max = inner.services.wait_max(&caller.service);
+                let is_private_relay = !joins && matches!(extension, Extension::Relay { .. });
                 let context = RequestContext {
+                    is_kept,
                     response_ttl: own_ttl.unwrap_or(inner.limits.response_ttl),
                     inner,
                     service: caller.service.clone(),
@@ -344,14 +345,16 @@ impl Processor {
                     stopwatch,
                 };
                 // The flight is traced as part of the request that began it, not of later followers.
-                match self.inner.model.clone() {
-                    Model::Own(backend) => {
-                        tokio::spawn(trace::propagate(context.compute(backend, lead)))
-                    }
+                let computation = match self.inner.model.clone() {
+                    Model::Own(backend) => trace::propagate(context.compute(backend, lead)).boxed(),
                     Model::Servers(servers) => {
-                        tokio::spawn(trace::propagate(context.compute_upstream(servers, lead)))
+                        trace::propagate(context.compute_upstream(servers, lead)).boxed()
                     }
                 };
+                match is_private_relay {
+                    true => stream.drive(computation),
+                    false => drop(tokio::spawn(computation)),
+                }
             }
         }
         Ok(stream)
@@ -432,6 +435,27 @@ impl Processor {
 }
 
 impl Inner {
+    /// The key is derived in the caller's domain, so a follower is entitled to the result. It also separates interactive from
+    /// background requests, and long deadlines from short ones, because a flight is refused if it would be too late for its leader.
+    fn flight_key(
+        &self,
+        key: &RequestKey,
+        extension: &Extension,
+        domain: Domain,
+        is_background: bool,
+        deadline: Deadline,
+    ) -> FlightKey {
+        let timeout_class = magnitude(self.clock.remaining(deadline));
+        let mut flight = blake3::Hasher::new();
+        flight
+            .update(key.as_bytes())
+            .update(&[u8::from(!is_background), timeout_class]);
+        if let Extension::Relay { request, .. } = extension {
+            request.hash_delivery(&mut flight);
+        }
+        *opaque_key(&domain.effective, flight.finalize().as_bytes()).as_bytes()
+    }
+
     /// Returns the caller's token quotas, or fails if one of them is used up.
     async fn quotas_of(&self, caller: &Caller) -> Result<Vec<Bucket>, ProcessError> {
         if !self.limits.quotas {
@@ -456,7 +480,7 @@ fn magnitude(time: Duration) -> u8 {
 }
 
 /// Encodes everything about a model that affects its responses: its served name, and the inputs that determine its blocks. For
-/// external servers, only the name is known.
+/// external servers it has only the name, and their weights are added to each key.
 fn identity(model: &Model) -> Vec<u8> {
     let name = model.card().name.as_bytes();
     let (inputs, text) = match model {

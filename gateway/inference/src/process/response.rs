@@ -6,8 +6,12 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use ultrakv_actors::Domain;
+
+use crate::backend::Model;
 use crate::process::canonical::RequestKey;
 use crate::process::output::ModelOutput;
+use crate::process::{Extension, Inner, ProcessRequest};
 
 /// The key prefix that separates cached responses from other entries of the domain. It is not UTF-8, so no client's key begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:response:";
@@ -20,6 +24,67 @@ struct Stored<A> {
     form: u32,
     #[serde(rename = "answer")]
     output: A,
+}
+
+/// What the response cache has for a request, and whether it takes the response.
+pub(super) struct ResponseLookup {
+    pub(super) key: RequestKey,
+    pub(super) is_kept: bool,
+    pub(super) found: Option<ModelOutput>,
+}
+
+impl Inner {
+    /// Looks for a request's response. A relayed one is cached only if the servers' weights are certain, unless the client or
+    /// the service's settings ask for more.
+    pub(super) async fn look_up(
+        &self,
+        service: &str,
+        request: &ProcessRequest,
+        extension: &Extension,
+        domain: Domain,
+    ) -> ResponseLookup {
+        let (mut key, mut is_cached, mut expected) = (
+            RequestKey::new(&self.model_identity, request),
+            request.is_shareable(),
+            None,
+        );
+        if is_cached {
+            key = key.extended(extension);
+        }
+        if let Model::Servers(servers) = &self.model
+            && is_cached
+        {
+            key = key.with_weights(&servers.epoch());
+            if let Extension::Relay {
+                request,
+                accepts_stale,
+            } = extension
+            {
+                let weights = servers.weights(&request.model);
+                is_cached = weights.is_some_and(|it| it.is_certain)
+                    && !request.refers_to_outside_data()
+                    || *accepts_stale
+                    || self.services.has_own_ttl(service);
+                key = weights.map_or(key, |it| key.with_weights(&it.digest));
+                expected = weights.map(|weights| (servers, &request.model, weights));
+            }
+        }
+        let mut found = None;
+        if is_cached {
+            found = Box::pin(self.cached_response(request, domain, &key)).await;
+        }
+        // The lists are read only every few seconds, in which a small model can restart.
+        if let Some((servers, model, weights)) = expected.filter(|_| found.is_some())
+            && !Box::pin(servers.has_weights(model, weights)).await
+        {
+            found = None;
+        }
+        ResponseLookup {
+            key,
+            is_kept: is_cached && self.writes_response(request),
+            found,
+        }
+    }
 }
 
 /// The key of the entry that caches the response to a request.

@@ -4,11 +4,14 @@
 //! Dropping the stream cancels the request.
 
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use ultrakv_actors::clock::{Deadline, Stopwatch};
 
-use crate::backend::{Model, Placement};
+use crate::backend::{Model, ResponseHead};
 use crate::process::Inner;
 use crate::process::conversation::Conversation;
 use crate::process::error::ProcessError;
@@ -26,6 +29,12 @@ pub enum ProcessEvent {
     Done(ProcessOutcome),
 }
 
+/// As [`ProcessEvent`], for a relayed response, whose pieces need not be text.
+pub(crate) enum Piece {
+    Bytes(Vec<u8>),
+    Done(ProcessOutcome),
+}
+
 /// The response stream of one request.
 pub struct ProcessStream {
     inner: Arc<Inner>,
@@ -38,8 +47,10 @@ pub struct ProcessStream {
     first_us: Option<u64>,
     /// The conversation that the response is appended to.
     conversation: Option<Conversation>,
-    /// The model server that gave the first event.
-    pub(crate) placement: Option<Placement>,
+    /// The beginning of a relayed response; `None` for one from the cache.
+    pub(crate) head: Option<Arc<ResponseHead>>,
+    /// A computation that no other request can join runs in its reader's task. The lock only keeps the stream `Sync`.
+    computation: Mutex<Option<BoxFuture<'static, ()>>>,
 }
 
 /// The source and delivery state of the response.
@@ -75,7 +86,8 @@ impl ProcessStream {
             first_us: None,
             silence_max: None,
             conversation: None,
-            placement: None,
+            head: None,
+            computation: Mutex::new(None),
         }
     }
 
@@ -115,25 +127,44 @@ impl ProcessStream {
         };
     }
 
+    pub(super) fn drive(&mut self, computation: BoxFuture<'static, ()>) {
+        *self.computation.get_mut() = Some(computation);
+    }
+
+    fn cancel_computation(&mut self) {
+        if self.computation.get_mut().take().is_some() {
+            self.inner.recorder.cancelled();
+        }
+    }
+
     /// Waits for the next piece of the response, or its end.
     ///
     /// # Errors
     /// What the computation failed with, or [`ProcessError::Deadline`]. After the end or an error
     /// there is nothing more: [`ProcessError::Lost`].
     pub async fn next(&mut self) -> Result<ProcessEvent, ProcessError> {
+        match self.next_piece().await? {
+            Piece::Bytes(text) => String::from_utf8(text)
+                .map(ProcessEvent::Delta)
+                .map_err(|_| ProcessError::Lost),
+            Piece::Done(outcome) => Ok(ProcessEvent::Done(outcome)),
+        }
+    }
+
+    pub(crate) async fn next_piece(&mut self) -> Result<Piece, ProcessError> {
         let next = match self.advance().await {
-            Ok(ProcessEvent::Done(outcome)) => self.add(outcome).await.map(ProcessEvent::Done),
+            Ok(Piece::Done(outcome)) => self.add(outcome).await.map(Piece::Done),
             next => next,
         };
         match &next {
-            Ok(ProcessEvent::Delta(_)) => {
+            Ok(Piece::Bytes(_)) => {
                 if let Some(silence_max) = self.silence_max {
                     self.deadline = self.inner.clock.deadline(silence_max);
                 }
                 let stopwatch = self.stopwatch;
                 self.first_us.get_or_insert_with(|| elapsed_us(&stopwatch));
             }
-            Ok(ProcessEvent::Done(outcome)) => self.count_success(outcome),
+            Ok(Piece::Done(outcome)) => self.count_success(outcome),
             Err(error) => self.count_failure(error),
         }
         next
@@ -158,7 +189,7 @@ impl ProcessStream {
         Ok(outcome)
     }
 
-    async fn advance(&mut self) -> Result<ProcessEvent, ProcessError> {
+    async fn advance(&mut self) -> Result<Piece, ProcessError> {
         match &mut self.source {
             Source::Ended => Err(ProcessError::Lost),
             Source::Stored(output) => {
@@ -167,7 +198,7 @@ impl ProcessStream {
                 if output.text.is_empty() {
                     return Ok(self.done_from_stored(output));
                 }
-                Ok(ProcessEvent::Delta(output.text.clone()))
+                Ok(Piece::Bytes(output.text.clone().into()))
             }
             Source::Delivered(output) => {
                 let output = Arc::clone(output);
@@ -179,23 +210,33 @@ impl ProcessStream {
             } => {
                 let follows = *follows;
                 let remaining = self.inner.clock.remaining(self.deadline);
-                let next = tokio::time::timeout(remaining, subscription.next()).await;
-                if self.placement.is_none() {
-                    self.placement = subscription.placement();
+                let computation = self.computation.get_mut();
+                let next = async {
+                    let computed = std::future::poll_fn(|context| {
+                        poll_computation(computation, subscription, context)
+                    });
+                    match computed.await {
+                        Some(progress) => progress,
+                        None => subscription.next().await,
+                    }
+                };
+                let next = tokio::time::timeout(remaining, next).await;
+                if self.head.is_none() {
+                    self.head = subscription.head();
                 }
                 match next {
                     Err(_elapsed) => Err(ProcessError::Deadline),
                     Ok(Err(error)) => Err(error),
-                    Ok(Ok(Progress::Delta(text))) => Ok(ProcessEvent::Delta(text)),
+                    Ok(Ok(Progress::Delta(text))) => Ok(Piece::Bytes(text)),
                     Ok(Ok(Progress::Done(result))) => Ok(self.done_from_flight(result, follows)),
                 }
             }
         }
     }
 
-    fn done_from_stored(&self, output: Arc<ModelOutput>) -> ProcessEvent {
+    fn done_from_stored(&self, output: Arc<ModelOutput>) -> Piece {
         let latency_us = elapsed_us(&self.stopwatch);
-        ProcessEvent::Done(ProcessOutcome {
+        Piece::Done(ProcessOutcome {
             cache: CacheUse::Response,
             coalesced: false,
             reused_tokens: output.prompt_tokens,
@@ -207,7 +248,7 @@ impl ProcessStream {
     }
 
     /// Builds the final event. The request that started the computation reports what was computed; one that joined reports a response hit.
-    fn done_from_flight(&self, result: FlightResult, follows: bool) -> ProcessEvent {
+    fn done_from_flight(&self, result: FlightResult, follows: bool) -> Piece {
         let FlightResult {
             output,
             cache,
@@ -222,7 +263,7 @@ impl ProcessStream {
             output.reused_tokens
         };
         let first_us = self.first_us.unwrap_or(latency_us);
-        ProcessEvent::Done(ProcessOutcome {
+        Piece::Done(ProcessOutcome {
             cache: if found { CacheUse::Response } else { cache },
             coalesced: follows,
             reused_tokens,
@@ -268,6 +309,7 @@ impl ProcessStream {
         }
         // This also drops the subscription to the flight, because the stream is not read after an error.
         self.source = Source::Ended;
+        self.cancel_computation();
         self.inner.recorder.failed(error);
         self.inner
             .services
@@ -275,9 +317,28 @@ impl ProcessStream {
     }
 }
 
+/// Runs a computation until it has produced something; `None` once it has ended.
+fn poll_computation(
+    computation: &mut Option<BoxFuture<'static, ()>>,
+    subscription: &mut Subscription,
+    context: &mut Context<'_>,
+) -> Poll<Option<Result<Progress, ProcessError>>> {
+    if computation
+        .as_mut()
+        .is_none_or(|it| it.as_mut().poll(context).is_ready())
+    {
+        *computation = None;
+        return Poll::Ready(None);
+    }
+    subscription
+        .unread()
+        .map_or(Poll::Pending, |progress| Poll::Ready(Some(progress)))
+}
+
 impl Drop for ProcessStream {
     fn drop(&mut self) {
         if !matches!(self.source, Source::Ended) {
+            self.cancel_computation();
             self.inner.recorder.record_abandoned();
             self.inner
                 .services

@@ -9,169 +9,252 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use ultrakv_cache::opaque_key;
 
-use crate::admission::{Spent, Work};
-use crate::backend::{Completed, Failure, Servers, UpstreamEvent, UpstreamRequest};
+use crate::admission::{GenerationPermit, SlotRequest, Spent, Work};
+use crate::backend::{
+    BodyKind, Completed, Failure, Form, RawRequest, ResponseHead, Servers, Sink, UpstreamEvent,
+    UpstreamRequest,
+};
+use crate::process::Extension;
 use crate::process::compute::RequestContext;
 use crate::process::error::ProcessError;
-use crate::process::flight::Lead;
+use crate::process::flight::{FlightResult, Lead};
 use crate::process::generate::elapsed_us;
-use crate::process::request::Prompt;
-use crate::process::{Extension, Relayed};
 
 /// The name that is hashed with a service's domain to derive the cache salt for model servers. It is not UTF-8, so that it cannot equal a
 /// client's block name.
 const SALT: &[u8] = b"\xffultrakv:salt for servers";
 
-/// The tokens that model servers have computed for a request so far. They are charged however the request ends, so that a client
-/// cannot avoid its quota by disconnecting early.
-struct QuotaCharge<'a> {
+/// How long the clients that share a response wait for one that has stopped reading.
+const LAG_MAX: Duration = Duration::from_secs(5);
+
+/// Passes the servers' response to a flight's readers.
+struct FlightSink<'a> {
     context: &'a RequestContext,
+    lead: &'a Lead,
+    form: Form,
+    /// The estimated tokens of the prompt.
+    prompt_tokens: u64,
+    /// The tokens computed so far. They are charged however the request ends, so that a client cannot avoid its quota by
+    /// disconnecting early.
     tokens: u64,
+    first_token_us: Option<u64>,
+    has_head: bool,
 }
 
-impl Drop for QuotaCharge<'_> {
+impl Drop for FlightSink<'_> {
     fn drop(&mut self) {
         self.context.charge_quotas(self.tokens);
+    }
+}
+
+impl Sink for FlightSink<'_> {
+    fn report(&mut self, event: UpstreamEvent<'_>) {
+        match event {
+            UpstreamEvent::Head(head) => {
+                self.has_head = true;
+                self.lead.set_head(head);
+            }
+            UpstreamEvent::Data(bytes, tokens) => {
+                if tokens > 0 {
+                    self.first_token_us
+                        .get_or_insert_with(|| elapsed_us(&self.context.stopwatch));
+                }
+                self.tokens += tokens;
+                self.lead.push(bytes);
+            }
+            // Tokens already delivered stay charged, whichever server continues.
+            _ if self.first_token_us.is_some() => {}
+            UpstreamEvent::Sent => self.tokens = self.prompt_tokens,
+            UpstreamEvent::Failed => self.tokens = 0,
+        }
+    }
+
+    fn capacity(&mut self) -> Option<BoxFuture<'_, ()>> {
+        (self.form != Form::Text && !self.lead.has_capacity())
+            .then(|| self.lead.capacity(LAG_MAX).boxed())
+    }
+}
+
+impl FlightSink<'_> {
+    /// The error that ends the flight. The readers of a relayed response get the server's own error first.
+    fn error_of(&self, failure: Failure, is_named: bool) -> ProcessError {
+        let rejection = match failure {
+            Failure::Error(error) => return error,
+            Failure::Rejected(rejection) => rejection,
+        };
+        if self.form != Form::Text && !self.has_head {
+            self.lead.set_head(ResponseHead::new(
+                rejection.status,
+                &rejection.headers,
+                BodyKind::Whole,
+                None,
+            ));
+            self.lead.push(rejection.body());
+        } else if self.form != Form::Text {
+            let name = if is_named { "event: error\n" } else { "" };
+            // An error response may have several lines.
+            let body = rejection
+                .body()
+                .to_vec()
+                .into_iter()
+                .filter(|byte| !b"\r\n".contains(byte));
+            self.lead.push(
+                [
+                    name.as_bytes(),
+                    b"data: ",
+                    &body.collect::<Vec<_>>(),
+                    b"\n\n",
+                ]
+                .concat(),
+            );
+        }
+        ProcessError::Refused {
+            reason: rejection.message(),
+        }
     }
 }
 
 impl RequestContext {
     /// Computes the response for all identical requests on the model servers. Whatever happens,
     /// `lead` is settled when this returns or is dropped.
-    pub(super) async fn compute_upstream(self, servers: Arc<Servers>, lead: Lead) {
-        let abandoned = lead.abandoned();
+    pub(super) async fn compute_upstream(mut self, servers: Arc<Servers>, lead: Lead) {
+        let (abandoned, extension) = (lead.abandoned(), std::mem::take(&mut self.extension));
+        if !matches!(extension, Extension::Relay { .. })
+            && let Some(found) = self.found_meanwhile().boxed().await
+        {
+            return lead.finish(Ok(found));
+        }
+        let (raw, form) = match extension {
+            Extension::Relay { request, .. } if request.is_stream() => {
+                let wants_usage = request.wants_usage();
+                (*request, Form::Events { wants_usage })
+            }
+            Extension::Relay { request, .. } => (*request, Form::Whole),
+            Extension::Request(request) => (*request, Form::Text),
+            _ => (
+                RawRequest::of(
+                    &servers.card().name,
+                    &self.request.prompt,
+                    &self.request.sampling,
+                ),
+                Form::Text,
+            ),
+        };
         let result = tokio::select! {
             biased;
+            result = self.call_servers(&servers, raw, form, &lead) => result,
             () = abandoned.cancelled() => return self.inner.recorder.cancelled(),
-            result = self.call_servers(&servers, &lead) => result,
         };
         match result {
-            Ok(Some((
+            Ok((
                 Completed {
                     output,
                     is_cacheable,
+                    last,
                 },
                 first_token_us,
-            ))) => {
-                self.finish_flight(output, is_cacheable, first_token_us, &lead)
-                    .await
+            )) => {
+                if is_cacheable && self.is_kept {
+                    self.keep_response(&output).boxed().await;
+                }
+                lead.push(last);
+                lead.finish(Ok(FlightResult::computed(output, first_token_us)));
             }
-            Ok(None) => {}
             Err(error) => lead.finish(Err(error)),
         }
     }
 
-    /// Returns the servers' response and the time to its first text, or `None` if an identical request's response was found in the
-    /// meantime.
+    /// Waits for a slot of the request's model, and then for one of the node.
+    async fn enter(
+        &self,
+        servers: &Servers,
+        raw: &RawRequest,
+        request: SlotRequest,
+    ) -> Result<Vec<GenerationPermit>, ProcessError> {
+        let (node, mut permits) = (&self.inner.admission, Vec::new());
+        // Without a server, the request fails soon anyway.
+        if let capacity @ 1.. = servers.capacity(&raw.model)
+            && raw.server.is_none()
+        {
+            permits.push(
+                node.of_model(&raw.model, capacity)
+                    .enter(&self.service, request)
+                    .await?,
+            );
+        }
+        permits.push(node.enter(&self.service, request).await?);
+        Ok(permits)
+    }
+
+    /// Returns the servers' response and the time to its first token.
     #[boxed]
     async fn call_servers(
         &self,
         servers: &Servers,
+        raw: RawRequest,
+        form: Form,
         lead: &Lead,
-    ) -> Result<Option<(Completed, u64)>, ProcessError> {
-        if let Some(found) = self.found_meanwhile().await {
-            lead.finish(Ok(found));
-            return Ok(None);
-        }
-        let admission = &self.inner.admission;
-        let queue_permit = admission.queue_permit(&self.service)?;
-        let slot_request = self.slot_request(self.estimated_work());
-        let permit = admission.admit(queue_permit, slot_request).await?;
+    ) -> Result<(Completed, u64), ProcessError> {
+        let work = Work {
+            prompt_tokens: u64::try_from(raw.prompt_tokens()).unwrap_or(u64::MAX),
+            output_tokens: self.output_tokens_max(),
+        };
+        let permits = self.enter(servers, &raw, self.slot_request(work)).await?;
         let started_us = elapsed_us(&self.stopwatch);
-        let started = &self.inner.recorder.generations_started;
-        started.fetch_add(1, Ordering::Relaxed);
+        self.inner
+            .recorder
+            .generations_started
+            .fetch_add(1, Ordering::Relaxed);
         let salt = opaque_key(&self.domain.effective, SALT);
         let salt = blake3::Hash::from_bytes(*salt.as_bytes()).to_hex();
-        let relayed = match &self.extension {
-            Extension::Relay(request) => Some(request),
-            _ => None,
-        };
-        let upstream_request = UpstreamRequest {
-            relayed,
-            prompt: &self.request.prompt,
-            sampling: &self.request.sampling,
+        let api = raw.api;
+        let request = UpstreamRequest {
+            raw,
+            form,
             salt: &salt,
+            is_reproducible: self.request.sampling.is_reproducible(),
+            is_kept: self.is_kept,
         };
-        let mut first_token_us = None;
-        let mut charge = QuotaCharge {
+        let mut sink = FlightSink {
             context: self,
+            lead,
+            form,
+            prompt_tokens: work.prompt_tokens,
             tokens: 0,
+            first_token_us: None,
+            has_head: false,
         };
-        let response = servers.generate(upstream_request, |event| match event {
-            UpstreamEvent::Chunk(chunk, text) => {
-                first_token_us.get_or_insert_with(|| elapsed_us(&self.stopwatch));
-                charge.tokens += 1;
-                match relayed {
-                    Some(_) => lead.push(&Relayed::Chunk(chunk).line()),
-                    None => lead.push(text),
-                }
-            }
-            // Tokens already delivered stay charged, whichever server continues.
-            _ if first_token_us.is_some() => {}
-            UpstreamEvent::Sent(placement) => {
-                lead.set_placement(placement);
-                charge.tokens = slot_request.work.prompt_tokens;
-            }
-            UpstreamEvent::Failed => charge.tokens = 0,
-        });
-        let completed = match response.await {
+        let completed = match servers.generate(request, &mut sink).await {
             Ok(completed) => completed,
             Err(failure) => {
-                // Free the slot before the client can see the failure.
-                drop(permit);
-                return Err(error_of(failure, relayed.map(|_| lead)));
+                // Free the slots before the client can see the failure.
+                drop(permits);
+                return Err(sink.error_of(failure, !api.has_choices()));
             }
         };
         let response = &completed.output;
-        let computed = response
-            .prompt_tokens
-            .saturating_sub(response.reused_tokens);
         // If the server reports no usage, the estimate is charged.
         if response.prompt_tokens > 0 {
-            charge.tokens = u64::from(computed) + u64::from(response.completion_tokens);
+            let computed = response.prompt_tokens - response.reused_tokens;
+            sink.tokens = u64::from(computed) + u64::from(response.completion_tokens);
         }
         let finished_us = elapsed_us(&self.stopwatch);
         // Without a stream, all the time is counted as decoding.
-        let decoding_us = first_token_us.unwrap_or(started_us);
-        permit.done(&Spent {
-            prompt_tokens: slot_request.work.prompt_tokens,
+        let decoding_us = sink.first_token_us.unwrap_or(started_us);
+        let spent = Spent {
+            prompt_tokens: work.prompt_tokens,
             prefill: Duration::from_micros(decoding_us.saturating_sub(started_us)),
             output_tokens: response.completion_tokens.into(),
             decode: Duration::from_micros(finished_us.saturating_sub(decoding_us)),
             is_complete: true,
-        });
-        Ok(Some((completed, first_token_us.unwrap_or(finished_us))))
-    }
-
-    /// Estimates the request's work at four bytes per token, because only the servers know their tokenizer and their cache.
-    fn estimated_work(&self) -> Work {
-        let prompt = match &self.request.prompt {
-            Prompt::Text(text) | Prompt::Rendered(text) => text.len() / 4,
-            Prompt::Tokens(tokens) => tokens.len(),
-            Prompt::Chat(messages) => {
-                let lengths = messages.iter().map(|message| message.content.len());
-                lengths.sum::<usize>() / 4
-            }
         };
-        Work {
-            prompt_tokens: u64::try_from(prompt).unwrap_or(u64::MAX),
-            output_tokens: self.output_tokens_max(),
+        if api.uses_engine() {
+            permits.into_iter().for_each(|permit| permit.done(&spent));
         }
-    }
-}
-
-/// The error that ends a flight. The readers of a `relay` get the server's own response first.
-fn error_of(failure: Failure, relay: Option<&Lead>) -> ProcessError {
-    match failure {
-        Failure::Error(error) => error,
-        Failure::Rejected(rejection) => {
-            let reason = rejection.message();
-            if let Some(lead) = relay {
-                lead.push(&Relayed::<()>::Rejection(rejection).line());
-            }
-            ProcessError::Refused { reason }
-        }
+        Ok((completed, sink.first_token_us.unwrap_or(finished_us)))
     }
 }

@@ -16,11 +16,11 @@ use serde_json::{Map, Value};
 use ultrakv_config::Route;
 use ultrakv_gateway_core::auth::is_for_us;
 use ultrakv_gateway_core::edge::FromUpstream;
-use ultrakv_gateway_core::outbound::Target;
+use ultrakv_gateway_core::outbound::{Target, is_hop, sanitize_headers};
 use ultrakv_gateway_core::problem::Problem;
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind};
-use crate::forward::{Defaults, Fetch, is_hop};
+use crate::forward::{Defaults, Fetch};
 
 /// The request headers that are forwarded if the profile lists none.
 pub(super) static HEADERS: [HeaderName; 2] = [header::ACCEPT, header::ACCEPT_LANGUAGE];
@@ -173,32 +173,6 @@ fn check_forwardable(name: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Response headers that apply to a whole origin, which browsers would attribute to this listener: cookies, HSTS, alternative
-/// services, and clearing site data.
-const ORIGIN_WIDE_HEADERS: [&str; 5] = [
-    "alt-svc",
-    "clear-site-data",
-    "set-cookie",
-    "set-cookie2",
-    "strict-transport-security",
-];
-
-/// Removes the upstream server's origin-wide and CORS headers, and forbids caching the response. That server knows nothing of this
-/// listener's callers or their tokens.
-fn sanitize_headers(headers: &mut HeaderMap) {
-    let names = headers.keys();
-    let names = names.filter(|name| {
-        let name = name.as_str();
-        name.starts_with("access-control-") || ORIGIN_WIDE_HEADERS.contains(&name)
-    });
-    for name in names.cloned().collect::<Vec<_>>() {
-        headers.remove(name);
-    }
-    headers.remove(header::EXPIRES);
-    let no_store = HeaderValue::from_static("no-store");
-    headers.insert(header::CACHE_CONTROL, no_store);
-}
-
 /// Substitutes fields into a path template. Returns the path and the remaining fields, without the null ones.
 fn fill_path(
     path: &str,
@@ -262,30 +236,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn upstream_origin_wide_headers_are_removed() {
-        let sent = [
-            ("access-control-allow-origin", "*"),
-            ("access-control-allow-credentials", "true"),
-            ("cache-control", "public, max-age=60"),
-            ("expires", "Sun, 06 Nov 2044 08:49:37 GMT"),
-            ("set-cookie", "session=1; Path=/"),
-            ("set-cookie", "theme=dark"),
-            ("strict-transport-security", "max-age=63072000"),
-            ("alt-svc", "h3=\":443\""),
-            ("content-type", "text/plain"),
-        ];
-        let sent = sent.map(|(name, value)| {
-            let name = HeaderName::from_static(name);
-            (name, HeaderValue::from_static(value))
-        });
-        let mut headers = HeaderMap::from_iter(sent);
-        sanitize_headers(&mut headers);
-        assert_eq!(headers.len(), 2, "{headers:?}");
-        assert_eq!(headers["content-type"], "text/plain");
-        assert_eq!(headers["cache-control"], "no-store");
-    }
 
     #[test]
     fn a_profile_lists_only_headers_that_can_be_passed_on() {

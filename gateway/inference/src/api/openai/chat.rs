@@ -1,8 +1,7 @@
 //! `POST /v1/chat/completions`: generates the assistant's next message in a conversation.
 
 use axum::Json;
-use axum::extract::State;
-use axum::http::HeaderMap;
+use axum::extract::{FromRequest as _, Request, State};
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
@@ -21,6 +20,7 @@ use super::{check_model, messages};
 use crate::api::events;
 use crate::api::events::{EventWriter, ServerSentEvent, json_event};
 use crate::api::fields::Fields;
+use crate::backend::Api;
 use crate::process::{ProcessEvent, Processor};
 
 /// The name of this route's prompt field, for errors.
@@ -109,12 +109,13 @@ pub(super) async fn create(
     State(processor): State<Processor>,
     caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
-    headers: HeaderMap,
-    RawJson(body): RawJson,
+    request: Request,
 ) -> Result<Response, Problem> {
     if processor.has_servers() {
-        return relay(&processor, &caller, deadline, &headers, Route::Chat, &body).await;
+        return relay(&processor, &caller, deadline, Api::Chat, request).await;
     }
+    let headers = request.headers().clone();
+    let RawJson(body) = RawJson::from_request(request, &()).await?;
     let Document(body) = parse_json(&body)?;
     let mut fields = Fields::of(body)?;
     let conversation = messages::read(&mut fields)?;

@@ -4,7 +4,7 @@ use std::iter::Enumerate;
 use std::vec;
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{FromRequest as _, Request, State};
 use axum::http::HeaderMap;
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
@@ -26,6 +26,7 @@ use super::{check_model, prompt};
 use crate::api::events;
 use crate::api::events::{ServerSentEvent, json_event};
 use crate::api::fields::Fields;
+use crate::backend::Api;
 use crate::process::{ProcessError, ProcessEvent, ProcessStream, Processor, Prompt};
 
 /// The name of this route's prompt field, for errors.
@@ -100,20 +101,13 @@ pub(super) async fn create(
     State(processor): State<Processor>,
     caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
-    headers: HeaderMap,
-    RawJson(body): RawJson,
+    request: Request,
 ) -> Result<Response, Problem> {
     if processor.has_servers() {
-        return relay(
-            &processor,
-            &caller,
-            deadline,
-            &headers,
-            Route::Completion,
-            &body,
-        )
-        .await;
+        return relay(&processor, &caller, deadline, Api::Completions, request).await;
     }
+    let headers = request.headers().clone();
+    let RawJson(body) = RawJson::from_request(request, &()).await?;
     let Document(body) = parse_json(&body)?;
     let mut fields = Fields::of(body)?;
     let prompts = prompt::read(&mut fields)?;

@@ -17,6 +17,8 @@ mod parameters;
 mod pass_through;
 mod prompt;
 mod relay;
+mod rewrite;
+mod stored;
 mod usage;
 
 use axum::extract::FromRef;
@@ -37,16 +39,16 @@ where
         .routes(routes!(models::retrieve))
         .routes(routes!(chat::create))
         .routes(routes!(completions::create))
+        .routes(routes!(stored::retrieve))
         .merge(pass_through::router())
 }
 
-/// Refuses a model that is not served.
+/// Refuses a model other than the embedded one.
 ///
 /// # Errors
 /// 404 with the name of the served model.
 fn check_model(processor: &Processor, model: &str) -> Result<(), Problem> {
-    let served = &processor.model().name;
-    if model == served || processor.servers().is_some_and(|it| it.lists(model)) {
+    if model == processor.model().name {
         return Ok(());
     }
     Err(model_not_found(processor))

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use serde::Serialize;
+use serde_json::{Map, Value};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
@@ -27,6 +28,10 @@ pub(crate) struct Model {
     /// The context length in tokens, prompt and output together, if known (a vLLM extension).
     #[serde(skip_serializing_if = "Option::is_none")]
     max_model_len: Option<usize>,
+    /// The `root`, `parent` and `meta` that a model server lists.
+    #[serde(flatten)]
+    #[schema(ignore)]
+    origin: Map<String, Value>,
 }
 
 /// The response of `/v1/models`: the list of served models.
@@ -40,20 +45,27 @@ pub(crate) struct ModelList {
 }
 
 fn served(processor: &Processor) -> Vec<Model> {
-    let mut first = processor.model().clone();
-    let mut others = processor.servers().map(Servers::models).unwrap_or_default();
-    let listed = others.remove(&first.name).and_then(|it| it.context_tokens);
-    first.context_tokens = first.context_tokens.or(listed);
-    let cards = std::iter::once(first).chain(others.into_values());
-    cards
-        .map(|card| Model {
-            id: card.name,
-            object: "model",
-            created: processor.started_unix_s(),
-            owned_by: "ultrakv",
-            max_model_len: card.context_tokens,
-        })
-        .collect()
+    let model = |id, max_model_len, origin| Model {
+        id,
+        object: "model",
+        created: processor.started_unix_s(),
+        owned_by: "ultrakv",
+        max_model_len,
+        origin,
+    };
+    let (card, mut others) = (
+        processor.model(),
+        processor.servers().map(Servers::models).unwrap_or_default(),
+    );
+    let (context, origin) = others
+        .remove(&card.name)
+        .map(|it| (it.context_tokens, it.origin))
+        .unwrap_or_default();
+    let first = model(card.name.clone(), card.context_tokens.or(context), origin);
+    let others = others
+        .into_values()
+        .map(|it| model(it.name, it.context_tokens, it.origin));
+    std::iter::once(first).chain(others).collect()
 }
 
 /// Lists the models.

@@ -1,227 +1,403 @@
-//! The completion routes in front of model servers: the request goes to a server as it was sent, and its response comes back.
-//!
-//! Only the fields that routing and caching need are read; the server validates the rest. Identifying fields and usage details
-//! that a server leaves out are filled in. A cached or shared response gets a new id, and counts its whole prompt as cached.
+//! The routes in front of model servers: a request goes to a server of its model as it was sent, and the response comes back as it
+//! arrives. Only the fields that routing and caching need are read; the server validates the rest.
 
-use std::collections::BTreeMap;
-use std::fmt;
+use std::convert::Infallible;
 
-use axum::Json;
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::sse::Event;
+use axum::body::Body;
+use axum::extract::{FromRequest as _, Request};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
-use serde_json::value::RawValue;
-use serde_json::{Map, Value, json};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use memchr::memmem;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::auth::{Caller, is_for_us};
 use ultrakv_gateway_core::edge::FromUpstream;
-use ultrakv_gateway_core::extract::parse_json;
+use ultrakv_gateway_core::extract::{self, parse_json, require_json};
+use ultrakv_gateway_core::limits::REQUEST_TIMEOUT;
+use ultrakv_gateway_core::outbound::end_to_end;
 use ultrakv_gateway_core::problem::Problem;
 
-use super::check_model;
-use super::head::Head;
+use super::model_not_found;
 use super::parameters::{self, Route};
-use crate::api::events::{self, EventWriter, json_event};
+use super::rewrite::Rewriter;
+use super::stored::Ids;
 use crate::api::fields::Fields;
-use crate::backend::{Api, RawRequest, Rejection, chunks_of};
+use crate::api::request_head::{accepts_stale, cache_control};
+use crate::backend::{Api, BodyKind, Object, RawRequest, events_of};
 use crate::process::{
-    CacheUse, Extension, ProcessEvent, ProcessOutcome, ProcessStream, Processor, Prompt, Relayed,
-    Sampling,
+    CacheControl, CacheUse, Extension, Piece, ProcessError, ProcessRequest, ProcessStream,
+    Processor, Prompt, Sampling,
 };
 
-/// The maximum number of prompt bytes used to estimate a request's cost; the rest is mostly images.
-const PROMPT_BYTES_MAX: usize = 512 << 10;
 /// The response header that names the server, and the reason for choosing it.
 const ROUTE: &str = "x-ultrakv-route";
+/// The response header that marks a response which another request has computed.
+const CACHE: &str = "x-ultrakv-cache";
+/// The request headers that this node sets itself, or that would not fit the changed body.
+const WITHHELD_HEADERS: [&str; 10] = [
+    "accept-encoding",
+    "content-digest",
+    "content-length",
+    "content-md5",
+    "digest",
+    "expect",
+    "host",
+    "traceparent",
+    "x-request-id",
+    "x-request-timeout",
+];
+/// A header or a query parameter with one of these words in its name may be a client's credential for some proxy.
+const CREDENTIAL_WORDS: [&str; 11] = [
+    "apikey",
+    "assertion",
+    "auth",
+    "authorization",
+    "cert",
+    "credential",
+    "jwt",
+    "oidc",
+    "password",
+    "secret",
+    "token",
+];
+/// The longest query that is passed on. Escaping may triple it, and a URL has at most 64 KiB.
+const QUERY_BYTES_MAX: usize = 8 << 10;
 
+/// The most parts of a form that are searched for its model.
+const FORM_PARTS_MAX: usize = 64;
+
+/// Serves a request that names a model.
 pub(super) async fn relay(
     processor: &Processor,
     caller: &Caller,
     deadline: Deadline,
-    headers: &HeaderMap,
-    route: Route,
-    body: &[u8],
-) -> Result<Response, Problem> {
-    let api = if route == Route::Chat {
-        Api::Chat
-    } else {
-        Api::Completions
-    };
-    let (raw, cache_salt) = read(processor, api, body)?;
-    let options: Option<Value> = raw.get("stream_options");
-    let model = raw.get("model").unwrap_or_default();
-    let opened = open(processor, caller, deadline, headers, raw, cache_salt).await?;
-    let writer = Writer {
-        head: Head {
-            model,
-            ..Head::new(processor, route)
-        },
-        route,
-        include_usage: options
-            .is_some_and(|options| options.get("include_usage") == Some(&json!(true))),
-        is_shared: opened.is_shared,
-        has_chunks: false,
-        is_rejected: false,
-    };
-    Ok(opened.respond(writer, Writer::whole))
-}
-
-/// A request relayed to a model server, once the status of its response is known.
-pub(super) struct Opened {
-    stream: ProcessStream,
-    /// A stream's first event, or the end of a response that is not streamed.
-    event: Result<ProcessEvent, Rejection>,
-    is_stream: bool,
-    is_shared: bool,
-}
-
-pub(super) async fn open(
-    processor: &Processor,
-    caller: &Caller,
-    deadline: Deadline,
-    headers: &HeaderMap,
-    raw: RawRequest,
-    cache_salt: Option<String>,
-) -> Result<Opened, Problem> {
-    let (api, is_stream) = (raw.api, raw.is_stream());
-    let prompt = raw.fields.get(api.prompt()).map_or("", |it| it.get());
-    let prompt = prompt
-        .get(..prompt.floor_char_boundary(PROMPT_BYTES_MAX))
-        .unwrap_or(prompt);
-    let route = if api == Api::Completions {
-        Route::Completion
-    } else {
-        Route::Chat
-    };
-    let request = route.request(
-        Prompt::Text(prompt.to_owned()),
-        sampling(&raw),
-        cache_salt,
-        headers,
-    );
-    let problem = |error: crate::process::ProcessError| error.problem(api.prompt());
-    let stream = processor.open_extended(caller, request, Extension::Relay(raw), deadline);
-    let mut stream = stream.await.map_err(problem)?;
-    let is_shared = stream.is_shared();
-    if is_stream {
-        events::keep_flowing(&mut stream, headers);
-    }
-    let event = loop {
-        let event = stream.next().await.map_err(problem)?;
-        let ProcessEvent::Delta(text) = &event else {
-            break Ok(event);
-        };
-        // If a stream has chunks before its rejection, the rejection is sent as an event.
-        let records = Relayed::parse(text).take(if is_stream { 1 } else { usize::MAX });
-        match records.last() {
-            Some(Relayed::Rejection(rejection)) => break Err(rejection),
-            _ if is_stream => break Ok(event),
-            _ => {}
-        }
-    };
-    Ok(Opened {
-        stream,
-        event,
-        is_stream,
-        is_shared,
-    })
-}
-
-impl Opened {
-    pub(super) fn server(&self) -> Option<String> {
-        self.stream.placement.as_ref().map(|it| it.server.clone())
-    }
-
-    /// Builds the HTTP response. `whole` builds the body of a response that is not streamed.
-    pub(super) fn respond<W: EventWriter>(
-        self,
-        mut writer: W,
-        whole: impl FnOnce(&mut W, &ProcessOutcome) -> Value,
-    ) -> Response {
-        let placement = self.stream.placement.as_ref();
-        let header = placement.map(|it| [(ROUTE, format!("{}; reason={}", it.server, it.reason))]);
-        let response = match self.event {
-            Err(rejection) => rejected(rejection),
-            Ok(ProcessEvent::Done(outcome)) if !self.is_stream => {
-                Json(whole(&mut writer, &outcome)).into_response()
-            }
-            Ok(first) => events::response(events::events(first, self.stream, writer)),
-        };
-        (header, response).into_response()
-    }
-}
-
-/// The top-level fields of a request body as raw JSON text, so that a long prompt is only scanned and not decoded.
-struct RawFields(BTreeMap<String, Box<RawValue>>);
-
-impl<'de> Deserialize<'de> for RawFields {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self(BTreeMap::new()))
-    }
-}
-
-impl<'de> Visitor<'de> for RawFields {
-    type Value = Self;
-
-    fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str("a JSON object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = fields.next_entry::<String, _>()? {
-            if self.0.contains_key(&name) {
-                return Err(de::Error::custom(format_args!("duplicate field `{name}`")));
-            }
-            self.0.insert(name, value);
-        }
-        Ok(self)
-    }
-}
-
-/// Parses the request, and returns it with the client's cache salt.
-pub(super) fn read(
-    processor: &Processor,
     api: Api,
-    body: &[u8],
-) -> Result<(RawRequest, Option<String>), Problem> {
-    let RawFields(raw) = parse_json(body)?;
-    // A value that cannot be read here, such as one nested too deeply, counts as one of the wrong type.
+    request: Request,
+) -> Result<Response, Problem> {
+    let servers = processor.require_servers()?;
+    let mut raw = RawRequest::new(api, &processor.model().name, Object::default());
+    let head = ClientHead::read(&request, &mut raw)?;
+    if !matches!(api, Api::Audio(_)) {
+        require_json(request.headers())?;
+    }
+    let mut body = extract::Body::from_request(request, &()).await?;
+    let cache_salt = read_body(std::mem::take(&mut body.bytes), &mut raw)?;
+    raw.reservation = Some(body);
+    if !servers
+        .serves(&raw.model)
+        .await
+        .map_err(|error| error.problem("model"))?
+    {
+        return Err(model_not_found(processor));
+    }
+    let ids = (api == Api::Responses).then(|| Ids::prepare(processor, caller, &mut raw));
+    head.send(
+        processor,
+        caller,
+        deadline,
+        raw,
+        cache_salt,
+        ids.transpose()?,
+    )
+    .await
+}
+
+/// What a request's headers ask of this node.
+pub(super) struct ClientHead {
+    cache: CacheControl,
+    accepts_stale: bool,
+    has_timeout: bool,
+}
+
+impl ClientHead {
+    /// Also gives `raw` the query and the headers that are meant for the server.
+    pub(super) fn read(request: &Request, raw: &mut RawRequest) -> Result<Self, Problem> {
+        let (headers, query) = (request.headers(), request.uri().query().unwrap_or_default());
+        if query.len() > QUERY_BYTES_MAX {
+            return Err(
+                Problem::bad_request("query_invalid", "the query is longer than 8 KiB")
+                    .hint("see /openapi.json for the parameters of this route"),
+            );
+        }
+        let name = |pair| {
+            str::split(pair, '=')
+                .next()
+                .unwrap_or_default()
+                .to_ascii_lowercase()
+        };
+        let pairs: Vec<_> = query
+            .split_terminator('&')
+            .filter(|pair| !is_credential(&name(pair)))
+            .collect();
+        if !pairs.is_empty() {
+            raw.path = format!("{}?{}", raw.path, pairs.join("&"));
+        }
+        raw.headers = end_to_end(headers);
+        for name in headers.keys() {
+            if is_for_us(name)
+                || WITHHELD_HEADERS.contains(&name.as_str())
+                || is_credential(name.as_str())
+            {
+                raw.headers.remove(name);
+            }
+        }
+        Ok(Self {
+            cache: cache_control(headers),
+            accepts_stale: accepts_stale(headers),
+            has_timeout: headers.contains_key(REQUEST_TIMEOUT),
+        })
+    }
+
+    pub(super) async fn send(
+        self,
+        processor: &Processor,
+        caller: &Caller,
+        deadline: Deadline,
+        raw: RawRequest,
+        cache_salt: Option<String>,
+        ids: Option<Ids>,
+    ) -> Result<Response, Problem> {
+        let (api, is_stream) = (raw.api, raw.is_stream());
+        let route = if api == Api::Completions {
+            Route::Completion
+        } else {
+            Route::Chat
+        };
+        let request = route.request(
+            Prompt::Text(String::new()),
+            sampling(&raw),
+            cache_salt,
+            &HeaderMap::new(),
+        );
+        let request = ProcessRequest {
+            cache: self.cache,
+            ..request
+        };
+        let mut rewriter = Rewriter::new(processor, route, &raw, ids);
+        let extension = Extension::Relay {
+            request: Box::new(raw),
+            accepts_stale: self.accepts_stale,
+        };
+        let problem = |error: ProcessError| error.problem(api.prompt());
+        let stream = processor.open_extended(caller, request, extension, deadline);
+        let mut stream = stream.await.map_err(problem)?;
+        if is_stream && !self.has_timeout {
+            stream.keep_flowing();
+        }
+        let first = stream.next_piece().await.map_err(problem)?;
+        let head = stream.head.clone();
+        let status = head.as_ref().map_or(StatusCode::OK, |it| it.status);
+        let placement = head.as_ref().and_then(|it| it.placement.as_ref());
+        rewriter.begin(stream.is_shared(), placement.map(|it| it.server_id.clone()));
+        let mut headers = head
+            .as_ref()
+            .map(|it| it.headers.clone())
+            .unwrap_or_default();
+        let route =
+            placement.and_then(|it| format!("{}; reason={}", it.server, it.reason).parse().ok());
+        headers.extend(route.map(|it: HeaderValue| (header::HeaderName::from_static(ROUTE), it)));
+        let body = match (head.as_ref().map(|it| it.body), first) {
+            (Some(BodyKind::Events), Piece::Bytes(first)) => {
+                headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+                mark_hit(&mut headers, stream.is_shared());
+                Body::from_stream(events(api, first, stream, rewriter))
+            }
+            (Some(BodyKind::Long), Piece::Bytes(first)) => {
+                mark_hit(&mut headers, stream.is_shared());
+                Body::from_stream(long(rewriter.whole(first.into()), stream))
+            }
+            (kind, first) => {
+                let (body, is_hit) = whole(first, &mut stream, status).await.map_err(problem)?;
+                mark_hit(&mut headers, is_hit);
+                let body = if status.is_success() {
+                    rewriter.whole(body)
+                } else {
+                    body
+                };
+                match kind {
+                    Some(_) => body.into(),
+                    None => cached(
+                        body,
+                        is_stream.then_some(rewriter.wants_usage),
+                        &mut headers,
+                    ),
+                }
+            }
+        };
+        Ok((status, headers, axum::Extension(FromUpstream), body).into_response())
+    }
+}
+
+fn is_credential(name: &str) -> bool {
+    let mut words = name.rsplit(['-', '_']);
+    let is_key = matches!(
+        (words.next(), words.next()),
+        (Some("key"), None | Some("api" | "access" | "subscription"))
+    );
+    is_key
+        || name
+            .split(['-', '_'])
+            .any(|word| CREDENTIAL_WORDS.contains(&word))
+}
+
+fn mark_hit(headers: &mut HeaderMap, is_hit: bool) {
+    if is_hit {
+        headers.insert(CACHE, HeaderValue::from_static("hit"));
+    }
+}
+
+/// The body for a cached response. `stream` says whether a stream wants its usage.
+fn cached(body: Bytes, stream: Option<bool>, headers: &mut HeaderMap) -> Body {
+    let content_type = stream.map_or("application/json", |_| "text/event-stream");
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    match stream {
+        Some(wants_usage) => events_of(
+            serde_json::from_slice(&body).unwrap_or_default(),
+            wants_usage,
+        )
+        .into(),
+        None => body.into(),
+    }
+}
+
+/// Reads a body that comes in one piece to its end, and returns whether it is a hit.
+async fn whole(
+    mut piece: Piece,
+    stream: &mut ProcessStream,
+    status: StatusCode,
+) -> Result<(Bytes, bool), ProcessError> {
+    let mut body = Vec::new();
+    loop {
+        match piece {
+            Piece::Bytes(mut bytes) => body.append(&mut bytes),
+            Piece::Done(outcome) => return Ok((body.into(), outcome.cache == CacheUse::Response)),
+        }
+        piece = match stream.next_piece().await {
+            // The body is the server's own error.
+            Err(ProcessError::Refused { .. }) if !status.is_success() => {
+                return Ok((body.into(), false));
+            }
+            next => next?,
+        };
+    }
+}
+
+/// A failure ends the connection, since the body has no way to say it.
+fn long(first: Bytes, stream: ProcessStream) -> impl Stream<Item = Result<Bytes, ProcessError>> {
+    let rest = stream::try_unfold(stream, |mut stream| async {
+        let piece = stream.next_piece().await?;
+        Ok(match piece {
+            Piece::Bytes(bytes) => Some((bytes.into(), stream)),
+            Piece::Done(_) => None,
+        })
+    });
+    stream::iter([Ok(first)]).chain(rest)
+}
+
+fn events(
+    api: Api,
+    first: Vec<u8>,
+    stream: ProcessStream,
+    mut rewriter: Rewriter,
+) -> impl Stream<Item = Result<Vec<u8>, Infallible>> {
+    let first = rewriter.events(first);
+    let rest = stream::unfold(
+        Some(Box::new((stream, rewriter))),
+        move |state| async move {
+            let mut state = state?;
+            let piece = state.0.next_piece().await;
+            match piece {
+                Ok(Piece::Bytes(bytes)) => Some((state.1.events(bytes), Some(state))),
+                // A server's own error is in the stream already.
+                Ok(Piece::Done(_)) | Err(ProcessError::Refused { .. }) => None,
+                Err(error) => Some((error_event(api, &error.problem(api.prompt())).into(), None)),
+            }
+        },
+    );
+    stream::iter([first]).chain(rest).map(Ok)
+}
+
+/// The event for this node's own error, in the shape of the route's API.
+fn error_event(api: Api, problem: &Problem) -> String {
+    let error = problem.openai_body().error;
+    match api {
+        Api::Messages => format!("event: error\ndata: {}\n\n", problem.anthropic_body()),
+        Api::Responses => {
+            let event = json!({"type": "error", "code": error.code, "message": error.message, "param": error.param, "error": error});
+            format!("event: error\ndata: {event}\n\n")
+        }
+        _ => format!("data: {}\n\n", json!({"error": error})),
+    }
+}
+
+/// Gives `raw` its body and the model that this names, if any. Returns the client's cache salt.
+fn read_body(body: Bytes, raw: &mut RawRequest) -> Result<Option<String>, Problem> {
+    if matches!(raw.api, Api::Audio(_)) {
+        if let Some(model) = form_field(&body, "model") {
+            model.clone_into(&mut raw.model);
+        }
+        raw.body = Object::without_fields(body);
+        return Ok(None);
+    }
+    let text = body.slice_ref(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body));
+    raw.body = Object::parse(text).or_else(|error| {
+        parse_json::<IgnoredAny>(&body)?;
+        Err(Problem::bad_request("field_invalid", error.to_string())
+            .hint("see /openapi.json for the fields of this route"))
+    })?;
     let read = ["model", "stream", "cache_salt"]
         .into_iter()
         .filter_map(|name| {
-            let value = serde_json::from_str(raw.get(name)?.get());
+            // These are short scalars, so nothing else is worth parsing.
+            let value = match raw.body.raw(name)? {
+                [b'{', ..] => Ok(json!({})),
+                [b'[', ..] => Ok(json!([])),
+                value => serde_json::from_slice(value),
+            };
             Some((name.to_owned(), value.unwrap_or_else(|_| json!([]))))
         });
     let mut fields = Fields::of(Value::Object(read.collect()))?;
-    if api.has_choices() && raw.get(api.prompt()).is_none_or(|it| it.get() == "null") {
-        fields.required(api.prompt())?;
+    if raw.api.has_choices() && raw.body.raw(raw.api.prompt()).is_none() {
+        fields.required(raw.api.prompt())?;
     }
-    check_model(processor, &parameters::model(&mut fields)?)?;
+    if let Some(model) = fields.text("model")? {
+        raw.model = model;
+    }
     fields.flag("stream")?;
-    let request = RawRequest {
-        api,
-        server: None,
-        fields: raw,
-    };
-    Ok((request, parameters::cache_salt(&mut fields)?))
+    parameters::cache_salt(&mut fields)
+}
+
+/// The value of a field of a `multipart/form-data` body that has one line.
+fn form_field<'a>(body: &'a [u8], name: &str) -> Option<&'a str> {
+    fn before<'a>(bytes: &'a [u8], end: &[u8]) -> Option<&'a [u8]> {
+        bytes.get(..memmem::find(bytes, end)?)
+    }
+    let boundary = before(body, b"\r\n").filter(|it| it.starts_with(b"--"))?;
+    let keys = [format!(" name=\"{name}\""), format!(" name={name}\r")];
+    memmem::find_iter(body, boundary)
+        .take(FORM_PARTS_MAX)
+        .find_map(|at| {
+            let part = body.get(at..)?;
+            let head = before(part, b"\r\n\r\n")?;
+            let (head, value) = part.split_at(head.len() + 4);
+            keys.iter()
+                .find(|key| memmem::find(head, key.as_bytes()).is_some())?;
+            str::from_utf8(before(value, b"\r\n")?).ok()
+        })
 }
 
 /// Extracts the sampling parameters that decide whether the response is reproducible, and how long it may be.
 fn sampling(request: &RawRequest) -> Sampling {
-    // vLLM's disaggregated prefill responds with block handles that are valid once.
-    let is_repeatable = request
-        .get::<Value>("kv_transfer_params")
-        .is_none_or(|value| value.is_null())
-        && request.api.has_choices();
+    let is_repeatable = request.is_repeatable();
     let seed = request
         .get::<serde_json::Number>("seed")
         .filter(|_| is_repeatable);
     Sampling {
-        tokens_max: request
-            .get("max_completion_tokens")
-            .or_else(|| request.get("max_tokens"))
-            .or_else(|| request.get("max_output_tokens")),
+        tokens_max: request.tokens_max(),
         temperature: request
             .get("temperature")
             .filter(|_| is_repeatable)
@@ -230,153 +406,5 @@ fn sampling(request: &RawRequest) -> Sampling {
         // To vLLM and llama.cpp, -1 means a random seed.
         seed: seed.filter(|seed| seed.as_i64() != Some(-1)).map(|_| 0),
         stop: Vec::new(),
-    }
-}
-
-pub(super) fn rejected(rejection: Rejection) -> Response {
-    let status = StatusCode::from_u16(rejection.status).unwrap_or(StatusCode::BAD_GATEWAY);
-    let retry_after = rejection
-        .retry_after_s
-        .map(|seconds| [(header::RETRY_AFTER, seconds.to_string())]);
-    (
-        status,
-        retry_after,
-        axum::Extension(FromUpstream),
-        Json(error_body(rejection)),
-    )
-        .into_response()
-}
-
-/// The server's body, with the `error` object and code that clients of this protocol expect.
-pub(super) fn error_body(rejection: Rejection) -> Value {
-    let message = rejection.message();
-    let Value::Object(mut body) = rejection.body else {
-        return rejection.body;
-    };
-    let error = body
-        .entry("error")
-        .or_insert_with(|| json!({"message": message}));
-    if let Some(error) = error.as_object_mut() {
-        fill(error, "code", "model_refused");
-    }
-    body.into()
-}
-
-/// Sets a field that is missing or null.
-fn fill<'a>(
-    object: &'a mut Map<String, Value>,
-    name: &str,
-    value: impl Into<Value>,
-) -> &'a mut Value {
-    let field = object.entry(name).or_insert(Value::Null);
-    if field.is_null() {
-        *field = value.into();
-    }
-    field
-}
-
-/// The event writer that relays a model server's streamed response.
-struct Writer {
-    head: Head,
-    route: Route,
-    include_usage: bool,
-    /// Whether another request computed the response.
-    is_shared: bool,
-    has_chunks: bool,
-    is_rejected: bool,
-}
-
-impl Writer {
-    fn whole(&mut self, outcome: &ProcessOutcome) -> Value {
-        self.is_shared |= outcome.cache == CacheUse::Response;
-        let mut whole: Map<String, Value> =
-            serde_json::from_str(outcome.text()).unwrap_or_default();
-        fill(&mut whole, "usage", Map::new());
-        self.complete(&mut whole, self.route.object(false));
-        whole.into()
-    }
-
-    fn complete(&self, response: &mut Map<String, Value>, object: &str) {
-        if self.is_shared {
-            response.retain(|name, _| name != "id" && name != "created");
-        }
-        fill(response, "id", self.head.id.as_str());
-        fill(response, "created", self.head.created);
-        fill(response, "object", object);
-        fill(response, "model", self.head.model.as_str());
-        fill(
-            response,
-            "system_fingerprint",
-            self.head.system_fingerprint.as_str(),
-        );
-        let Some(Value::Object(usage)) = response.get_mut("usage") else {
-            return;
-        };
-        let [prompt, completion] = ["prompt_tokens", "completion_tokens"]
-            .map(|name| fill(usage, name, 0).as_u64().unwrap_or(0));
-        fill(usage, "total_tokens", prompt.saturating_add(completion));
-        if let Value::Object(details) = fill(usage, "prompt_tokens_details", Map::new()) {
-            let cached = fill(details, "cached_tokens", 0);
-            if self.is_shared {
-                *cached = prompt.into();
-            }
-        }
-    }
-
-    /// Returns the event for a chunk; `None` for a usage chunk that the client did not request.
-    fn chunk(&self, chunk: Value) -> Option<Event> {
-        let Value::Object(mut chunk) = chunk else {
-            return None;
-        };
-        if !self.include_usage {
-            let had_usage = chunk.remove("usage").is_some_and(|usage| usage.is_object());
-            if had_usage
-                && chunk
-                    .get("choices")
-                    .and_then(Value::as_array)
-                    .is_none_or(Vec::is_empty)
-            {
-                return None;
-            }
-        }
-        self.complete(&mut chunk, self.route.object(true));
-        Some(json_event(Event::default(), &chunk))
-    }
-}
-
-impl EventWriter for Writer {
-    const PROMPT: &'static str = "prompt";
-
-    fn write(&mut self, event: ProcessEvent) -> Vec<Event> {
-        let mut events = Vec::new();
-        match event {
-            ProcessEvent::Delta(text) => {
-                for record in Relayed::parse(&text) {
-                    match record {
-                        Relayed::Chunk(chunk) => {
-                            self.has_chunks = true;
-                            events.extend(self.chunk(chunk));
-                        }
-                        Relayed::Rejection(rejection) => {
-                            self.is_rejected = true;
-                            events.push(json_event(Event::default(), &error_body(rejection)));
-                        }
-                    }
-                }
-            }
-            ProcessEvent::Done(outcome) => {
-                if !self.has_chunks {
-                    let chunks = chunks_of(self.whole(&outcome));
-                    events.extend(chunks.into_iter().filter_map(|chunk| self.chunk(chunk)));
-                }
-                events.push(Event::default().data("[DONE]"));
-            }
-        }
-        events
-    }
-
-    fn fail(&mut self, problem: &Problem) -> Vec<Event> {
-        let event = json_event(Event::default(), &problem.openai_body());
-        (!self.is_rejected).then_some(event).into_iter().collect()
     }
 }

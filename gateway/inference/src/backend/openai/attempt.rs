@@ -1,22 +1,28 @@
-//! One request to one model server, and the probe that distinguishes a failing server from a failing request.
+//! One request to one model server, up to the beginning of its response, and what the router and the server's health learn from it.
 
-use axum::http::{HeaderValue, Method, header};
-use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::http::{Method, header};
+use bytes::{Bytes, BytesMut};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_gateway_core::outbound::{Call, Circuit, OutboundError, Reply, Target};
+use ultrakv_gateway_core::outbound::{Call, OutboundError, Reply};
 
-use super::chunks::{choices, chunks_of};
-use super::progress::{Diverged, Progress};
-use super::request::{Api, RawRequest};
-use super::wire::{Reader, Rejection, object};
-use crate::backend::ModelCard;
+use super::api::Api;
+use super::dispatch::keep_best;
+use super::events::has_output;
+use super::fleet::Server;
+use super::prefix::Prefixes;
+use super::progress::Diverged;
+use super::wire::Rejection;
+use super::{Placement, Servers};
+use crate::process::{ModelOutput, ProcessError};
 
-/// How long a healthy server takes at most to list its models.
-const PROBE_TIME: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// The most models that are taken from one server's list.
-const MODELS_MAX: usize = 1_024;
+/// The prompt bytes that even a slow engine computes in a millisecond. A request gives a silent server that much more time.
+const SLOW_BYTES_PER_MS: u64 = 10;
+/// The most bytes that are read of an error response.
+const ERROR_BYTES_MAX: usize = 1 << 20;
 
 /// Why a server gave no response.
 pub(super) enum AttemptError {
@@ -24,20 +30,16 @@ pub(super) enum AttemptError {
     Unsent,
     /// The model server hangs without responding.
     Silent,
-    /// The response broke off, or is not in `OpenAI`'s protocol.
+    /// The response broke off, or is not in the API's protocol.
     Broken,
-    Rejected(Rejection),
+    Rejected(Box<Rejection>),
     /// No server can complete the response.
-    Lost,
+    Final(ProcessError),
 }
 
 impl From<OutboundError> for AttemptError {
     fn from(error: OutboundError) -> Self {
         match error {
-            OutboundError::TooLong { .. } => {
-                tracing::error!(%error, "a model server's response is too long");
-                Self::Lost
-            }
             OutboundError::Silent { .. } => Self::Silent,
             OutboundError::Broken { .. } => Self::Broken,
             _ => Self::Unsent,
@@ -48,265 +50,262 @@ impl From<OutboundError> for AttemptError {
 impl From<Diverged> for AttemptError {
     fn from(_: Diverged) -> Self {
         tracing::warn!("a broken response cannot be continued: the next server's output differs");
-        Self::Lost
+        Self::Final(ProcessError::Lost)
     }
 }
 
-/// A request, ready to be sent to any of the servers.
-pub(super) struct Attempt {
-    api: Api,
-    body: Bytes,
-    /// The body of a health probe: a streamed request for one token on the same route.
-    canary: Bytes,
+/// What routing knows of a request.
+#[derive(Clone)]
+pub(super) struct Job<'a> {
+    pub(super) servers: &'a Servers,
+    pub(super) api: Api,
+    pub(super) model: String,
+    /// The name of the only server that can serve the request.
+    pub(super) stored_at: Option<String>,
+    pub(super) prompt: Prefixes,
+    /// A generous estimate of the prompt's and the response's tokens.
+    pub(super) context_tokens: usize,
     pub(super) is_stream: bool,
-    /// Whether the client sees the server's own finish reason. If not, an aborted response is a failure.
+    /// Whether the client gets the server's own response, and not only its text.
     pub(super) is_relayed: bool,
+    /// The most bytes of a response that is not a stream which are read before any is passed on.
+    pub(super) buffer_bytes_max: usize,
 }
 
-/// A whole response.
-pub(super) struct Response {
-    pub(super) body: Value,
-    /// Whether the server marked the end of the response, so that no choice can be missing.
-    pub(super) is_terminated: bool,
-}
+impl Job<'_> {
+    pub(super) fn now_ms(&self) -> u64 {
+        self.servers.routing.now_ms()
+    }
 
-impl Attempt {
-    pub(super) fn new(request: &RawRequest, salt: Option<&str>, is_relayed: bool) -> Self {
-        Self {
-            api: request.api,
-            body: request.body(salt).into(),
-            canary: request.canary().into(),
-            is_stream: request.is_stream(),
-            is_relayed,
+    pub(super) fn candidates(&self) -> Vec<Arc<Server>> {
+        match &self.stored_at {
+            Some(name) => self.servers.fleet.by_name(name),
+            None => self.servers.candidates(&self.model),
         }
     }
 
-    /// Sends the request and reads the response to its end. Each chunk is passed to `emit`.
-    pub(super) async fn run(
-        &self,
-        target: &Target,
-        progress: &mut Progress,
-        emit: impl FnMut(&Value),
-    ) -> Result<Response, AttemptError> {
-        if target.circuit() != Circuit::Closed {
-            // The trial call blocks all others, so it must not be a long generation.
-            target
-                .call_once(&models(target))
-                .await
-                .map_err(|_| AttemptError::Unsent)?;
+    pub(super) fn context_of(&self, server: &Server) -> usize {
+        server
+            .listing()
+            .context_tokens(&self.model)
+            .unwrap_or(usize::MAX)
+    }
+
+    /// The estimated tokens by which a server's context is too short.
+    pub(super) fn context_lack(&self, server: &Server) -> usize {
+        self.context_tokens.saturating_sub(self.context_of(server))
+    }
+
+    /// Counts the request as sent to the best of these servers; `None` if all are full.
+    pub(super) fn route(&self, mut servers: Vec<Arc<Server>>) -> Option<Ticket<'_>> {
+        // Under the router's lock, so that no two requests take a server's last place.
+        self.servers.routing.change(|router, now_ms| {
+            keep_best(&mut servers, |it| it.status(now_ms).ok_or(()));
+            servers.first()?.status(now_ms)?;
+            let addresses: Vec<_> = servers.iter().map(|it| it.address).collect();
+            let choice = router.choose(&self.prompt, &addresses, now_ms)?;
+            let server = servers.swap_remove(choice.index);
+            server.health().begin(now_ms);
+            Some(Ticket {
+                job: self,
+                number: router.begin(choice, &self.prompt, self.is_stream, now_ms),
+                server,
+                reason: choice.reason,
+                has_response: AtomicBool::new(false),
+            })
+        })
+    }
+
+    /// Has the router count a failed request as load for a while, so that a server that fails fast does not look idle.
+    pub(super) fn penalize(&self, server: &Server) {
+        self.servers
+            .routing
+            .with(|router, now_ms| router.penalize(server.address.server, now_ms));
+    }
+
+    /// Records a failure that is the server's fault.
+    pub(super) fn blame(&self, server: &Server) {
+        self.penalize(server);
+        if self.api.uses_engine() && server.health().failed(self.now_ms()) {
+            tracing::warn!(
+                server = server.name,
+                "a model server keeps failing, and gets only trial requests"
+            );
         }
-        // Without a stream a server is silent until it has finished, so only another request shows that its engine hangs.
-        let hangs = async {
-            let canary = async || {
-                target
-                    .call_once(&self.call(target, &self.canary))
-                    .await?
-                    .next()
-                    .await
-            };
-            loop {
-                tokio::time::sleep(target.timeout() / 2).await;
-                if let Err(OutboundError::Silent { .. }) = canary().await {
-                    break;
-                }
-            }
+    }
+
+    /// Completes once the server has produced nothing for its `timeout`, not even for a probe. A server that recovers may have lost
+    /// the request, so it is enough that a probe has failed in that time.
+    pub(super) async fn until_silent(&self, server: &Server) {
+        let (timeout_ms, began_ms) = (server.timeout_ms(), self.now_ms());
+        let silence_ms_max = timeout_ms + self.prompt.bytes / SLOW_BYTES_PER_MS;
+        let silence_ms = || {
+            let (health, now_ms) = (server.health(), self.now_ms());
+            let waited_ms = (now_ms - began_ms) * u64::from(health.probe_failed_ms > began_ms);
+            health.silence_ms(now_ms).max(waited_ms)
         };
-        tokio::select! {
-            response = self.exchange(target, progress, emit) => response,
-            () = hangs, if !self.is_stream => Err(AttemptError::Silent),
-        }
-    }
-
-    fn call(&self, target: &Target, body: &Bytes) -> Call {
-        Call::new(
-            Method::POST,
-            path(target, self.api.route()),
-            Deadline::NEVER,
-        )
-        .header(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/json"),
-        )
-        .body(body.clone())
-        .judged_by_caller()
-    }
-
-    async fn exchange(
-        &self,
-        target: &Target,
-        progress: &mut Progress,
-        mut emit: impl FnMut(&Value),
-    ) -> Result<Response, AttemptError> {
-        let call = self.call(target, &self.body).patient(!self.is_stream);
-        let mut reply = target.call_once(&call).await?;
-        if !reply.status.is_success() {
-            return Err(AttemptError::Rejected(rejection(reply).await));
-        }
-        if !self.api.has_choices() {
-            return pass_through(reply, self.is_stream, progress, emit).await;
-        }
-        let mut add = |progress: &mut Progress, mut chunk: Value| {
-            progress.add(&mut chunk, self.is_relayed)?;
-            emit(&chunk);
-            Ok::<(), Diverged>(())
-        };
-        let content_type = reply.headers.get(header::CONTENT_TYPE);
-        let mut reader = Reader::default();
-        if content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json")) {
-            let body = self.checked(object(&reply.whole().await?))?;
-            if choices(&body).is_empty() {
-                return Err(AttemptError::Broken);
-            }
-            if !self.is_stream && progress.is_empty() {
-                return Ok(Response {
-                    body,
-                    is_terminated: true,
-                });
-            }
-            chunks_of(body)
-                .into_iter()
-                .try_for_each(|chunk| add(progress, chunk))?;
-            reader.is_done = true;
-        } else {
-            while !reader.is_done
-                && let Some(bytes) = reply.next().await?
+        tokio::time::sleep(server.target.timeout() / 4).await;
+        while silence_ms() < silence_ms_max {
+            // A server says nothing while it computes a long prompt, or a response that is not streamed.
+            if server.health().take_probe(timeout_ms / 2, self.now_ms())
+                && let Some(body) = self.api.probe(&self.model)
             {
-                for chunk in reader.read(&bytes) {
-                    add(progress, self.checked(chunk)?)?;
-                }
+                Box::pin(self.probe(server, body)).await;
+            } else {
+                tokio::time::sleep(Duration::from_millis(timeout_ms / 8 + 1)).await;
             }
         }
-        // A connection can close cleanly in the middle of a response.
-        if !(progress.is_finished() || reader.is_done && !progress.is_empty()) {
-            return Err(AttemptError::Broken);
+    }
+
+    async fn probe(&self, server: &Server, body: serde_json::Value) {
+        let call = Call::new(Method::POST, self.api.path(), Deadline::NEVER)
+            .json(&body)
+            .relayed();
+        let probe = async {
+            let reply = server.target.call_once(&call).await.ok()?;
+            let mut reply = Some(reply).filter(|it| it.status.is_success())?;
+            reply.next().await.ok()?
+        };
+        let output = tokio::time::timeout(server.target.timeout() / 2, probe).await;
+        match output {
+            Ok(Some(_)) => server.health().produced(self.now_ms()),
+            Ok(None) => {}
+            Err(_elapsed) => server.health().probe_failed_ms = self.now_ms(),
         }
-        let body = progress.whole()?;
-        let is_terminated = reader.is_done || body.get("usage").is_some_and(Value::is_object);
-        Ok(Response {
-            body,
-            is_terminated,
+    }
+}
+
+/// A request that counts as in progress on a server, until the ticket is dropped.
+pub(super) struct Ticket<'a> {
+    pub(super) job: &'a Job<'a>,
+    number: u64,
+    pub(super) server: Arc<Server>,
+    pub(super) reason: &'static str,
+    has_response: AtomicBool,
+}
+
+/// A successful response that has begun.
+pub(super) struct Opened {
+    pub(super) reply: Reply,
+    pub(super) is_events: bool,
+    /// What was read so far: a stream up to its first token, and otherwise the whole body if it fits.
+    pub(super) bytes: Bytes,
+    pub(super) is_end: bool,
+}
+
+impl Ticket<'_> {
+    pub(super) async fn send(&self, call: &Call) -> Result<Opened, AttemptError> {
+        let opened = self.open(call).await;
+        self.has_response.store(true, Ordering::Relaxed);
+        opened
+    }
+
+    async fn open(&self, call: &Call) -> Result<Opened, AttemptError> {
+        let mut reply = self.server.target.call_once(call).await?;
+        if !reply.status.is_success() {
+            let body = read(&mut reply, |bytes| bytes.len() > ERROR_BYTES_MAX);
+            let body = tokio::time::timeout(self.server.target.timeout(), body).await;
+            let (body, _) = body.ok().and_then(Result::ok).unwrap_or_default();
+            let rejection = Rejection::new(reply.status, reply.headers, body);
+            return Err(AttemptError::Rejected(Box::new(rejection)));
+        }
+        let content_type = reply.headers.get(header::CONTENT_TYPE);
+        let is = |kind: &[u8]| content_type.is_some_and(|it| it.as_bytes().starts_with(kind));
+        let is_events = is(b"text/event-stream")
+            || self.job.is_stream && self.job.api.generates() && !is(b"application/json");
+        let is_enough = |bytes: &[u8]| {
+            bytes.len() > self.job.buffer_bytes_max || is_events && has_output(bytes)
+        };
+        let (bytes, is_end) = read(&mut reply, is_enough).await?;
+        Ok(Opened {
+            reply,
+            is_events,
+            bytes,
+            is_end,
         })
     }
 
-    /// Returns a JSON object of a model server's response, unless the object reports a failure.
-    fn checked(&self, object: Option<Value>) -> Result<Value, AttemptError> {
-        let object = object.ok_or(AttemptError::Broken)?;
-        if let Some(rejection) = Rejection::inside(&object) {
-            return Err(AttemptError::Rejected(rejection));
-        }
-        let reason = object
-            .pointer("/choices/0/finish_reason")
-            .and_then(Value::as_str);
-        if !self.is_relayed && matches!(reason, Some("abort" | "error")) {
-            return Err(AttemptError::Broken);
-        }
-        Ok(object)
-    }
-}
-
-pub(super) async fn rejection(reply: Reply) -> Rejection {
-    let (status, retry_after) = (
-        reply.status,
-        reply.retry_after().map(|pause| pause.as_secs()),
-    );
-    Rejection::new(
-        status,
-        retry_after,
-        &reply.whole().await.unwrap_or_default(),
-    )
-}
-
-/// Reads a response that has no choices. Of a stream, only the usage is kept.
-async fn pass_through(
-    mut reply: Reply,
-    is_stream: bool,
-    progress: &mut Progress,
-    mut emit: impl FnMut(&Value),
-) -> Result<Response, AttemptError> {
-    const ENDS: [&str; 5] = [
-        "response.completed",
-        "response.incomplete",
-        "response.failed",
-        "message_stop",
-        "error",
-    ];
-    let response = |body| Response {
-        body,
-        is_terminated: true,
-    };
-    if !is_stream {
-        return object(&reply.whole().await?)
-            .map(response)
-            .ok_or(AttemptError::Broken);
-    }
-    let (mut reader, mut usage) = (Reader::default(), Map::new());
-    while let Some(bytes) = reply.next().await? {
-        for event in reader.read(&bytes) {
-            let event = event.ok_or(AttemptError::Broken)?;
-            let kind = event.get("type").and_then(Value::as_str);
-            if let (None | Some("error"), Some(rejection)) = (kind, Rejection::inside(&event)) {
-                return Err(AttemptError::Rejected(rejection));
-            }
-            for pointer in ["/usage", "/response/usage", "/message/usage"] {
-                usage.extend(
-                    event
-                        .pointer(pointer)
-                        .and_then(Value::as_object)
-                        .cloned()
-                        .unwrap_or_default(),
-                );
-            }
-            progress.commit();
-            emit(&event);
-            if kind.is_some_and(|kind| ENDS.contains(&kind)) {
-                return Ok(response(json!({"usage": usage})));
-            }
+    pub(super) fn placement(&self) -> Placement {
+        Placement {
+            server: self.server.name.clone(),
+            server_id: self.server.id.clone(),
+            reason: self.reason,
         }
     }
-    Err(AttemptError::Broken)
-}
 
-/// Fetches the models that a server lists, which may be none. Returns `None` if it does not respond.
-pub(super) async fn list_models(target: &Target) -> Option<Vec<ModelCard>> {
-    let path = path(target, "models");
-    let list = tokio::time::timeout(PROBE_TIME, target.peek(&path)).await;
-    let list = object(&list.ok()??).unwrap_or_default();
-    let card = |model: &Value| {
-        let context = model.get("max_model_len").and_then(Value::as_u64);
-        Some(ModelCard {
-            name: model.get("id")?.as_str()?.to_owned(),
-            context_tokens: context.and_then(|tokens| tokens.try_into().ok()),
-            gpu: false,
-        })
-    };
-    let models = list
-        .get("data")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten();
-    Some(models.filter_map(card).take(MODELS_MAX).collect())
-}
+    /// Records that the server has computed the prompt just now.
+    pub(super) fn first_token(&self) {
+        self.job.servers.routing.change(|router, now_ms| {
+            router.first_token(self.number, now_ms);
+            router.computed(self.number, &self.job.prompt);
+        });
+    }
 
-/// Whether the server is healthy; `None` if it has no `/v1/models` or the probe was not sent.
-pub(super) async fn probe(target: &Target) -> Option<bool> {
-    let call = models(target).judged_by_caller();
-    match tokio::time::timeout(PROBE_TIME, target.call_once(&call)).await {
-        Ok(Ok(reply)) if reply.status.is_success() => Some(true),
-        Ok(Ok(reply)) => matches!(reply.status.as_u16(), 500 | 502..).then_some(false),
-        Ok(Err(OutboundError::Busy { .. } | OutboundError::Open { .. })) => None,
-        Ok(Err(_)) | Err(_) => Some(false),
+    pub(super) fn withdraw(&self) {
+        let Job {
+            servers, prompt, ..
+        } = self.job;
+        servers
+            .routing
+            .with(|router, _| router.withdraw(self.number, prompt));
+    }
+
+    /// Learns from a complete response. `has_begun` says whether its first token was recorded.
+    pub(super) fn succeeded(
+        &self,
+        output: &ModelOutput,
+        fingerprint: Option<&str>,
+        has_begun: bool,
+    ) {
+        let Job {
+            servers,
+            prompt,
+            model,
+            ..
+        } = self.job;
+        self.server.count(output, self.reason);
+        if !self.job.api.uses_engine() {
+            return;
+        }
+        self.server.health().succeeded(self.job.now_ms());
+        if fingerprint.is_some_and(|it| self.server.listing().update_fingerprint(model, it)) {
+            servers.fleet.epoch.renew();
+        }
+        let cached = prompt.bytes * u64::from(output.reused_tokens);
+        servers.routing.with(|router, _| {
+            if !has_begun {
+                router.computed(self.number, prompt);
+            }
+            if let Some(cached) = cached.checked_div(output.prompt_tokens.into()) {
+                router.check(self.number, cached);
+            }
+        });
     }
 }
 
-fn models(target: &Target) -> Call {
-    Call::new(Method::GET, path(target, "models"), Deadline::NEVER)
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        let servers = self.job.servers;
+        servers.routing.change(|router, _| router.end(self.number));
+        let mut health = self.server.health();
+        health.end(*self.has_response.get_mut(), self.job.now_ms());
+        if health.calls + 1 >= self.server.target.calls_max() {
+            servers.fleet.freed.notify_waiters();
+        }
+    }
 }
 
-/// Returns the path of a route. `/v1` is omitted if the server's configured URL already ends with it, as is common.
-pub(super) fn path(target: &Target, route: &str) -> String {
-    if target.ends_with("/v1") {
-        format!("/{route}")
-    } else {
-        format!("/v1/{route}")
+/// Reads a body until it is enough, and returns whether it has ended too.
+async fn read(
+    reply: &mut Reply,
+    is_enough: impl Fn(&[u8]) -> bool,
+) -> Result<(Bytes, bool), OutboundError> {
+    let mut bytes = BytesMut::new();
+    while let Some(piece) = reply.next().await? {
+        bytes.extend_from_slice(&piece);
+        if is_enough(&bytes) {
+            return Ok((bytes.freeze(), false));
+        }
     }
+    Ok((bytes.freeze(), true))
 }

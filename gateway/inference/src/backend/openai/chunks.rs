@@ -82,8 +82,18 @@ pub(super) fn whole_of(mut sum: Value) -> Value {
     sum
 }
 
+/// The event stream that stands for a non-streamed response.
+pub(crate) fn events_of(whole: Value, wants_usage: bool) -> String {
+    let chunks = chunks_of(whole).into_iter();
+    let chunks = chunks.filter(|chunk| wants_usage || chunk.get("usage").is_none());
+    chunks
+        .map(|chunk| format!("data: {chunk}\n\n"))
+        .collect::<String>()
+        + "data: [DONE]\n\n"
+}
+
 /// Splits a non-streamed response into stream chunks: the content, the finish reasons, and the usage if there is any.
-pub(crate) fn chunks_of(whole: Value) -> Vec<Value> {
+fn chunks_of(whole: Value) -> Vec<Value> {
     let Value::Object(mut head) = whole else {
         return Vec::new();
     };

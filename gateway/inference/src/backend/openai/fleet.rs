@@ -3,21 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::future::join_all;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use ultrakv_config::PREFILL_PREFIX;
-use ultrakv_gateway_core::outbound::{Circuit, Outbound, OutboundError, Target};
+use ultrakv_gateway_core::outbound::{Outbound, OutboundError, Target};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::attempt::list_models;
+use super::health::Health;
+use super::listing::{Listing, list_models};
 use super::router::{Address, Load};
-use crate::backend::ModelCard;
+use super::weights::Epoch;
 use crate::process::ModelOutput;
 
+/// The pause before the servers are asked for their models on behalf of requests, which bounds how often that happens.
+const LIST_PAUSE: Duration = Duration::from_millis(100);
 /// The limit on the model servers that one host name resolves to, and on those that operators add or drain.
 pub(super) const SERVERS_MAX: usize = 256;
 /// How many failed DNS lookups a host's addresses are kept through. After that they may belong to another machine.
@@ -61,52 +66,74 @@ pub struct ServerReport {
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) name: String,
+    /// `TARGET@ADDRESS` if the target's host name was resolved, and otherwise the name. It stays when the name changes.
+    pub(super) id: String,
     pub(super) address: Address,
     pub(super) target: Target,
     pub(super) is_prefill: bool,
+    state: Arc<State>,
+    /// By their last label. They are kept, because looking one up costs as much as choosing a server.
+    counters: Mutex<BTreeMap<&'static str, metrics::Counter>>,
+}
+
+/// What a server keeps when its name changes.
+#[derive(Debug, Default)]
+struct State {
     is_draining: AtomicBool,
-    /// Whether the last request for the server's model list got no response.
-    is_unresponsive: AtomicBool,
-    /// The server's models; empty until it has listed them.
-    pub(super) models: Mutex<Vec<ModelCard>>,
+    listing: Mutex<Listing>,
+    health: Mutex<Health>,
     counts: Mutex<ServerReport>,
 }
 
 impl Server {
-    fn new(name: String, target: Target, is_prefill: bool) -> Arc<Self> {
-        Arc::new(Self {
-            address: Address {
-                server: xxh3_64(name.as_bytes()),
-                host: xxh3_64(target.host().as_bytes()),
-            },
-            name,
-            target,
-            is_prefill,
-            is_draining: AtomicBool::new(false),
-            is_unresponsive: AtomicBool::new(false),
-            models: Mutex::default(),
-            counts: Mutex::default(),
-        })
+    pub(super) fn listing(&self) -> MutexGuard<'_, Listing> {
+        self.state.listing.lock()
     }
 
-    pub(super) fn lists(&self, model: &str) -> bool {
-        self.models.lock().iter().any(|card| card.name == model)
+    pub(super) fn health(&self) -> MutexGuard<'_, Health> {
+        self.state.health.lock()
+    }
+
+    pub(super) fn timeout_ms(&self) -> u64 {
+        u64::try_from(self.target.timeout().as_millis()).unwrap_or(u64::MAX)
     }
 
     pub(super) fn is_draining(&self) -> bool {
-        self.is_draining.load(Ordering::Relaxed)
+        self.state.is_draining.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_down(&self) -> bool {
+        let is_current = self.listing().is_current;
+        !is_current || self.is_ejected()
     }
 
     pub(super) fn count(&self, output: &ModelOutput, reason: &'static str) {
         let [prompt, cached] = [output.prompt_tokens, output.reused_tokens].map(u64::from);
-        let mut counts = self.counts.lock();
+        let mut counts = self.state.counts.lock();
         counts.requests += 1;
         counts.prompt_tokens += prompt;
         counts.cached_tokens += cached;
         drop(counts);
-        metrics::counter!("ultrakv_model_server_requests_total", "server" => self.name.clone(), "reason" => reason).increment(1);
-        for (result, tokens) in [("hit", cached), ("miss", prompt - cached)] {
-            metrics::counter!("ultrakv_model_server_tokens_total", "server" => self.name.clone(), "result" => result).increment(tokens);
+        let mut counters = self.counters.lock();
+        for (name, label, count) in [
+            ("ultrakv_model_server_requests_total", ("reason", reason), 1),
+            (
+                "ultrakv_model_server_tokens_total",
+                ("result", "hit"),
+                cached,
+            ),
+            (
+                "ultrakv_model_server_tokens_total",
+                ("result", "miss"),
+                prompt - cached,
+            ),
+        ] {
+            let counter =
+                || metrics::counter!(name, "server" => self.name.clone(), label.0 => label.1);
+            counters
+                .entry(label.1)
+                .or_insert_with(counter)
+                .increment(count);
         }
     }
 
@@ -119,14 +146,14 @@ impl Server {
     }
 
     pub(super) fn report(&self, load: Load) -> ServerReport {
-        let state = match self.target.circuit() {
-            _ if self.is_draining() => "draining",
-            Circuit::Closed if !self.is_unresponsive.load(Ordering::Relaxed) => "up",
-            _ => "down",
+        let state = match () {
+            () if self.is_draining() => "draining",
+            () if self.is_down() || self.listing().is_slow => "down",
+            () => "up",
         };
         let models = self
+            .listing()
             .models
-            .lock()
             .iter()
             .map(|it| it.name.clone())
             .collect();
@@ -137,7 +164,7 @@ impl Server {
             models,
             active: load.active,
             pending_tokens: load.pending / 4,
-            ..self.counts.lock().clone()
+            ..self.state.counts.lock().clone()
         }
     }
 }
@@ -145,7 +172,9 @@ impl Server {
 /// An entry of `model.servers`.
 #[derive(Debug)]
 struct Group {
-    server: Arc<Server>,
+    /// The target, without the `/v1` that its URL commonly ends with.
+    target: Target,
+    is_prefill: bool,
     /// The addresses that the target's host name last resolved to. If there are several, each is a model server.
     addresses: Mutex<Vec<SocketAddr>>,
     failed_lookups: AtomicU32,
@@ -155,6 +184,12 @@ struct Group {
 pub(super) struct Fleet {
     groups: Vec<Group>,
     pub(super) servers: ArcSwap<Vec<Arc<Server>>>,
+    /// Notified when a full server has capacity again.
+    pub(super) freed: Notify,
+    pub(super) epoch: Epoch,
+    /// Held while the models are listed on behalf of requests, and the number of times that this has begun.
+    listing: tokio::sync::Mutex<()>,
+    listings: AtomicU64,
 }
 
 impl Fleet {
@@ -162,83 +197,109 @@ impl Fleet {
         let mut groups = Vec::new();
         for entry in names {
             let name = entry.strip_prefix(PREFILL_PREFIX).unwrap_or(entry);
-            let server = Server::new(
-                name.to_owned(),
-                outbound.target(name)?.clone(),
-                name != entry,
-            );
             groups.push(Group {
-                server,
+                target: outbound.target(name)?.without_suffix("/v1"),
+                is_prefill: name != entry,
                 addresses: Mutex::default(),
                 failed_lookups: AtomicU32::new(0),
             });
         }
-        let servers = groups.iter().map(|it| Arc::clone(&it.server)).collect();
-        Ok(Self {
+        let fleet = Self {
             groups,
-            servers: ArcSwap::from_pointee(servers),
-        })
+            servers: ArcSwap::default(),
+            freed: Notify::new(),
+            epoch: Epoch::new(),
+            listing: tokio::sync::Mutex::default(),
+            listings: AtomicU64::new(0),
+        };
+        fleet.apply(&Overrides::new());
+        Ok(fleet)
+    }
+
+    /// The server of a group at an address, if its target allows that. The only one of its group has the target's name.
+    fn server(
+        &self,
+        group: &Group,
+        address: Option<SocketAddr>,
+        is_only: bool,
+    ) -> Option<Arc<Server>> {
+        let target_name = group.target.name();
+        let id = address.map_or_else(
+            || target_name.to_owned(),
+            |it| format!("{target_name}@{it}"),
+        );
+        let name = if is_only { target_name } else { &id }.to_owned();
+        let known = self.servers.load().iter().find(|it| it.id == id).cloned();
+        if known.as_ref().is_some_and(|it| it.name == name) {
+            return known;
+        }
+        let host = address.map_or_else(|| group.target.host().to_owned(), |it| it.ip().to_string());
+        Some(Arc::new(Server {
+            address: Address {
+                server: xxh3_64(id.as_bytes()),
+                host: xxh3_64(host.as_bytes()),
+            },
+            target: match address.filter(|_| !is_only) {
+                Some(address) => group.target.at(address)?,
+                None => group.target.clone(),
+            },
+            is_prefill: group.is_prefill,
+            state: known.map(|it| Arc::clone(&it.state)).unwrap_or_default(),
+            counters: Mutex::default(),
+            name,
+            id,
+        }))
     }
 
     /// The server that a name of the form `TARGET@ADDRESS` stands for, if its target allows that address.
     pub(super) fn named(&self, name: &str) -> Option<Arc<Server>> {
         let (target, address) = name.split_once('@')?;
-        let group = &self
-            .groups
-            .iter()
-            .find(|it| it.server.name == target)?
-            .server;
-        let address: SocketAddr = address.parse().ok()?;
-        let name = format!("{target}@{address}");
-        let known = self
-            .servers
-            .load()
-            .iter()
-            .find(|it| it.name == name)
-            .cloned();
-        known.or_else(|| {
-            Some(Server::new(
-                name,
-                group.target.at(address)?,
-                group.is_prefill,
-            ))
-        })
+        let group = self.groups.iter().find(|it| it.target.name() == target)?;
+        self.server(group, Some(address.parse().ok()?), false)
     }
 
     pub(super) fn apply(&self, overrides: &Overrides) {
-        let mut servers = BTreeMap::new();
-        let mut add =
-            |server: Option<Arc<Server>>| servers.extend(server.map(|it| (it.name.clone(), it)));
-        for Group {
-            server, addresses, ..
-        } in &self.groups
+        let added = overrides.iter().filter(|(_, it)| it.added);
+        let mut servers: Vec<_> = added.filter_map(|(name, _)| self.named(name)).collect();
+        for group in &self.groups {
+            let addresses = group.addresses.lock().clone();
+            match addresses.as_slice() {
+                [] => servers.extend(self.server(group, None, true)),
+                all => servers.extend(
+                    all.iter()
+                        .filter_map(|it| self.server(group, Some(*it), all.len() == 1)),
+                ),
+            }
+        }
+        let servers: BTreeMap<_, _> = servers.into_iter().map(|it| (it.id.clone(), it)).collect();
+        for server in servers.values() {
+            let is_draining = [&server.id, &server.name]
+                .iter()
+                .any(|it| overrides.get(*it).is_some_and(|it| it.draining));
+            server
+                .state
+                .is_draining
+                .store(is_draining, Ordering::Relaxed);
+        }
+        for former in self
+            .servers
+            .swap(Arc::new(servers.values().cloned().collect()))
+            .iter()
         {
-            let addresses = addresses.lock().clone();
-            if addresses.len() < 2 {
-                add(Some(Arc::clone(server)));
-                continue;
+            let present = servers.get(&former.id);
+            if present.is_none() {
+                self.epoch.renew();
             }
-            for address in addresses {
-                add(self.named(&format!("{}@{address}", server.name)));
+            if present.is_none_or(|it| it.name != former.name) {
+                former.publish_load(Load::default());
             }
         }
-        for (name, _) in overrides.iter().filter(|(_, it)| it.added) {
-            add(self.named(name));
-        }
-        for (name, server) in &servers {
-            let is_draining = overrides.get(name).is_some_and(|it| it.draining);
-            server.is_draining.store(is_draining, Ordering::Relaxed);
-        }
-        let present = Arc::new(servers.values().cloned().collect());
-        let before = self.servers.swap(present);
-        let removed = before.iter().filter(|it| !servers.contains_key(&it.name));
-        removed.for_each(|server| server.publish_load(Load::default()));
     }
 
     /// Resolves the host names of the model servers.
     pub(super) async fn resolve(&self) {
         let resolve = async |group: &Group| {
-            let mut found = group.server.target.addresses().await;
+            let mut found = group.target.addresses().await;
             found.truncate(SERVERS_MAX);
             if !found.is_empty()
                 || group.failed_lookups.fetch_add(1, Ordering::Relaxed) >= FAILED_LOOKUPS_MAX
@@ -250,79 +311,103 @@ impl Fleet {
         join_all(self.groups.iter().map(resolve)).await;
     }
 
-    /// Fetches each server's model list. A server that lists none keeps its last list.
-    pub(super) async fn list_models(&self) {
-        let list = async |server: Arc<Server>| {
-            let models = list_models(&server.target).await;
-            server
-                .is_unresponsive
-                .store(models.is_none(), Ordering::Relaxed);
-            if let Some(models) = models.filter(|models| !models.is_empty()) {
-                *server.models.lock() = models;
-            }
-        };
-        join_all(self.servers.load_full().to_vec().into_iter().map(list)).await;
-    }
-
-    /// Opens the circuit of a target with several addresses while the circuits of all its addresses are open, so that its metric
-    /// and report show the outage.
-    pub(super) fn update_target_circuits(&self) {
-        for Group {
-            server, addresses, ..
-        } in &self.groups
-        {
-            if addresses.lock().len() > 1 {
-                let servers = self.by_name(&server.name);
-                server.target.judge(
-                    servers
-                        .iter()
-                        .any(|it| it.target.circuit() == Circuit::Closed),
-                );
-            }
+    pub(super) async fn list(&self, server: &Server) {
+        let listed = list_models(&server.target).await;
+        if server.listing().update(listed) {
+            self.epoch.renew();
         }
     }
 
-    /// Returns every name that a current server may have had when it stored a response. A server is named `TARGET` or `TARGET@ADDRESS`,
-    /// depending on how many addresses its target has.
+    /// Fetches each server's model list.
+    pub(super) async fn list_models(&self) {
+        let servers = self.servers.load_full();
+        join_all(servers.iter().map(|it| self.list(it))).await;
+        self.update_target_circuits();
+    }
+
+    /// Fetches the model lists for a request that has no server. Requests that wait at the same time share one fetch.
+    pub(super) async fn list_again(&self) {
+        let before = self.listings.load(Ordering::SeqCst);
+        let _listing = self.listing.lock().await;
+        if self.listings.load(Ordering::SeqCst) == before {
+            tokio::time::sleep(LIST_PAUSE).await;
+            self.listings.fetch_add(1, Ordering::SeqCst);
+            self.list_models().await;
+        }
+    }
+
+    /// Opens a target's circuit while all its servers are down, so that its metric and report show the outage.
+    pub(super) fn update_target_circuits(&self) {
+        let servers = self.servers.load();
+        for Group { target, .. } in &self.groups {
+            let mut own = servers
+                .iter()
+                .filter(|it| it.target.name() == target.name());
+            target.set_circuit(own.all(|it| it.is_down()));
+        }
+    }
+
+    /// Returns every name that a current server may have had when it stored a response.
     pub(super) fn names(&self) -> BTreeSet<String> {
-        let mut names: BTreeSet<_> = self
-            .servers
+        let targets = self.groups.iter().map(|it| it.target.name().to_owned());
+        self.servers
             .load()
             .iter()
-            .map(|it| it.name.clone())
-            .collect();
-        for Group {
-            server, addresses, ..
-        } in &self.groups
-        {
-            names.insert(server.name.clone());
-            names.extend(
-                addresses
-                    .lock()
-                    .iter()
-                    .map(|it| format!("{}@{it}", server.name)),
-            );
-        }
-        names
+            .map(|it| it.id.clone())
+            .chain(targets)
+            .collect()
     }
 
-    /// Returns the server with this name from [`Self::names`], or else all servers of the name's target.
+    /// Returns the running server with this name from [`Self::names`], or else all of the name's target.
     pub(super) fn by_name(&self, name: &str) -> Vec<Arc<Server>> {
         let mut servers = self.servers.load().to_vec();
-        match servers.iter().any(|it| it.name == name) {
-            true => servers.retain(|it| it.name == name),
+        match servers.iter().any(|it| it.id == name) {
+            true => servers.retain(|it| it.id == name),
             false => servers.retain(|it| name.split('@').next() == Some(it.target.name())),
         }
+        servers.retain(|it| it.listing().is_current);
         servers
+    }
+
+    /// Whether a target that may get requests has never said which models it has.
+    pub(super) fn has_unlisted(&self) -> bool {
+        let servers = self.servers.load();
+        let is_known = |target: &str| {
+            servers
+                .iter()
+                .any(|it| it.target.name() == target && it.listing().was_listed)
+        };
+        let mut unlisted = servers
+            .iter()
+            .filter(|it| !it.is_draining() && !it.listing().was_listed);
+        unlisted.any(|it| !is_known(it.target.name()))
+    }
+
+    pub(super) fn lists(&self, model: &str) -> bool {
+        self.servers
+            .load()
+            .iter()
+            .any(|it| it.listing().find(model).is_some())
     }
 
     /// The servers that take new requests for a model. Some servers list no models, and some accept names that they do not list.
-    pub(super) fn candidates(&self, model: &str, is_default: bool) -> Vec<Arc<Server>> {
-        let mut servers = self.servers.load().to_vec();
-        if !is_default || servers.iter().any(|server| server.lists(model)) {
-            servers.retain(|it| it.lists(model) || is_default && it.models.lock().is_empty());
-        }
-        servers.retain(|server| !server.is_draining());
-        servers
+    pub(super) fn candidates(
+        &self,
+        model: &str,
+        is_default: bool,
+        is_usable: impl Fn(&Listing) -> bool,
+    ) -> Vec<Arc<Server>> {
+        let is_for_all = is_default && !self.lists(model) && !self.has_unlisted();
+        let takes = |server: &&Arc<Server>| {
+            let listing = server.listing();
+            let has_model = is_for_all
+                || listing.find(model).is_some()
+                || is_default && listing.models.is_empty();
+            has_model && is_usable(&listing) && !server.is_draining()
+        };
+        let servers = self.servers.load();
+        let mut candidates = Vec::with_capacity(servers.len());
+        candidates.extend(servers.iter().filter(takes).cloned());
+        candidates
     }
 }

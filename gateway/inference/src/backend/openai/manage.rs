@@ -8,7 +8,6 @@ use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, RequestError};
 use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions, OnlyIf, RouterHandler};
-use ultrakv_gateway_core::outbound::Circuit;
 use ultrakv_gateway_core::problem::Problem;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -25,6 +24,8 @@ impl Servers {
     pub async fn start(self: &Arc<Self>, cluster: ClusterHandle, stop: CancellationToken) {
         self.refresh(&cluster).await;
         self.discover(&cluster).await;
+        self.fleet.epoch.follow();
+        self.refresh(&cluster).await;
         let (servers, routing) = (Arc::clone(self), Arc::clone(&self.routing));
         let boot = xxh3_64(cluster.boot_id().to_string().as_bytes());
         let handler: Arc<RouterHandler> =
@@ -55,9 +56,10 @@ impl Servers {
         let present = self.fleet.servers.load_full();
         // Forget a drained server that has disappeared: a later server at its address is a different one.
         for drained in before.iter().filter(|it| it.is_draining()) {
-            if present.iter().all(|it| it.name != drained.name) {
+            if present.iter().all(|it| it.id != drained.id) {
                 let forget = |overrides: &mut Overrides| {
-                    overrides.remove(&drained.name);
+                    overrides.remove(&drained.id);
+                    overrides.remove(drained.target.name());
                     Ok(())
                 };
                 drop(
@@ -80,15 +82,16 @@ impl Servers {
             *overrides = stored;
         }
         drop(overrides);
+        if let Err(error) = self.fleet.epoch.share(cluster, deadline).await {
+            tracing::debug!(%error, "failed to share the epoch of the model servers' weights");
+        }
         self.fleet.update_target_circuits();
         let (servers, has_lookups) = (
             self.fleet.servers.load_full(),
             !cluster.model_lookups().is_empty(),
         );
         // A server that stopped has lost its cache.
-        let running = servers
-            .iter()
-            .filter(|it| it.target.circuit() == Circuit::Closed);
+        let running = servers.iter().filter(|it| it.listing().is_current);
         let running: Vec<u64> = running.map(|it| it.address.server).collect();
         let loads = self.routing.with(|router, now_ms| {
             if has_lookups || servers.iter().any(|server| server.is_prefill) {
@@ -131,15 +134,32 @@ impl Servers {
         deadline: Deadline,
     ) -> Result<(), Problem> {
         let known = self.fleet.servers.load_full();
-        let find = |name: &str| known.iter().find(|it| it.name == name).cloned();
+        let find = |name: &str| {
+            known
+                .iter()
+                .find(|it| it.name == name || it.id == name)
+                .cloned()
+        };
         let server = find(name).or_else(|| self.fleet.named(name)).ok_or_else(|| {
             Problem::bad_request("model_server_invalid", "no model server can have this name")
                 .hint("use TARGET@IP:PORT, with a target of model.servers whose url or networks include that address")
         })?;
         let change = |overrides: &mut Overrides| {
-            let before = overrides.get(&server.name);
-            let added = before.map_or(find(&server.name).is_none(), |it| it.added);
-            overrides.insert(server.name.clone(), Override { added, draining });
+            let before = overrides
+                .remove(&server.id)
+                .or(overrides.remove(&server.name));
+            let added = before.map_or(find(&server.id).is_none(), |it| it.added);
+            // Earlier releases know a target's only server by the target's name.
+            if server.name != server.id || !added && !draining {
+                overrides.insert(
+                    server.target.name().to_owned(),
+                    Override {
+                        added: false,
+                        draining,
+                    },
+                );
+            }
+            overrides.insert(server.id.clone(), Override { added, draining });
             overrides.retain(|_, it| it.added || it.draining);
             if overrides.len() <= SERVERS_MAX {
                 return Ok(());
@@ -209,7 +229,7 @@ impl Servers {
     }
 }
 
-fn domain(cluster: &ClusterHandle) -> Result<Domain, EntryError> {
+pub(super) fn domain(cluster: &ClusterHandle) -> Result<Domain, EntryError> {
     Ok(cluster
         .own_domain("ultrakv model servers")
         .ok_or(RequestError::Stopped)?)

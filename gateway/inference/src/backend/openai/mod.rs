@@ -1,55 +1,65 @@
 //! A backend over external `OpenAI`-compatible servers.
 //!
-//! A prompt goes to the server that [`router`] chooses. If that server fails, the next best is tried, and after a pause all of
-//! them again. [`progress`] decides whether a response that has begun can continue elsewhere.
-//!
-//! A request can make a healthy server fail, so an error counts for the circuit breaker only if a probe confirms it.
+//! [`dispatch`] tries a request on the servers that [`router`] and [`health`] choose, and [`transfer`] passes the response on as it
+//! arrives. [`progress`] decides whether a response that has begun can continue elsewhere.
 
+mod api;
 mod attempt;
 mod chunks;
+mod dispatch;
+mod events;
 mod fleet;
+mod health;
+mod listing;
 mod manage;
+mod object;
 mod peers;
 mod prefix;
 mod progress;
+mod prompt;
 mod request;
 mod router;
+mod summary;
 #[cfg(test)]
 mod tests;
+mod transfer;
+mod weights;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::http::Method;
-use serde_json::Value;
-use ultrakv_actors::clock::{Clock, Deadline};
+use axum::http::{HeaderMap, StatusCode, header};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use ultrakv_actors::clock::Clock;
 use ultrakv_cluster::OnlyIf;
 use ultrakv_config::ModelSettings;
-use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Target};
+use ultrakv_gateway_core::outbound::{Outbound, OutboundError, end_to_end, sanitize_headers};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use self::attempt::{Attempt, AttemptError, Response, path, probe, rejection};
-use self::chunks::choices;
-pub(crate) use self::chunks::chunks_of;
+pub(crate) use self::api::Api;
+use self::attempt::Job;
+pub(crate) use self::chunks::events_of;
+use self::dispatch::{Dispatch, keep_best};
 pub use self::fleet::ServerReport;
 use self::fleet::{Fleet, Overrides, Server};
+use self::health::RetryBudget;
+use self::listing::ListedModel;
+pub(crate) use self::object::{Edit, Object, json_text};
 use self::peers::Routing;
 use self::prefix::Prefixes;
 use self::progress::Progress;
-pub(crate) use self::request::{Api, RawRequest};
-use self::router::Choice;
-pub(crate) use self::wire::Rejection;
+pub(crate) use self::request::RawRequest;
+use self::transfer::Transfer;
+pub(crate) use self::wire::{Rejection, data_of, edit_data, event_end};
 use super::ModelCard;
-use crate::process::{Finish, ModelOutput, ProcessError, Prompt, Sampling};
+use crate::process::{ModelOutput, ProcessError};
 
-/// How many times all servers are tried: enough to outlast a restart behind a load balancer, too few to cause a retry storm.
-const ROUNDS_MAX: u32 = 3;
-/// The pause before all model servers are tried a second time; it doubles before the third.
-const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// The uncached prompt bytes above which a prefill server is used. The decode server computes less itself: about 256 tokens.
 const PREFILL_BYTES_MIN: u64 = 1_024;
+/// Few prompts have fewer bytes for each token.
+const TOKEN_BYTES_MIN: u64 = 3;
 
 /// The model servers.
 #[derive(Debug)]
@@ -59,6 +69,7 @@ pub struct Servers {
     fleet: Fleet,
     /// The operators' overrides of model servers, as last read from the cluster, with their version.
     overrides: tokio::sync::Mutex<(OnlyIf, Overrides)>,
+    retries: Mutex<RetryBudget>,
     routing: Arc<Routing>,
 }
 
@@ -66,53 +77,138 @@ pub struct Servers {
 #[derive(Clone, Debug)]
 pub(crate) struct Placement {
     pub(crate) server: String,
+    /// A name that stays when DNS changes.
+    pub(crate) server_id: String,
     pub(crate) reason: &'static str,
 }
 
-/// The inputs that determine a response.
-#[derive(Debug, Clone, Copy)]
+/// What the caller gets of a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Form {
+    /// The text of the first choice.
+    Text,
+    /// The server's events.
+    Events { wants_usage: bool },
+    /// The server's body.
+    Whole,
+}
+
+impl Form {
+    /// The most bytes that are kept of a response. Beyond them it is only passed on, which is impossible for its text.
+    const fn buffer_bytes_max(self) -> usize {
+        match self {
+            Self::Text => 16 << 20,
+            Self::Events { .. } | Self::Whole => 1 << 20,
+        }
+    }
+}
+
+/// How a relayed response's body arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BodyKind {
+    /// In one piece.
+    Whole,
+    /// In pieces that end with an event, unless that is very long.
+    Events,
+    /// In pieces of any kind.
+    Long,
+}
+
+/// The beginning of a relayed response.
+#[derive(Debug)]
+pub(crate) struct ResponseHead {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: BodyKind,
+    pub(crate) placement: Option<Placement>,
+}
+
+impl ResponseHead {
+    /// Keeps those of a server's headers that are meant for a client.
+    pub(crate) fn new(
+        status: StatusCode,
+        headers: &HeaderMap,
+        body: BodyKind,
+        placement: Option<Placement>,
+    ) -> Self {
+        let mut headers = end_to_end(headers);
+        sanitize_headers(&mut headers);
+        for name in [
+            header::CONTENT_LENGTH,
+            header::LOCATION,
+            header::WWW_AUTHENTICATE,
+        ] {
+            headers.remove(name);
+        }
+        Self {
+            status,
+            headers,
+            body,
+            placement,
+        }
+    }
+}
+
+/// A request, and how its response is wanted.
+#[derive(Debug)]
 pub(crate) struct UpstreamRequest<'a> {
-    pub(crate) prompt: &'a Prompt,
-    pub(crate) sampling: &'a Sampling,
+    pub(crate) raw: RawRequest,
+    pub(crate) form: Form,
     /// An opaque salt that determines which requests may share prefixes, and reveals nothing else.
     pub(crate) salt: &'a str,
-    /// The client's own request, if it is relayed. Then `prompt` and `sampling` only guide retries.
-    pub(crate) relayed: Option<&'a RawRequest>,
+    pub(crate) is_reproducible: bool,
+    /// Whether a copy of the response is wanted for the cache.
+    pub(crate) is_kept: bool,
 }
 
 /// Progress of a request to the model servers.
 pub(crate) enum UpstreamEvent<'a> {
     /// The request was sent to a server, which may be processing it.
-    Sent(Placement),
-    /// The server that the request was last sent to did not respond, or its response broke off.
+    Sent,
+    /// No server is processing the request any more.
     Failed,
-    /// The next chunk of the response, with the new text of its first choice.
-    Chunk(&'a Value, &'a str),
+    /// A relayed response begins.
+    Head(ResponseHead),
+    /// The next bytes of the response, and the tokens that they stand for.
+    Data(&'a [u8], u64),
+}
+
+/// Receives a response as it arrives.
+pub(crate) trait Sink: Send {
+    fn report(&mut self, event: UpstreamEvent<'_>);
+
+    /// If the sink has too much, returns a future that completes once it takes more.
+    fn capacity(&mut self) -> Option<BoxFuture<'_, ()>> {
+        None
+    }
+}
+
+/// Takes a prefill server's response. The quota is charged from its start, but its token is not the client's.
+struct PrefillSink<'a>(&'a mut dyn Sink);
+
+impl Sink for PrefillSink<'_> {
+    fn report(&mut self, event: UpstreamEvent<'_>) {
+        if matches!(event, UpstreamEvent::Sent) {
+            self.0.report(event);
+        }
+    }
 }
 
 /// A server's response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Completed {
-    /// The model server's output. For a relayed request, its text is the whole response as JSON.
+    /// The model server's output. For a relayed request, its text is the whole response as JSON, if that was kept.
     pub(crate) output: ModelOutput,
     /// Whether every choice ended normally, so that the response may be cached.
     pub(crate) is_cacheable: bool,
-}
-
-impl Completed {
-    /// Caps the response's reused tokens at those that the prefill server reported as cached. Tokens that it computed are not a cache hit,
-    /// although the decode server loaded them.
-    fn after(mut self, prefiller_reused: Option<u32>) -> Self {
-        let reused = &mut self.output.reused_tokens;
-        *reused = prefiller_reused.map_or(*reused, |tokens| tokens.min(*reused));
-        self
-    }
+    /// The bytes that end a relayed response. The sink has not got them, so that the response can be cached first.
+    pub(crate) last: Vec<u8>,
 }
 
 /// Why no server gave a response.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Failure {
-    Rejected(Rejection),
+    Rejected(Box<Rejection>),
     Error(ProcessError),
 }
 
@@ -140,6 +236,7 @@ impl Servers {
             salted: settings.server_salt,
             fleet: Fleet::new(&settings.servers, outbound)?,
             overrides: tokio::sync::Mutex::default(),
+            retries: Mutex::default(),
             routing: Arc::new(Routing::new(Clock::machine())),
         }))
     }
@@ -150,354 +247,178 @@ impl Servers {
         &self.card
     }
 
-    /// The models that the servers list, by name.
-    pub(crate) fn models(&self) -> BTreeMap<String, ModelCard> {
+    /// The models that the servers list, by name, each with its longest context.
+    pub(crate) fn models(&self) -> BTreeMap<String, ListedModel> {
         let servers = self.fleet.servers.load();
-        let cards = servers.iter().flat_map(|it| it.models.lock().clone());
-        cards.map(|card| (card.name.clone(), card)).collect()
+        let mut models: Vec<_> = servers
+            .iter()
+            .flat_map(|it| it.listing().models.clone())
+            .collect();
+        models.sort_by_key(|it| it.context_tokens);
+        models.into_iter().map(|it| (it.name.clone(), it)).collect()
     }
 
-    pub(crate) fn lists(&self, model: &str) -> bool {
-        self.fleet.servers.load().iter().any(|it| it.lists(model))
+    /// Whether a model is served, if need be after asking the servers again.
+    ///
+    /// # Errors
+    /// If it may be the model of a server that has not responded yet.
+    pub(crate) async fn serves(&self, model: &str) -> Result<bool, ProcessError> {
+        if model == self.card.name || self.fleet.lists(model) {
+            return Ok(true);
+        }
+        self.fleet.list_again().await;
+        match self.fleet.lists(model) {
+            false if self.fleet.has_unlisted() => Err(ProcessError::ServersAway),
+            is_listed => Ok(is_listed),
+        }
     }
 
     pub(crate) fn names(&self) -> BTreeSet<String> {
         self.fleet.names()
     }
 
-    /// Sends a GET request for a route to the server with this name.
-    pub(crate) async fn get(
-        &self,
-        name: &str,
-        route: &str,
-        deadline: Deadline,
-    ) -> Result<Value, Failure> {
-        let mut failure = Failure::Error(ProcessError::ServersAway);
-        for server in self.fleet.by_name(name) {
-            let call = Call::new(Method::GET, path(&server.target, route), deadline);
-            match server.target.call_once(&call.judged_by_caller()).await {
-                Ok(reply) if reply.status.is_success() => {
-                    let body = reply.whole().await.ok().and_then(|it| wire::object(&it));
-                    return body.ok_or(failure);
-                }
-                Ok(reply) => failure = Failure::Rejected(rejection(reply).await),
-                Err(_) => {}
-            }
-        }
-        Err(failure)
+    fn candidates(&self, model: &str) -> Vec<Arc<Server>> {
+        self.fleet
+            .candidates(model, model == self.card.name, |it| it.is_current)
     }
 
-    /// Gets a response from one of the servers, and reports progress meanwhile. Dropping the future ends the generation.
+    /// The servers that had a model, and now respond with an error when asked for their models.
+    fn last_resorts(&self, model: &str) -> Vec<Arc<Server>> {
+        self.fleet.candidates(model, model == self.card.name, |it| {
+            it.was_listed && it.has_error
+        })
+    }
+
+    /// How many requests the working servers of a model take at once from this node.
+    pub(crate) fn capacity(&self, model: &str) -> usize {
+        let mut servers = self.candidates(model);
+        keep_best(&mut servers, |it| (it.is_ejected(), it.is_prefill));
+        servers.iter().map(|it| it.target.calls_max()).sum()
+    }
+
+    /// Gets a response from one of the servers. Dropping the future ends the generation.
     pub(crate) async fn generate(
         &self,
         request: UpstreamRequest<'_>,
-        mut report: impl FnMut(UpstreamEvent<'_>) + Send,
+        sink: &mut dyn Sink,
     ) -> Result<Completed, Failure> {
-        let built;
-        let raw = if let Some(relayed) = request.relayed {
-            relayed
+        let UpstreamRequest {
+            raw, form, is_kept, ..
+        } = &request;
+        let (form, is_kept, salt) = (*form, *is_kept, self.salted.then_some(request.salt));
+        let job = self.job(&request, salt);
+        let prefilled = match self.prefill_request(raw, &job.prompt) {
+            Some(raw) => Box::pin(prefill(&job, raw, salt, sink)).await,
+            None => None,
+        };
+        let mut dispatch = Dispatch::new(&job, false);
+        dispatch.reason = prefilled.map(|_| "prefilled").or(dispatch.reason);
+        let mut transfer = Transfer {
+            sink,
+            form,
+            progress: Progress::new(form, request.is_reproducible, is_kept),
+            payload: Some(request.raw.into_payload(salt)),
+            is_kept,
+            has_head: false,
+        };
+        let mut completed = run(dispatch, &mut transfer).await?;
+        // Tokens that the prefill server computed are not a cache hit, although the decode server loaded them.
+        let reused = &mut completed.output.reused_tokens;
+        *reused = prefilled.map_or(*reused, |tokens| tokens.min(*reused));
+        Ok(completed)
+    }
+
+    fn job(&self, request: &UpstreamRequest<'_>, salt: Option<&str>) -> Job<'_> {
+        let raw = &request.raw;
+        // A server that has only counted a prompt's tokens does not have it.
+        let space = if raw.api.uses_engine() {
+            salt.unwrap_or_default()
         } else {
-            built = RawRequest::of(&self.card.name, request.prompt, request.sampling);
-            &built
+            raw.api.path()
         };
-        let salt = self.salted.then_some(request.salt);
-        let (prompt, servers) = self.candidates(raw, salt);
-        let is_usable = servers
-            .iter()
-            .filter(|it| it.target.is_available())
-            .cloned();
-        let (prefillers, mut untried): (Vec<_>, Vec<_>) = is_usable.partition(|it| it.is_prefill);
-        let prefilled = self
-            .prefill(raw, salt, &prompt, prefillers, &untried, &mut report)
-            .await;
-        let mut reason = prefilled
-            .map(|_| "prefilled")
-            .or(raw.server.as_ref().map(|_| "stored"));
-        let attempt = Attempt::new(raw, salt, request.relayed.is_some());
-        let (mut progress, mut probed) = (Progress::default(), BTreeSet::new());
-        for round in 0..ROUNDS_MAX {
-            if round > 0 {
-                tokio::time::sleep(ROUND_PAUSE * round).await;
-            }
-            // Prefillers decode too if no other server does.
-            if untried.is_empty() {
-                untried.clone_from(&servers);
-            }
-            let (mut last, mut is_transient) = (None, false);
-            while let Some(mut ticket) = self.route(&prompt, &mut untried, attempt.is_stream) {
-                ticket.reason = reason.replace("failover").unwrap_or(ticket.reason);
-                let server = Arc::clone(&ticket.server);
-                let error = match ticket.run(&attempt, &mut progress, &mut report).await {
-                    Ok(completed) => return completed.map(|it| it.after(prefilled)),
-                    Err(error) => error,
-                };
-                report(UpstreamEvent::Failed);
-                let rejection = record_failure(&server.target, error, || {
-                    probed.insert(server.address.server)
-                })
-                .await?;
-                if !progress.resume(request.sampling.is_reproducible()) {
-                    let rejection = rejection.filter(|_| attempt.is_relayed);
-                    return Err(
-                        rejection.map_or(Failure::Error(ProcessError::Lost), Failure::Rejected)
-                    );
-                }
-                is_transient |= rejection.as_ref().is_none_or(|it| it.status >= 500);
-                last = rejection
-                    .filter(|it| (400..=500).contains(&it.status))
-                    .or(last);
-            }
-            if let Some(rejection) =
-                last.filter(|_| attempt.is_relayed && (!is_transient || round + 1 == ROUNDS_MAX))
-            {
-                return Err(Failure::Rejected(rejection));
-            }
+        let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(space.as_bytes()));
+        let prompt = Prefixes::new(seed, prompt::parts(raw).iter().map(|part| &**part));
+        let tokens = prompt.bytes / TOKEN_BYTES_MIN + u64::from(raw.tokens_max().unwrap_or(0));
+        Job {
+            servers: self,
+            api: raw.api,
+            model: raw.model.clone(),
+            stored_at: raw.server.clone(),
+            context_tokens: usize::try_from(tokens * u64::from(raw.api.generates()))
+                .unwrap_or(usize::MAX),
+            prompt,
+            is_stream: raw.is_stream(),
+            is_relayed: request.form != Form::Text,
+            buffer_bytes_max: request.form.buffer_bytes_max(),
         }
-        Err(Failure::Error(ProcessError::ServersAway))
     }
 
-    /// The prefixes of a request's prompt, and the servers that may get it.
-    fn candidates(&self, raw: &RawRequest, salt: Option<&str>) -> (Prefixes, Vec<Arc<Server>>) {
-        let model: String = raw.get("model").unwrap_or_default();
-        let seed = xxh3_64_with_seed(
-            model.as_bytes(),
-            xxh3_64(salt.unwrap_or_default().as_bytes()),
-        );
-        let servers = match &raw.server {
-            Some(name) => self.fleet.by_name(name),
-            None => self.fleet.candidates(&model, model == self.card.name),
-        };
-        (Prefixes::new(seed, raw.prompt_parts()), servers)
-    }
-
-    /// Has a prefill server compute and store the prompt, if much of it is uncached for the decode servers. Returns the number of tokens
-    /// that the prefill server found cached.
-    async fn prefill(
-        &self,
-        raw: &RawRequest,
-        salt: Option<&str>,
-        prompt: &Prefixes,
-        mut prefillers: Vec<Arc<Server>>,
-        decoders: &[Arc<Server>],
-        mut report: impl FnMut(UpstreamEvent<'_>),
-    ) -> Option<u32> {
-        prefillers.first()?;
+    /// The request for a prefill server, if there is one and much of the prompt is uncached for the decode servers.
+    fn prefill_request(&self, raw: &RawRequest, prompt: &Prefixes) -> Option<RawRequest> {
+        self.fleet.servers.load().iter().find(|it| it.is_prefill)?;
+        let mut decoders = self.candidates(&raw.model);
+        decoders.retain(|it| !it.is_prefill && !it.is_down());
         let decoders: Vec<_> = decoders.iter().map(|it| it.address).collect();
         let choice = self
             .routing
             .with(|router, now_ms| router.choose(prompt, &decoders, now_ms));
         choice.filter(|it| it.uncached > PREFILL_BYTES_MIN)?;
-        let attempt = Attempt::new(&raw.for_prefill()?, salt, true);
-        loop {
-            let ticket = self.route(prompt, &mut prefillers, true)?;
-            let server = Arc::clone(&ticket.server);
-            // The quota is charged from here on, but the prefiller's token is not the client's.
-            let report = |event: UpstreamEvent<'_>| {
-                if matches!(event, UpstreamEvent::Sent(_)) {
-                    report(event);
-                }
-            };
-            match ticket.run(&attempt, &mut Progress::default(), report).await {
-                Ok(completed) => return Some(completed.ok()?.output.reused_tokens),
-                Err(error) => record_failure(&server.target, error, || true).await.ok()?,
-            };
-        }
-    }
-
-    /// Takes the best server out of `untried`, and counts the request as sent to it.
-    fn route<'a>(
-        &'a self,
-        prompt: &'a Prefixes,
-        untried: &mut Vec<Arc<Server>>,
-        is_stream: bool,
-    ) -> Option<Ticket<'a>> {
-        untried.retain(|server| server.target.is_available());
-        let addresses: Vec<_> = untried.iter().map(|it| it.address).collect();
-        let (Choice { index, reason, .. }, number) = self.routing.change(|router, now_ms| {
-            let choice = router.choose(prompt, &addresses, now_ms)?;
-            Some((choice, router.begin(choice, prompt, is_stream, now_ms)))
-        })?;
-        Some(Ticket {
-            routing: &self.routing,
-            number,
-            prompt,
-            server: untried.swap_remove(index),
-            reason,
-        })
+        raw.for_prefill()
     }
 }
 
-/// A request that the router counts as in progress on a server, until the ticket is dropped.
-struct Ticket<'a> {
-    routing: &'a Routing,
-    number: u64,
-    prompt: &'a Prefixes,
-    server: Arc<Server>,
-    reason: &'static str,
-}
-
-impl Ticket<'_> {
-    /// Sends the request to its model server, and lets the router learn from the outcome.
-    async fn run(
-        self,
-        attempt: &Attempt,
-        progress: &mut Progress,
-        mut report: impl FnMut(UpstreamEvent<'_>),
-    ) -> Result<Result<Completed, Failure>, AttemptError> {
-        let Self {
-            routing,
-            number,
-            prompt,
-            reason,
-            ..
-        } = self;
-        let server = self.server.name.clone();
-        report(UpstreamEvent::Sent(Placement { server, reason }));
-        let mut has_begun = false;
-        let emit = |chunk: &Value| {
-            // Other events may come before the prompt is computed.
-            if !has_begun
-                && ["choices", "delta"]
-                    .iter()
-                    .any(|it| chunk.get(it).is_some())
-            {
-                has_begun = true;
-                routing.change(|router, now_ms| {
-                    router.first_token(number, now_ms);
-                    router.computed(number, prompt);
-                });
-            }
-            report(UpstreamEvent::Chunk(chunk, progress::text_of(chunk)));
-        };
-        let response = attempt.run(&self.server.target, progress, emit).await;
-        let response =
-            response.inspect_err(|_| routing.with(|router, _| router.withdraw(number, prompt)))?;
-        self.server.target.judge(true);
-        if !has_begun {
-            routing.with(|router, _| router.computed(number, prompt));
-        }
-        Ok(
-            completed(response, attempt.is_relayed).inspect(|Completed { output, .. }| {
-                self.server.count(output, reason);
-                let cached = prompt.bytes * u64::from(output.reused_tokens);
-                if let Some(cached) = cached.checked_div(output.prompt_tokens.into()) {
-                    routing.with(|router, _| router.check(number, cached));
-                }
-            }),
-        )
-    }
-}
-
-impl Drop for Ticket<'_> {
-    fn drop(&mut self) {
-        self.routing.change(|router, _| router.end(self.number));
-    }
-}
-
-/// Reports a failed attempt to the circuit breaker, at most once for a request. Fails if no other server would do better.
-async fn record_failure(
-    target: &Target,
-    error: AttemptError,
-    is_first: impl FnOnce() -> bool,
-) -> Result<Option<Rejection>, Failure> {
-    let rejection = match error {
-        AttemptError::Lost => return Err(Failure::Error(ProcessError::Lost)),
-        AttemptError::Unsent => return Ok(None),
-        AttemptError::Silent => {
-            // A server lists its models even when its engine hangs.
-            if is_first() {
-                target.judge(false);
-            }
-            tracing::warn!(server = target.name(), "a model server is silent");
-            return Ok(None);
-        }
-        AttemptError::Broken => None,
-        AttemptError::Rejected(rejection) => Some(rejection),
+/// Has a prefill server compute and store the prompt. Returns the number of tokens that it found cached.
+async fn prefill(
+    job: &Job<'_>,
+    raw: RawRequest,
+    salt: Option<&str>,
+    sink: &mut dyn Sink,
+) -> Option<u32> {
+    let job = Job {
+        is_stream: true,
+        ..job.clone()
     };
-    let status = rejection.as_ref().map(|rejection| rejection.status);
-    if status.is_some_and(|status| status < 500) {
-        target.judge(true);
-    } else if is_first() {
-        // llama.cpp responds with 500 to a conversation that its template refuses.
-        target.judge(probe(target).await.unwrap_or(status == Some(500)));
-    }
-    match rejection {
-        // The other 4xx statuses can be particular to one server.
-        Some(rejection) if matches!(rejection.status, 400 | 402 | 405..=407 | 409..=428 | 430..=499) => {
-            Err(Failure::Rejected(rejection))
-        }
-        rejection => {
-            let reason = rejection.as_ref().map(Rejection::message);
-            tracing::warn!(
-                server = target.name(),
-                status,
-                reason,
-                "a model server failed"
-            );
-            Ok(rejection)
-        }
-    }
+    let form = Form::Events { wants_usage: true };
+    let mut transfer = Transfer {
+        sink: &mut PrefillSink(sink),
+        form,
+        progress: Progress::new(form, false, false),
+        payload: Some(raw.into_payload(salt)),
+        is_kept: false,
+        has_head: false,
+    };
+    let completed = run(Dispatch::new(&job, true), &mut transfer).await.ok()?;
+    Some(completed.output.reused_tokens)
 }
 
-fn completed(
-    Response {
-        body,
-        is_terminated,
-    }: Response,
-    is_relayed: bool,
+/// Tries servers until one has completed the response, or none can.
+async fn run(
+    mut dispatch: Dispatch<'_>,
+    transfer: &mut Transfer<'_>,
 ) -> Result<Completed, Failure> {
-    let count = |pointers: &[&str]| {
-        let counts = pointers
-            .iter()
-            .filter_map(|it| body.get("usage")?.pointer(it)?.as_u64());
-        let counts = counts.map(|count| u32::try_from(count).unwrap_or(0));
-        counts.fold(0, u32::saturating_add)
-    };
-    let first = |pointers: &[&str]| pointers.iter().map(|it| count(&[it])).max().unwrap_or(0);
-    let reasons: Vec<_> = choices(&body)
-        .iter()
-        .map(|choice| choice.get("finish_reason").and_then(Value::as_str))
-        .collect();
-    let text = if is_relayed {
-        body.to_string()
-    } else if reasons.contains(&Some("content_filter")) {
-        let reason = "its content filter ended the response".to_owned();
-        return Err(Failure::Error(ProcessError::Refused { reason }));
-    } else {
-        let text = body
-            .pointer("/choices/0/message/content")
-            .and_then(Value::as_str);
-        text.unwrap_or_else(|| progress::text_of(&body)).to_owned()
-    };
-    let is_normal =
-        |reason: &Option<&str>| matches!(reason, Some("stop" | "length" | "tool_calls"));
-    // Anthropic's protocol counts cached tokens apart from the others.
-    let prompt_tokens = count(&[
-        "/input_tokens",
-        "/cache_read_input_tokens",
-        "/cache_creation_input_tokens",
-    ]);
-    let prompt_tokens = prompt_tokens.max(count(&["/prompt_tokens"]));
-    let cached = [
-        "/prompt_tokens_details/cached_tokens",
-        "/input_tokens_details/cached_tokens",
-        "/cache_read_input_tokens",
-    ];
-    Ok(Completed {
-        is_cacheable: is_terminated
-            && !text.is_empty()
-            && !reasons.is_empty()
-            && reasons.iter().all(is_normal),
-        output: ModelOutput {
-            text,
-            prompt_tokens,
-            completion_tokens: first(&["/completion_tokens", "/output_tokens"]),
-            finish: if reasons.contains(&Some("length")) {
-                Finish::Length
-            } else {
-                Finish::Stop
-            },
-            reused_tokens: first(&cached).min(prompt_tokens),
-        },
-    })
+    while let Some(payload) = &transfer.payload {
+        // Boxed, so that a long stream does not keep the memory of this step.
+        let (ticket, opened) = Box::pin(dispatch.open(&payload.call, transfer.sink)).await?;
+        match transfer.run(&ticket, opened).await {
+            Ok(completed) => {
+                dispatch.succeeded(&ticket.server);
+                return Ok(completed);
+            }
+            Err(error) => {
+                transfer.sink.report(UpstreamEvent::Failed);
+                dispatch.failed(
+                    &ticket,
+                    error,
+                    transfer.has_head || transfer.progress.has_content(),
+                )?;
+            }
+        }
+        if !transfer.resume() {
+            break;
+        }
+    }
+    let error = dispatch
+        .take_stream_error()
+        .filter(|_| transfer.form != Form::Text);
+    Err(error.map_or(Failure::Error(ProcessError::Lost), Failure::Rejected))
 }

@@ -61,6 +61,10 @@ impl Routing {
         }
     }
 
+    pub(super) fn now_ms(&self) -> u64 {
+        self.clock.now().0
+    }
+
     /// Calls the router with the time in milliseconds, without notifying other nodes.
     pub(super) fn with<T>(&self, call: impl FnOnce(&mut Router, u64) -> T) -> T {
         call(&mut self.router.lock(), self.clock.now().0)

@@ -31,9 +31,9 @@ pub(super) struct Prefixes {
 
 impl Prefixes {
     /// Computes the prefix digests of the prompt that consists of `parts`. Prompts with different seeds share no digest.
-    pub(super) fn new<'a>(seed: u64, parts: impl IntoIterator<Item = &'a str>) -> Self {
+    pub(super) fn new<'a>(seed: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/\\".contains(byte);
-        let parts: Vec<&[u8]> = parts.into_iter().map(str::as_bytes).collect();
+        let parts: Vec<&[u8]> = parts.into_iter().collect();
         let mut text = Vec::with_capacity(parts.iter().map(|part| part.len()).sum());
         for chunk in parts.into_iter().flat_map(|part| part.chunks(MEDIA_BYTES)) {
             if chunk.len() == MEDIA_BYTES && chunk.iter().all(is_base64) {
@@ -188,7 +188,7 @@ pub(super) mod tests {
     /// Builds a test prompt with one KiB of text for each number in `parts`; equal numbers give equal text.
     pub(in super::super) fn prompt(parts: impl IntoIterator<Item = u32>) -> Prefixes {
         let parts: Vec<_> = parts.into_iter().map(|it| format!("{it:<1024}")).collect();
-        Prefixes::new(0, parts.iter().map(String::as_str))
+        Prefixes::new(0, parts.iter().map(String::as_bytes))
     }
 
     #[test]
@@ -201,7 +201,7 @@ pub(super) mod tests {
 
     #[test]
     fn seeds_and_images_distinguish_prompts_and_an_image_counts_few_bytes() {
-        let with = |seed, image: &str| Prefixes::new(seed, [image.repeat(1 << 18).as_str()]);
+        let with = |seed, image: &str| Prefixes::new(seed, [image.repeat(1 << 18).as_bytes()]);
         assert_eq!(with(0, "AAA/").bytes, 4_096);
         assert_ne!(with(0, "AAA/").digests[0], with(0, "AAB/").digests[0]);
         assert_ne!(with(0, "AAA/").digests[0], with(1, "AAA/").digests[0]);

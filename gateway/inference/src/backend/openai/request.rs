@@ -1,64 +1,82 @@
-//! The body of a request to a model server: a client's own, or one built from a prompt.
+//! A request to a model server: a client's own, or one built from a prompt.
 
-use std::collections::BTreeMap;
-
+use axum::http::{HeaderMap, HeaderValue, Method, header};
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use serde_json::value::{RawValue, to_raw_value};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+use ultrakv_actors::clock::Deadline;
+use ultrakv_gateway_core::extract::Body;
+use ultrakv_gateway_core::outbound::Call;
 
+use super::api::Api;
+use super::object::{Object, json_text};
+use super::prompt;
 use crate::backend::ChatMessage;
 use crate::process::{Prompt, Sampling};
 
 const TRANSFER: &str = "kv_transfer_params";
+/// The most prompt bytes that count towards a request's estimated cost; the rest is mostly images.
+const PROMPT_BYTES_MAX: usize = 512 << 10;
+/// The bytes of a recording that count as one token.
+const AUDIO_TOKEN_BYTES: usize = 1_024;
+/// The beginnings of the names of request headers that have no effect on a response.
+const NEUTRAL_HEADERS: [&str; 18] = [
+    "accept",
+    "baggage",
+    "cache-control",
+    "content-type",
+    "forwarded",
+    "idempotency-key",
+    "origin",
+    "referer",
+    "sec-",
+    "tracestate",
+    "user-agent",
+    "via",
+    "x-b3-",
+    "x-envoy-",
+    "x-forwarded-",
+    "x-real-ip",
+    "x-session-id",
+    "x-stainless-",
+];
 
-/// The HTTP API of a model server that a request is for, such as chat completions or embeddings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Api {
-    Chat,
-    Completions,
-    Responses,
-    Messages,
-    Embeddings,
-}
-
-impl Api {
-    pub(super) const fn route(self) -> &'static str {
-        match self {
-            Self::Chat => "chat/completions",
-            Self::Completions => "completions",
-            Self::Responses => "responses",
-            Self::Messages => "messages",
-            Self::Embeddings => "embeddings",
-        }
-    }
-
-    /// The field that holds the prompt.
-    pub(crate) const fn prompt(self) -> &'static str {
-        match self {
-            Self::Chat | Self::Messages => "messages",
-            Self::Completions => "prompt",
-            Self::Responses | Self::Embeddings => "input",
-        }
-    }
-
-    /// Whether the API's responses consist of choices. Only those are cached, and continued on another server.
-    pub(crate) const fn has_choices(self) -> bool {
-        matches!(self, Self::Chat | Self::Completions)
-    }
-}
-
-/// A request to a model server. Values stay JSON text, so the order of their keys and the digits of their numbers survive.
-#[derive(Clone, Debug)]
+/// A request to a model server.
+#[derive(Debug)]
 pub(crate) struct RawRequest {
     pub(crate) api: Api,
+    pub(crate) model: String,
+    /// The path with the query.
+    pub(crate) path: String,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Object,
     /// The only server that can serve this request, because it stores the response that the request continues.
     pub(crate) server: Option<String>,
-    pub(crate) fields: BTreeMap<String, Box<RawValue>>,
+    /// The body's share of the listener's memory.
+    pub(crate) reservation: Option<Body>,
+}
+
+/// A request as it is sent.
+pub(super) struct Payload {
+    pub(super) call: Call,
+    _reservation: Option<Body>,
 }
 
 impl RawRequest {
+    pub(crate) fn new(api: Api, model: &str, body: Object) -> Self {
+        Self {
+            api,
+            model: model.to_owned(),
+            path: api.path().to_owned(),
+            headers: HeaderMap::new(),
+            body,
+            server: None,
+            reservation: None,
+        }
+    }
+
     /// The streamed request for a prompt of the `process` route or of a service.
-    pub(super) fn of(model: &str, prompt: &Prompt, sampling: &Sampling) -> Self {
+    pub(crate) fn of(model: &str, prompt: &Prompt, sampling: &Sampling) -> Self {
         let is_sampled = sampling.temperature != 0.0;
         let fields = [
             ("model", json!(model)),
@@ -82,16 +100,23 @@ impl RawRequest {
             ("stream", json!(true)),
         ];
         let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
-        Self {
-            api: match prompt {
-                Prompt::Chat(_) => Api::Chat,
-                _ => Api::Completions,
-            },
-            server: None,
-            fields: fields
-                .filter_map(|(name, value)| Some((name.to_owned(), to_raw_value(&value).ok()?)))
-                .collect(),
-        }
+        let fields: Map<_, _> = fields
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect();
+        let api = match prompt {
+            Prompt::Chat(_) => Api::Chat,
+            _ => Api::Completions,
+        };
+        let mut request = Self::new(
+            api,
+            model,
+            Object::parse_prefix(json_text(fields).unwrap_or_default()),
+        );
+        request.headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
+        request
     }
 
     /// The request for a prompt whose response must be `{"label": …}` with one of `labels`. It is not streamed.
@@ -107,126 +132,156 @@ impl RawRequest {
         });
         let format = json!({"type": "json_schema", "json_schema": {"name": "label", "strict": true, "schema": schema}});
         let mut request = Self::of(model, prompt, sampling);
-        request.fields.remove("stream");
-        if let Ok(format) = to_raw_value(&format) {
-            request.fields.insert("response_format".to_owned(), format);
-        }
+        request
+            .body
+            .edit(&[("stream", None), ("response_format", json_text(format))]);
         request
     }
 
     /// Returns a field, if it is present and has this type. Validation is left to the server.
     pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
-        serde_json::from_str(self.fields.get(name)?.get()).ok()
+        self.body.get(name)
     }
 
     pub(crate) fn is_stream(&self) -> bool {
         self.get("stream") == Some(true)
     }
 
-    /// Hashes the fields that only affect delivery: `stream` and `stream_options`.
-    pub(crate) fn hash_delivery(&self, hasher: &mut blake3::Hasher) {
-        let options = self
-            .fields
-            .get("stream_options")
-            .map_or("", |options| options.get());
-        hasher
-            .update(&[u8::from(self.is_stream())])
-            .update(options.as_bytes());
+    pub(crate) fn wants_usage(&self) -> bool {
+        self.body
+            .nested("stream_options")
+            .and_then(|it| it.get("include_usage"))
+            == Some(true)
     }
 
-    /// Returns the body of a health probe: the smallest streamed request to the same model.
-    pub(super) fn canary(&self) -> Vec<u8> {
-        let model = self.get::<Value>("model");
-        let body = match self.api {
-            Api::Chat | Api::Messages => {
-                json!({"model": model, "messages": [{"role": "user", "content": "."}], "max_tokens": 1, "stream": true})
+    pub(crate) fn tokens_max(&self) -> Option<u32> {
+        ["max_completion_tokens", "max_tokens", "max_output_tokens"]
+            .iter()
+            .find_map(|name| self.get(name))
+    }
+
+    /// Estimates the prompt's tokens at four bytes each, because only the servers know their tokenizer.
+    pub(crate) fn prompt_tokens(&self) -> usize {
+        let prompt = self.body.raw(self.api.prompt()).unwrap_or(self.body.text());
+        match self.api {
+            Api::Audio(_) => prompt.len() / AUDIO_TOKEN_BYTES,
+            Api::Pooling(_) => self.body.text().len().min(PROMPT_BYTES_MAX) / 4,
+            api if api.uses_engine() => prompt.len().min(PROMPT_BYTES_MAX) / 4,
+            _ => 0,
+        }
+    }
+
+    /// Whether an equal request may get the same response, if its sampling is reproducible.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        let is_set = |name| self.body.raw(name).is_some_and(|it| it != b"false");
+        // A stream is cached in its merged form, in which these lose their order or are missing.
+        let has_logprobs = is_set("prompt_logprobs")
+            || self.api == Api::Completions && (is_set("logprobs") || is_set("echo"));
+        // vLLM's disaggregated prefill responds with block handles that are valid once.
+        self.api.has_choices() && !is_set(TRANSFER) && !(has_logprobs && self.is_stream())
+    }
+
+    /// Whether the response may depend on data that the request only names.
+    pub(crate) fn refers_to_outside_data(&self) -> bool {
+        self.body.raw("web_search_options").is_some()
+            || self
+                .body
+                .raw(self.api.prompt())
+                .is_some_and(prompt::has_reference)
+    }
+
+    /// Hashes the fields that only affect delivery: `stream` and `stream_options`.
+    pub(crate) fn hash_delivery(&self, hasher: &mut blake3::Hasher) {
+        let options = self.body.raw("stream_options").unwrap_or_default();
+        hasher.update(&[u8::from(self.is_stream())]).update(options);
+    }
+
+    /// Hashes all that may affect the response.
+    pub(crate) fn hash(&self, hasher: &mut blake3::Hasher) {
+        let fields = self
+            .body
+            .fields()
+            .filter(|(name, _)| !matches!(*name, "stream" | "stream_options"));
+        let headers = self
+            .headers
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_bytes()));
+        let headers =
+            headers.filter(|(name, _)| !NEUTRAL_HEADERS.iter().any(|it| name.starts_with(it)));
+        for mut parts in [
+            vec![("", self.path.as_bytes())],
+            fields.collect(),
+            headers.collect(),
+        ] {
+            parts.sort_by_key(|(name, _)| *name);
+            hasher.update(&parts.len().to_le_bytes());
+            for part in parts
+                .into_iter()
+                .flat_map(|(name, value)| [name.as_bytes(), value])
+            {
+                hasher.update(&part.len().to_le_bytes()).update(part);
             }
-            Api::Completions => {
-                json!({"model": model, "prompt": ".", "max_tokens": 1, "stream": true})
-            }
-            Api::Responses => {
-                json!({"model": model, "input": ".", "max_output_tokens": 1, "store": false, "stream": true})
-            }
-            Api::Embeddings => json!({"model": model, "input": "."}),
-        };
-        body.to_string().into_bytes()
+        }
     }
 
     /// Returns the request that makes a server compute the prompt and store it for another; `None` if that does not apply, as when
     /// the client arranges the transfer itself.
     pub(super) fn for_prefill(&self) -> Option<Self> {
-        if self.api == Api::Embeddings
-            || self.server.is_some()
-            || self.fields.contains_key(TRANSFER)
-        {
+        if !self.api.generates() || self.server.is_some() || self.body.raw(TRANSFER).is_some() {
             return None;
         }
-        let mut request = self.clone();
-        for name in ["max_completion_tokens", "min_tokens", "n", "best_of"] {
-            request.fields.remove(name);
-        }
-        let mut fields = vec![
-            ("stream", json!(true)),
-            (TRANSFER, json!({"do_remote_decode": true})),
-        ];
+        let mut edits = ["max_completion_tokens", "min_tokens", "n", "best_of"]
+            .map(|name| (name, None))
+            .to_vec();
+        edits.extend([
+            ("stream", json_text(true)),
+            (TRANSFER, json_text(json!({"do_remote_decode": true}))),
+        ]);
         match self.api {
-            Api::Responses => {
-                fields.extend([("max_output_tokens", json!(1)), ("store", json!(false))])
-            }
-            _ => fields.push(("max_tokens", json!(1))),
+            Api::Responses => edits.extend([
+                ("max_output_tokens", json_text(1)),
+                ("store", json_text(false)),
+            ]),
+            _ => edits.push(("max_tokens", json_text(1))),
         }
-        for (name, value) in fields {
-            request
-                .fields
-                .insert(name.to_owned(), to_raw_value(&value).ok()?);
-        }
-        Some(request)
-    }
-
-    /// The fields that make up the prompt, in the order in which chat templates have them.
-    pub(super) fn prompt_parts(&self) -> impl Iterator<Item = &str> {
-        let names = ["tools", "system", "instructions", self.api.prompt()];
-        names
-            .into_iter()
-            .filter_map(|name| Some(self.fields.get(name)?.get()))
-    }
-
-    /// Hashes every field except `stream` and `stream_options`.
-    pub(crate) fn hash(&self, hasher: &mut blake3::Hasher) {
-        for (name, value) in &self.fields {
-            if !matches!(name.as_str(), "stream" | "stream_options") {
-                for part in [name, value.get()] {
-                    hasher.update(blake3::hash(part.as_bytes()).as_bytes());
-                }
-            }
-        }
+        let body = Object::parse_prefix(self.body.edited(&edits));
+        Some(Self {
+            path: self.path.clone(),
+            headers: self.headers.clone(),
+            ..Self::new(self.api, &self.model, body)
+        })
     }
 
     /// Returns the bytes to send. The node's salt replaces the client's, and a stream requests its usage, which quotas need.
-    pub(super) fn body(&self, salt: Option<&str>) -> Vec<u8> {
-        let salt = salt.and_then(|salt| to_raw_value(salt).ok());
-        let mut options: serde_json::Map<String, Value> =
-            self.get("stream_options").unwrap_or_default();
-        options.insert("include_usage".to_owned(), json!(true));
-        let options = to_raw_value(&options)
-            .ok()
-            .filter(|_| self.is_stream() && self.api.has_choices());
-        let added = [("cache_salt", &salt), ("stream_options", &options)];
-        let added = added
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value.as_ref()?)));
-        let fields = self
-            .fields
-            .iter()
-            .map(|(name, value)| (name.as_str(), value))
-            .filter(|(name, _)| *name != "cache_salt");
-        let fields: BTreeMap<_, _> = fields.chain(added).collect();
-        // Each field has quotes, a colon and a comma.
-        let lengths = fields
-            .iter()
-            .map(|(name, value)| name.len() + value.get().len() + 4);
-        let mut body = Vec::with_capacity(lengths.sum::<usize>() + 2);
-        serde_json::to_writer(&mut body, &fields).map_or_else(|_| Vec::new(), |()| body)
+    fn body(&self, salt: Option<&str>) -> Bytes {
+        if matches!(self.api, Api::Audio(_)) || !self.api.uses_engine() {
+            return self.body.text().clone();
+        }
+        let mut edits = vec![("cache_salt", salt.and_then(json_text))];
+        if self.api.has_choices() && self.is_stream() && !self.wants_usage() {
+            let options = self.body.nested("stream_options").unwrap_or_default();
+            edits.push((
+                "stream_options",
+                Some(options.edited(&[("include_usage", json_text(true))])),
+            ));
+        }
+        self.body.edited(&edits)
+    }
+
+    pub(super) fn into_payload(self, salt: Option<&str>) -> Payload {
+        let method = if self.api == Api::Retrieval {
+            Method::GET
+        } else {
+            Method::POST
+        };
+        let body = self.body(salt);
+        Payload {
+            call: Call::new(method, self.path, Deadline::NEVER)
+                .headers(self.headers)
+                .body(body)
+                .relayed(),
+            _reservation: self.reservation,
+        }
     }
 }
 

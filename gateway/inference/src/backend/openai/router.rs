@@ -26,6 +26,9 @@ const SPEED_EVIDENCE_MS: f64 = 1_000.0;
 const SPEED_SAMPLES: f64 = 64.0;
 /// The most prefix digests per generation of a cache model: for a server (some 200 prompts of 100 KiB) and for the shared cache (3 000).
 const DIGESTS_MAX: (usize, usize) = (1 << 15, 1 << 19);
+/// A failed request counts as one in progress for this long, and a server has at most this many of them.
+const PENALTY_MS: u64 = 2_000;
+const PENALTIES_MAX: u64 = 16;
 const SERVERS_MAX: usize = 1_024;
 /// The most routing events that the log keeps for other nodes to fetch.
 const EVENTS_MAX: usize = 8_192;
@@ -88,8 +91,6 @@ pub(super) struct Choice {
 struct Open {
     choice: Choice,
     sent_ms: u64,
-    /// The time until which the request's prefill counts as pending. Without streaming, the first token's time can only be predicted.
-    pending_until_ms: u64,
 }
 
 #[derive(Debug)]
@@ -119,6 +120,13 @@ pub(super) struct Router {
     shared: Cache,
     has_connectors: bool,
     open: BTreeMap<u64, Open>,
+    /// The number of open requests on each server.
+    active: BTreeMap<u64, u32>,
+    /// The server and work of the requests that wait for their first token, and until when that counts. Without streaming, the time
+    /// can only be predicted.
+    pending: BTreeMap<u64, (u64, u64, u64)>,
+    /// For each server, when the last of its failures stops counting.
+    penalized_until_ms: BTreeMap<u64, u64>,
     next_request: u64,
     /// The load that each other node puts on the model servers.
     pub(super) peers: BTreeMap<u64, Loads>,
@@ -133,6 +141,9 @@ impl Default for Router {
             shared: Cache::new(DIGESTS_MAX.1, 0),
             has_connectors: false,
             open: BTreeMap::new(),
+            active: BTreeMap::new(),
+            pending: BTreeMap::new(),
+            penalized_until_ms: BTreeMap::new(),
             next_request: 0,
             peers: BTreeMap::new(),
             log: VecDeque::new(),
@@ -155,15 +166,22 @@ impl Router {
     /// Removes the state of all servers except the given ones.
     pub(super) fn retain(&mut self, is_kept: impl Fn(u64) -> bool) {
         self.servers.retain(|server, _| is_kept(*server));
+        self.active.retain(|_, count| *count > 0);
+        self.penalized_until_ms.retain(|server, _| is_kept(*server));
+    }
+
+    /// Counts a failed request as load. Failures stop counting one after another.
+    pub(super) fn penalize(&mut self, server: u64, now_ms: u64) {
+        let until_ms = self.penalized_until_ms.entry(server).or_default();
+        *until_ms = (now_ms.max(*until_ms) + PENALTY_MS).min(now_ms + PENALTIES_MAX * PENALTY_MS);
     }
 
     /// The load that this node puts on the model servers.
     pub(super) fn own_loads(&self, now_ms: u64) -> Loads {
-        let mut loads = Loads::new();
-        for open in self.open.values() {
-            let load = loads.entry(open.choice.address.server).or_default();
-            load.pending += open.choice.work * u64::from(now_ms < open.pending_until_ms);
-            load.active += 1;
+        let load = |(&server, &active)| (server, Load { pending: 0, active });
+        let mut loads: Loads = self.active.iter().map(load).collect();
+        for (server, work, until_ms) in self.pending.values() {
+            loads.entry(*server).or_default().pending += work * u64::from(now_ms < *until_ms);
         }
         loads
     }
@@ -192,7 +210,19 @@ impl Router {
         now_ms: u64,
     ) -> Option<Choice> {
         let (loads, shared) = (self.loads(now_ms), self.shared.find(prompt));
-        let load = |it: &Address| loads.get(&it.server).copied().unwrap_or_default();
+        let load = |it: &Address| {
+            let mut load = loads.get(&it.server).copied().unwrap_or_default();
+            let until_ms = self
+                .penalized_until_ms
+                .get(&it.server)
+                .copied()
+                .unwrap_or(0);
+            let failed = until_ms.saturating_sub(now_ms).div_ceil(PENALTY_MS);
+            load.active = load
+                .active
+                .saturating_add(u32::try_from(failed).unwrap_or(0));
+            load
+        };
         let idlest = candidates.iter().map(|it| load(it).active).min()?;
         let pace = Self::pace(
             candidates
@@ -246,26 +276,28 @@ impl Router {
     ) -> u64 {
         let pace = Self::pace(self.servers.get(&choice.address.server).into_iter());
         let predicted_ms = whole(float(choice.pending.saturating_add(choice.work)) * pace);
-        let open = Open {
-            choice,
-            sent_ms: now_ms,
-            pending_until_ms: now_ms.saturating_add(if is_stream {
-                u64::MAX
-            } else {
-                predicted_ms
-            }),
+        let until_ms = if is_stream {
+            u64::MAX
+        } else {
+            now_ms.saturating_add(predicted_ms)
         };
+        let (server, sent_ms) = (choice.address.server, now_ms);
         self.next_request += 1;
-        self.open.insert(self.next_request, open);
+        self.open
+            .insert(self.next_request, Open { choice, sent_ms });
+        *self.active.entry(server).or_default() += 1;
+        self.pending.retain(|_, (.., until_ms)| now_ms < *until_ms);
+        self.pending
+            .insert(self.next_request, (server, choice.work, until_ms));
         self.apply(Event::Sent(choice.address, prompt.clone()), true);
         self.next_request
     }
 
     pub(super) fn first_token(&mut self, request: u64, now_ms: u64) {
-        let Some(open) = self.open.get_mut(&request) else {
+        let Some(open) = self.open.get(&request) else {
             return;
         };
-        open.pending_until_ms = 0;
+        self.pending.remove(&request);
         let event = Event::Timed {
             server: open.choice.address.server,
             bytes: open.choice.pending.saturating_add(open.choice.work),
@@ -327,7 +359,12 @@ impl Router {
     }
 
     pub(super) fn end(&mut self, request: u64) {
-        self.open.remove(&request);
+        self.pending.remove(&request);
+        if let Some(open) = self.open.remove(&request)
+            && let Some(active) = self.active.get_mut(&open.choice.address.server)
+        {
+            *active -= 1;
+        }
     }
 
     pub(super) fn apply(&mut self, event: Event, is_own: bool) {

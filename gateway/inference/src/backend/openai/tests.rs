@@ -5,18 +5,17 @@ use std::collections::VecDeque;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use ultrakv_actors::Entropy;
 use ultrakv_config::{OutboundSettings, TargetSettings};
 
 use super::*;
+use crate::process::{Finish, Prompt, Sampling};
 
 /// The scripted response to the next request, whichever server gets it.
 #[derive(Clone, Copy)]
@@ -138,11 +137,24 @@ async fn servers(salted: bool) -> (Servers, Script) {
         ..ModelSettings::default()
     };
     let servers = Servers::new(&settings, &outbound).unwrap().unwrap();
+    servers.fleet.list_models().await;
     (servers, script)
 }
 
 const GREEDY: f64 = 0.0;
 const FREE: f64 = 1.0;
+
+/// The text that a caller has received.
+struct Received<'a>(String, &'a Script);
+
+impl Sink for Received<'_> {
+    fn report(&mut self, event: UpstreamEvent<'_>) {
+        if let UpstreamEvent::Data(text, _) = event {
+            self.0.push_str(str::from_utf8(text).unwrap());
+            self.1.received.send_replace(self.0.len());
+        }
+    }
+}
 
 /// Sends a request, and returns its result and the text that was streamed.
 async fn generate(
@@ -159,19 +171,15 @@ async fn generate(
     };
     let prompt = Prompt::Text("hello".to_owned());
     let request = UpstreamRequest {
-        prompt: &prompt,
-        sampling: &sampling,
+        raw: RawRequest::of("m", &prompt, &sampling),
+        form: Form::Text,
         salt: "salt",
-        relayed: None,
+        is_reproducible: sampling.is_reproducible(),
+        is_kept: false,
     };
-    let mut streamed = String::new();
+    let mut streamed = Received(String::new(), script);
     script.received.send_replace(0);
-    let result = servers.generate(request, |event| {
-        if let UpstreamEvent::Chunk(_, text) = event {
-            streamed.push_str(text);
-            script.received.send_replace(streamed.len());
-        }
-    });
+    let result = servers.generate(request, &mut streamed);
     let result = result
         .await
         .map(|completed| completed.output)
@@ -181,7 +189,7 @@ async fn generate(
             },
             Failure::Error(error) => error,
         });
-    (result, streamed)
+    (result, streamed.0)
 }
 
 #[tokio::test]
@@ -287,5 +295,5 @@ async fn request_fails_when_all_servers_are_unavailable() {
         generate(&servers, &script, FREE).await.0,
         Err(ProcessError::ServersAway)
     );
-    assert_eq!(script.requests(), 6, "two servers, three rounds");
+    assert_eq!(script.requests(), 3);
 }

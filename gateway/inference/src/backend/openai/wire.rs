@@ -1,39 +1,43 @@
-//! Reads a model server's bytes: server-sent events, and error objects.
+//! The framing of server-sent events, and the error responses of model servers.
 
-use axum::http::StatusCode;
-use serde::{Deserialize, Serialize};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use bytes::Bytes;
 use serde_json::{Value, json};
 
-/// Splits an event stream into the JSON objects of its `data` lines.
-#[derive(Debug, Default)]
-pub(super) struct Reader {
-    /// The beginning of a line whose end has not arrived.
-    rest: Vec<u8>,
-    /// Whether the server sent `[DONE]`.
-    pub(super) is_done: bool,
+use super::object::{Object, json_text};
+
+/// The length of the first event with the empty line that ends it. The search begins at `from`.
+pub(crate) fn event_end(bytes: &[u8], from: usize) -> Option<usize> {
+    memchr::memchr_iter(b'\n', bytes.get(from..)?).find_map(|at| {
+        match bytes.get(from + at + 1..)? {
+            [b'\n', ..] => Some(from + at + 2),
+            [b'\r', b'\n', ..] => Some(from + at + 3),
+            _ => None,
+        }
+    })
 }
 
-impl Reader {
-    /// Returns the JSON objects that `bytes` complete in the event stream; `None` for data that is no JSON object.
-    pub(super) fn read(&mut self, bytes: &[u8]) -> Vec<Option<Value>> {
-        let Some(end) = bytes.iter().rposition(|byte| *byte == b'\n') else {
-            self.rest.extend_from_slice(bytes);
-            return Vec::new();
-        };
-        let (ended, rest) = bytes.split_at(end);
-        let mut lines = std::mem::replace(&mut self.rest, rest.to_vec());
-        lines.extend_from_slice(ended);
-        let mut objects = Vec::new();
-        for line in lines.split(|byte| *byte == b'\n') {
-            match line.strip_prefix(b"data:").map(<[u8]>::trim_ascii) {
-                // Comments, event names, and the empty lines between events.
-                None | Some(b"") => {}
-                Some(b"[DONE]") => self.is_done = true,
-                Some(data) => objects.push(object(data)),
-            }
+/// The content of an event's first `data` line.
+pub(crate) fn data_of(mut event: &[u8]) -> Option<&[u8]> {
+    while !event.is_empty() {
+        let line;
+        (line, event) =
+            event.split_at(memchr::memchr(b'\n', event).map_or(event.len(), |at| at + 1));
+        if let Some(data) = line.strip_prefix(b"data:") {
+            return Some(data.trim_ascii());
         }
-        objects
     }
+    None
+}
+
+/// Returns an event with its data changed, if that is a JSON object.
+pub(crate) fn edit_data(event: &[u8], edit: impl FnOnce(&Object) -> Bytes) -> Vec<u8> {
+    let data = data_of(event).unwrap_or_default();
+    let Ok(object) = Object::parse(Bytes::copy_from_slice(data)) else {
+        return event.to_vec();
+    };
+    let (before, rest) = event.split_at(data.as_ptr().addr() - event.as_ptr().addr());
+    [before, &edit(&object), rest.split_at(data.len()).1].concat()
 }
 
 pub(super) fn object(json: &[u8]) -> Option<Value> {
@@ -41,59 +45,88 @@ pub(super) fn object(json: &[u8]) -> Option<Value> {
 }
 
 /// A server's error response.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone)]
 pub(crate) struct Rejection {
-    pub(crate) status: u16,
-    pub(crate) retry_after_s: Option<u64>,
-    pub(crate) body: Value,
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    body: Object,
+    /// Whether the error was an event of a stream.
+    pub(crate) is_event: bool,
 }
 
 impl Rejection {
     /// The most characters that are kept of a server's error message that is not relayed as JSON.
     const CHARS_MAX: usize = 500;
 
-    pub(super) fn new(status: StatusCode, retry_after_s: Option<u64>, body: &[u8]) -> Self {
-        let body = object(body).unwrap_or_else(|| {
-            let message: String = String::from_utf8_lossy(body)
+    pub(super) fn new(status: StatusCode, mut headers: HeaderMap, body: Bytes) -> Self {
+        let body = Object::parse(body.clone()).unwrap_or_else(|_| {
+            let message: String = String::from_utf8_lossy(&body)
                 .chars()
                 .take(Self::CHARS_MAX)
                 .collect();
-            json!({"error": {"message": message}})
+            Object::parse_prefix(json!({"error": {"message": message}}).to_string().into())
         });
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
         Self {
-            status: status.as_u16(),
-            retry_after_s,
+            status,
+            headers,
             body,
+            is_event: false,
         }
     }
 
     /// The error that a server sent after a 200. vLLM, SGLang and llama.cpp put its status into `code`.
-    pub(super) fn inside(object: &Value) -> Option<Self> {
-        let is_bare = object.get("object").is_some_and(|kind| kind == "error");
-        let error = object
-            .get("error")
-            .filter(|error| !error.is_null())
-            .or(is_bare.then_some(object))?;
-        let code = error
-            .get("code")
-            .and_then(Value::as_u64)
-            .and_then(|code| u16::try_from(code).ok());
-        Some(Self {
-            status: code.filter(|code| (400..600).contains(code)).unwrap_or(500),
-            retry_after_s: None,
-            body: json!({"error": error}),
-        })
+    pub(super) fn inside(json: &[u8], is_event: bool) -> Self {
+        let mut rejection = Self::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            HeaderMap::new(),
+            Bytes::copy_from_slice(json),
+        );
+        let error = rejection.body.nested("error");
+        let code = error.as_ref().unwrap_or(&rejection.body).get::<u16>("code");
+        let status = code
+            .filter(|code| (400..600).contains(code))
+            .and_then(|code| StatusCode::from_u16(code).ok());
+        (rejection.status, rejection.is_event) = (status.unwrap_or(rejection.status), is_event);
+        rejection
+    }
+
+    pub(super) fn retry_after_s(&self) -> Option<u64> {
+        self.headers
+            .get(header::RETRY_AFTER)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()
     }
 
     /// The error's message, from any of the fields in which servers put it.
     pub(crate) fn message(&self) -> String {
-        let error = self.body.get("error").unwrap_or(&self.body);
-        let message = error
-            .get("message")
-            .or_else(|| error.get("detail"))
-            .unwrap_or(error);
-        let message = message.as_str().unwrap_or("it gave no reason");
+        let error = self.body.nested("error");
+        let error = error.as_ref().unwrap_or(&self.body);
+        let message = ["message", "detail", "error"]
+            .iter()
+            .find_map(|name| error.get::<String>(name));
+        let message = message.as_deref().unwrap_or("it gave no reason");
         message.chars().take(Self::CHARS_MAX).collect()
+    }
+
+    /// The server's body, with the `error` object and the code that clients expect.
+    pub(crate) fn body(&self) -> Bytes {
+        let code = json!("model_refused");
+        let error = match self.body.nested("error") {
+            Some(error) if error.raw("code").is_none() => {
+                Some(error.edited(&[("code", json_text(code))]))
+            }
+            None if self.body.raw("error").is_none() => {
+                json_text(json!({"message": self.message(), "code": code}))
+            }
+            _ => return self.body.text().clone(),
+        };
+        self.body.edited(&[("error", error)])
     }
 }
 
@@ -103,42 +136,26 @@ mod tests {
 
     use super::*;
 
-    const STREAM: &str = ": a comment\r\n\r\ndata: {\"a\": \"¡Sí\"}\r\n\r\nevent: x\ndata:{\"b\": 1}\n\ndata: <html>\n\ndata: [DONE]\n\n";
+    fn rejection(body: impl Into<Bytes>) -> Rejection {
+        Rejection::new(StatusCode::BAD_REQUEST, HeaderMap::new(), body.into())
+    }
 
     proptest! {
         #[test]
-        fn a_stream_reads_the_same_however_it_is_cut(mut cuts in proptest::collection::vec(0..STREAM.len(), 0..8)) {
-            cuts.sort_unstable();
-            cuts.push(STREAM.len());
-            let (mut reader, mut objects, mut from) = (Reader::default(), Vec::new(), 0);
-            for cut in cuts {
-                objects.extend(reader.read(&STREAM.as_bytes()[from..cut]));
-                from = cut;
-            }
-            prop_assert_eq!(objects, [Some(json!({"a": "¡Sí"})), Some(json!({"b": 1})), None]);
-            prop_assert!(reader.is_done);
-        }
-
-        #[test]
         fn any_bytes_give_a_bounded_message(bytes in proptest::collection::vec(any::<u8>(), 0..1_024)) {
-            let message = Rejection::new(StatusCode::BAD_REQUEST, None, &bytes).message();
-            prop_assert!(message.chars().count() <= Rejection::CHARS_MAX);
+            prop_assert!(rejection(bytes).message().chars().count() <= Rejection::CHARS_MAX);
         }
     }
 
     #[test]
     fn an_error_inside_a_stream_has_the_status_of_its_code() {
-        let status = |object| Rejection::inside(&object).map(|rejection| rejection.status);
+        let status = |json: &str| Rejection::inside(json.as_bytes(), true).status;
         assert_eq!(
-            status(json!({"error": {"message": "too long", "code": 400}})),
-            Some(400)
+            status(r#"{"error": {"message": "too long", "code": 400}}"#),
+            400
         );
-        assert_eq!(status(json!({"object": "error", "code": 400})), Some(400));
-        assert_eq!(
-            status(json!({"error": {"code": "out_of_memory"}})),
-            Some(500)
-        );
-        assert_eq!(status(json!({"choices": [], "error": null})), None);
+        assert_eq!(status(r#"{"object": "error", "code": 400}"#), 400);
+        assert_eq!(status(r#"{"error": {"code": "out_of_memory"}}"#), 500);
     }
 
     #[test]
@@ -149,9 +166,11 @@ mod tests {
             r#"{"detail": "too long"}"#,
             "too long",
         ] {
+            assert_eq!(rejection(body).message(), "too long");
+            let relayed = object(&rejection(body).body()).unwrap();
             assert_eq!(
-                Rejection::new(StatusCode::BAD_REQUEST, None, body.as_bytes()).message(),
-                "too long"
+                relayed["error"],
+                json!({"message": "too long", "code": "model_refused"})
             );
         }
     }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use ultrakv_actors::Entropy;
 use ultrakv_config::{ModelSettings, OutboundSettings, TargetSettings};
@@ -120,6 +120,14 @@ async fn caller_that_leaves_before_the_servers_first_token_is_charged_for_the_pr
     let opened = processor
         .open(&caller_with_quota(), request(TEXT), deadline)
         .await;
+    // The server is first asked for its models.
+    let (mut listing, _) = listener.accept().await.unwrap();
+    assert!(listing.read(&mut [0; 1_024]).await.unwrap() > 0);
+    listing
+        .write_all(b"HTTP/1.1 404 None\r\nconnection: close\r\n\r\n")
+        .await
+        .unwrap();
+    drop(listing);
     let (mut socket, _) = listener.accept().await.unwrap();
     assert!(socket.read(&mut [0; 1_024]).await.unwrap() > 0);
     assert_eq!(charged(), 0);

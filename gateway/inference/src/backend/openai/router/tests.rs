@@ -126,3 +126,13 @@ fn a_shared_prefix_is_loaded_on_the_machine_that_computed_it() {
         );
     }
 }
+
+#[test]
+fn a_server_that_fails_does_not_look_idle() {
+    let mut router = Router::default();
+    let request = send(&mut router, 1, &prompt([0]));
+    router.first_token(request, 0);
+    (0..2).for_each(|_| router.penalize(0, 0));
+    let chosen = [0, 4_000].map(|ms| router.choose(&prompt([1]), &BOTH, ms).unwrap().index);
+    assert_eq!(chosen, [1, 0]);
+}
