@@ -1,7 +1,7 @@
 //! HTTP/1.1 without TLS for relayed calls, on the caller's own task.
 //!
-//! The general client reads each connection in a task of its own, and hands over one chunk at a time. For a stream of tokens, that costs
-//! as much as all the rest of the gateway.
+//! The general client reads each connection in a task of its own, and hands over one chunk at a time. That costs a stream
+//! of tokens an extra wake-up for each, and larger buffers.
 //!
 //! # Source
 //! RFC 9112, sections 6.3 (message body length) and 7.1 (chunked transfer coding).
