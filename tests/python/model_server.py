@@ -37,9 +37,11 @@ class ModelServer(ThreadingHTTPServer):
 
     daemon_threads, request_queue_size = True, 128
 
-    def __init__(self, *models, address=("127.0.0.1", 0), **card):
+    def __init__(self, *models, address=("127.0.0.1", 0), tls=None, **card):
         super().__init__(address, Handler)
-        self.url, self.models, self.card = f"http://{address[0]}:{self.server_port}", list(models), card
+        self.url, self.models, self.card = f"http{'s' if tls else ''}://{address[0]}:{self.server_port}", list(models), card
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.play()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 

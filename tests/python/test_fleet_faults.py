@@ -2,6 +2,7 @@
 
 import json
 import re
+import ssl
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
@@ -86,6 +87,22 @@ def test_a_server_that_hangs_after_its_first_event_loses_the_request_to_another(
         status, text = response.result()
         hung.released.set()
     assert (status, text.count(json.dumps(first)), text.count('"ok"')) == (200, 1, 1)
+
+
+def test_servers_with_tls_relay_streams_and_fail_over(binary, serve, tmp_path, monkeypatch):
+    cert, key = testbed.certificate(tmp_path, "-addext", "basicConstraints=critical,CA:FALSE")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(cert, key)
+    monkeypatch.setenv("SSL_CERT_FILE", cert)
+    servers, held = {"a": serve("m", tls=tls), "b": serve("m", tls=tls)}, Held([chunk({"content": "first"})], stream({"content": "last"}))
+    servers["a"].play(ERROR)
+    with start(binary, servers) as node:
+        wait_until(lambda: route(node, document()) == "b; reason=failover", "a failover")
+        servers["b"].play(held)
+        with client_of(node).chat.completions.create(model="m", messages=[], stream=True) as chunks:
+            assert next(chunks).choices[0].delta.content == "first"
+            held.released.set()
+            assert "".join(it.choices[0].delta.content or "" for it in chunks) == "last"
 
 
 def test_a_full_model_has_its_own_queue(binary, serve):

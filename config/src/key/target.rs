@@ -64,14 +64,18 @@ pub(crate) const TARGET_KEYS: &[TargetKey] = &[
     target_key!(
         timeout,
         TIME,
-        "Longest wait for response headers or the next part of the body."
+        "Longest wait for response headers or the next part of the body; for a model server, its longest silence."
     ),
     target_key!(
         retries,
         Kind::Count { min: 0, max: 10 },
         "Retries of a call that is safe to repeat."
     ),
-    target_key!(calls_max, count(1 << 16), "Most concurrent calls."),
+    target_key!(
+        calls_max,
+        count(1 << 16),
+        "Most concurrent calls; 1024 by default for a model server."
+    ),
     target_key!(
         system,
         Kind::Flag,

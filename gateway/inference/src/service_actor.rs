@@ -1,14 +1,15 @@
 //! The per-service actor and its handle: a service's statistics and its concurrency limit.
 //!
-//! The actor is notified of each finished request and reports its counts since it last started; the node-wide statistics are kept
-//! elsewhere and survive its restarts. Permits are taken at the handle, so a service at its limit rejects requests immediately
-//! and cannot use another service's capacity.
+//! The actor reports the counts since it last started; the node-wide statistics are kept elsewhere and survive its restarts.
+//! Requests add to the counts directly, because a message would wake another thread for each. Permits are taken at the handle, so
+//! a service at its limit rejects requests immediately and cannot use another service's capacity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -83,10 +84,6 @@ pub struct RouteOutcome {
 /// A message to a service's actor.
 #[derive(Debug)]
 pub(crate) enum ServiceMessage {
-    /// One of the service's inference requests ended.
-    Ended(RequestOutcome),
-    /// A request to the service's own routes ended.
-    RouteEnded(RouteOutcome),
     /// A request for the service's statistics.
     Stats(oneshot::Sender<ServiceStats>),
 }
@@ -96,8 +93,15 @@ impl ractor::Message for ServiceMessage {}
 /// The registry of the services' current actors, and their limits. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct Services {
-    actors: Arc<ArcSwap<BTreeMap<String, ActorRef<ServiceMessage>>>>,
+    actors: Arc<ArcSwap<BTreeMap<String, Registered>>>,
     limits: Arc<BTreeMap<String, ServiceLimits>>,
+}
+
+/// The current incarnation of a service's actor, and its state.
+#[derive(Debug, Clone)]
+struct Registered {
+    actor: ActorRef<ServiceMessage>,
+    stats: Arc<Mutex<ServiceStats>>,
 }
 
 /// The configured limits of one service.
@@ -181,30 +185,30 @@ impl Services {
 
     /// Records how a request to a service's own routes ended.
     pub fn visited(&self, service: &str, outcome: RouteOutcome) {
-        if let Some(actor) = self.actors.load().get(service) {
-            let _dead = actor.cast(ServiceMessage::RouteEnded(outcome));
+        if let Some(registered) = self.actors.load().get(service) {
+            registered.stats.lock().record_route(outcome);
         }
     }
 
     /// Records how one of a service's inference requests ended. The record is lost while the actor restarts, as are its earlier counts.
     pub(crate) fn ended(&self, service: &str, ended: RequestOutcome) {
-        if let Some(actor) = self.actors.load().get(service) {
-            let _dead = actor.cast(ServiceMessage::Ended(ended));
+        if let Some(registered) = self.actors.load().get(service) {
+            registered.stats.lock().add(ended);
         }
     }
 
     /// Returns a service's statistics; `None` if its actor does not reply in time.
     pub async fn stats(&self, service: &str) -> Option<ServiceStats> {
         let (reply, stats) = oneshot::channel();
-        let actor = self.actors.load().get(service).cloned()?;
+        let actor = self.actors.load().get(service)?.actor.clone();
         actor.cast(ServiceMessage::Stats(reply)).ok()?;
         tokio::time::timeout(STATS_TIMEOUT, stats).await.ok()?.ok()
     }
 
-    fn register_actor(&self, service: &str, actor: &ActorRef<ServiceMessage>) {
+    fn register_actor(&self, service: &str, registered: &Registered) {
         self.actors.rcu(|current| {
             let mut next = BTreeMap::clone(current);
-            next.insert(service.to_owned(), actor.clone());
+            next.insert(service.to_owned(), registered.clone());
             next
         });
     }
@@ -257,31 +261,29 @@ impl ServiceStats {
 
 impl Actor for ServiceActor {
     type Msg = ServiceMessage;
-    type State = ServiceStats;
+    type State = Arc<Mutex<ServiceStats>>;
     type Arguments = (Services, String);
 
     async fn pre_start(
         &self,
         myself: ActorRef<ServiceMessage>,
         (services, service): Self::Arguments,
-    ) -> Result<ServiceStats, ActorProcessingErr> {
-        services.register_actor(&service, &myself);
-        Ok(ServiceStats::default())
+    ) -> Result<Self::State, ActorProcessingErr> {
+        let registered = Registered {
+            actor: myself,
+            stats: Arc::default(),
+        };
+        services.register_actor(&service, &registered);
+        Ok(registered.stats)
     }
 
     async fn handle(
         &self,
         _myself: ActorRef<ServiceMessage>,
-        message: ServiceMessage,
-        stats: &mut ServiceStats,
+        ServiceMessage::Stats(reply): ServiceMessage,
+        stats: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        match message {
-            ServiceMessage::Ended(ended) => stats.add(ended),
-            ServiceMessage::RouteEnded(outcome) => stats.record_route(outcome),
-            ServiceMessage::Stats(reply) => {
-                let _receiver_gone = reply.send(stats.clone());
-            }
-        }
+        let _receiver_gone = reply.send(stats.lock().clone());
         Ok(())
     }
 }

@@ -22,37 +22,56 @@ use super::endpoint::IDLE_MAX;
 
 /// How long an idle connection is used again. Uvicorn closes it after five seconds, and a request that meets that would fail.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// At this interval, one request makes a new connection. A server that shuts down stops listening first, and may go on accepting
+/// requests on its open connections until it is killed.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The space for one read: at first, and while reads keep filling it. The second also limits a response's head.
 const READ_BYTES: (usize, usize) = (2 << 10, 64 << 10);
 const HEADERS_MAX: usize = 100;
 
-/// The idle connections to one server, and since when each is idle.
+/// The idle connections to one server.
 #[derive(Debug, Default)]
-pub(super) struct Pool(Mutex<Vec<(TcpStream, Instant)>>);
+pub(super) struct Pool {
+    /// Each with the time since when it is idle.
+    idle: Mutex<Vec<(TcpStream, Instant)>>,
+    /// When a request was last made to connect; `None` if that failed.
+    checked: Mutex<Option<Instant>>,
+}
 
 impl Pool {
-    /// The connection that was used last, unless the server has closed it.
-    pub(super) fn take(&self) -> Option<TcpStream> {
+    /// The connection that was used last, unless the server has closed it, or it is time to check that the server still listens.
+    pub(super) fn take(&self, now: Instant) -> Option<TcpStream> {
+        let mut checked = self.checked.lock();
+        if checked.is_none_or(|it| now - it >= CHECK_INTERVAL) {
+            *checked = Some(now);
+            return None;
+        }
+        drop(checked);
         loop {
-            let (stream, since) = self.0.lock().pop()?;
+            let (stream, since) = self.idle.lock().pop()?;
             let is_open = stream
                 .try_read(&mut [0])
                 .is_err_and(|it| it.kind() == ErrorKind::WouldBlock);
-            if is_open && since.elapsed() < IDLE_TIMEOUT {
+            if is_open && now - since < IDLE_TIMEOUT {
                 return Some(stream);
             }
         }
     }
 
     fn put(&self, stream: TcpStream) {
-        let mut idle = self.0.lock();
+        let mut idle = self.idle.lock();
         if idle.len() < IDLE_MAX {
             idle.push((stream, Instant::now()));
         }
     }
 
+    /// Makes the next request connect too.
+    pub(super) fn connect_failed(&self) {
+        *self.checked.lock() = None;
+    }
+
     pub(super) fn close_expired(&self) {
-        self.0
+        self.idle
             .lock()
             .retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
     }
@@ -293,6 +312,23 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn an_idle_connection_is_used_only_while_the_server_is_known_to_listen() {
+        let (listener, pool) = (
+            TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            Pool::default(),
+        );
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+        pool.put(stream.unwrap());
+        let start = Instant::now();
+        for now in [start, start + CHECK_INTERVAL] {
+            assert!(pool.take(now).is_none());
+            pool.connect_failed();
+            assert!(pool.take(now).is_none());
+            pool.put(pool.take(now).unwrap());
+        }
+    }
+
     /// The body of a response after which the server closes, and whether the connection was pooled.
     async fn received(response: String) -> io::Result<(String, bool)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -307,7 +343,7 @@ mod tests {
         while let Some(piece) = body.next().await? {
             text.push_str(str::from_utf8(&piece).unwrap());
         }
-        Ok((text, !pool.0.lock().is_empty()))
+        Ok((text, !pool.idle.lock().is_empty()))
     }
 
     #[tokio::test]

@@ -73,13 +73,14 @@ pub fn sanitize_headers(headers: &mut HeaderMap) {
 mod tests {
     use super::*;
 
-    fn headers(lines: &[(&str, &str)]) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        for (name, value) in lines {
-            let name: HeaderName = name.parse().unwrap();
-            headers.append(name, value.parse().unwrap());
-        }
-        headers
+    fn headers(lines: &[(&'static str, &'static str)]) -> HeaderMap {
+        let line = |&(name, value)| {
+            (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            )
+        };
+        lines.iter().map(line).collect()
     }
 
     #[test]
@@ -111,11 +112,7 @@ mod tests {
             ("alt-svc", "h3=\":443\""),
             ("content-type", "text/plain"),
         ];
-        let sent = sent.map(|(name, value)| {
-            let name = HeaderName::from_static(name);
-            (name, HeaderValue::from_static(value))
-        });
-        let mut headers = HeaderMap::from_iter(sent);
+        let mut headers = headers(&sent);
         sanitize_headers(&mut headers);
         assert_eq!(headers.len(), 2, "{headers:?}");
         assert_eq!(headers["content-type"], "text/plain");

@@ -114,6 +114,8 @@ struct Shared {
     waiting: AtomicUsize,
     /// The histograms of the real and the estimated wait.
     waits: std::sync::OnceLock<[metrics::Histogram; 2]>,
+    /// The gauges of the prefill and the decoding speed.
+    speeds: std::sync::OnceLock<[metrics::Gauge; 2]>,
     weights: BTreeMap<String, u32>,
     clock: Clock,
     queue_permits: QueuePermits,
@@ -185,8 +187,16 @@ impl GenerationPermit {
         if self.admission.model().is_some() {
             return;
         }
-        for (phase, speed) in ["prefill", "decode"].into_iter().zip(speeds) {
-            metrics::gauge!(SPEED, "phase" => phase).set(speed);
+        let gauges = || ["prefill", "decode"].map(|phase| metrics::gauge!(SPEED, "phase" => phase));
+        for (gauge, speed) in self
+            .admission
+            .shared
+            .speeds
+            .get_or_init(gauges)
+            .iter()
+            .zip(speeds)
+        {
+            gauge.set(speed);
         }
     }
 }
@@ -210,6 +220,7 @@ impl Admission {
             queue_max: plan.queue_max,
             waiting: AtomicUsize::new(0),
             waits: std::sync::OnceLock::new(),
+            speeds: std::sync::OnceLock::new(),
             queue_permits: QueuePermits::new(slots_max, plan.queue_max, &plan.weights),
             weights: plan.weights,
             clock: plan.clock,

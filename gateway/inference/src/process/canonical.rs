@@ -14,7 +14,7 @@ use crate::process::request::{ProcessRequest, Prompt, Sampling};
 const VERSION: &[u8] = b"ultrakv response 1";
 
 /// The digest of a canonical request. Requests with equal digests can share a response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct RequestKey([u8; 32]);
 
 impl RequestKey {

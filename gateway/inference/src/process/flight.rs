@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::ResponseHead;
@@ -80,11 +80,10 @@ pub(crate) struct Flights {
 /// One computation and its readers.
 #[derive(Debug)]
 struct Flight {
-    log: watch::Sender<Log>,
+    log: Mutex<Log>,
     abandoned: CancellationToken,
-    /// How many bytes each subscription has read. They are added and removed only under the table's lock, so that no request joins a
-    /// flight that is being abandoned.
-    subscriptions: Mutex<BTreeMap<u64, usize>>,
+    /// Notified when the log has more for the subscriptions.
+    written: Notify,
     /// Notified when a subscription has read more, or is gone.
     read: Notify,
 }
@@ -97,6 +96,9 @@ struct Log {
     dropped: usize,
     outcome: Option<FlightOutcome>,
     head: Option<Arc<ResponseHead>>,
+    /// How many bytes each subscription has read. They are added and removed only under the table's lock, so that no request joins a
+    /// flight that is being abandoned.
+    subscriptions: BTreeMap<u64, usize>,
 }
 
 /// The caller's role after joining a flight.
@@ -142,23 +144,21 @@ impl Flights {
         self.table
             .lock()
             .values()
-            .map(|flight| flight.subscriptions.lock().len())
+            .map(|flight| flight.log.lock().subscriptions.len())
             .sum()
     }
 
     fn subscription(&self, key: Option<FlightKey>, flight: &Arc<Flight>) -> Subscription {
-        let mut subscriptions = flight.subscriptions.lock();
+        let subscriptions = &mut flight.log.lock().subscriptions;
         let number = subscriptions
             .last_key_value()
             .map_or(0, |(last, _)| last + 1);
         subscriptions.insert(number, 0);
         Subscription {
             number,
-            log: flight.log.subscribe(),
             flight: Arc::clone(flight),
             flights: self.clone(),
             key,
-            read_bytes: 0,
         }
     }
 
@@ -184,9 +184,9 @@ impl Flights {
 impl Flight {
     fn new() -> Arc<Self> {
         Arc::new(Self {
-            log: watch::Sender::new(Log::default()),
+            log: Mutex::default(),
             abandoned: CancellationToken::new(),
-            subscriptions: Mutex::default(),
+            written: Notify::new(),
             read: Notify::new(),
         })
     }
@@ -205,41 +205,42 @@ impl Lead {
     pub(crate) fn push(&self, delta: impl AsRef<[u8]>) {
         let delta = delta.as_ref();
         if !delta.is_empty() {
-            self.flight
-                .log
-                .send_modify(|log| log.bytes.extend_from_slice(delta));
+            self.flight.log.lock().bytes.extend_from_slice(delta);
+            self.flight.written.notify_waiters();
         }
     }
 
     /// Records the beginning of a relayed response, without waking the readers.
     pub(crate) fn set_head(&self, head: ResponseHead) {
-        self.flight.log.send_if_modified(|log| {
-            log.head = Some(Arc::new(head));
-            false
-        });
+        self.flight.log.lock().head = Some(Arc::new(head));
+    }
+
+    /// Whether no other request can join the flight.
+    pub(crate) const fn is_private(&self) -> bool {
+        self.key.is_none()
     }
 
     /// Drops the bytes that no reader needs any more, and returns whether few enough are left to push more.
     pub(crate) fn has_capacity(&self) -> bool {
-        let (dropped, length) = {
-            let log = self.flight.log.borrow();
-            (log.dropped, log.bytes.len())
+        let mut log = self.flight.log.lock();
+        let Some(key) = self.key else {
+            return log.bytes.len() <= UNREAD_BYTES_MAX;
         };
-        if let Some(key) = self.key.filter(|_| dropped == 0) {
-            if length <= JOINABLE_BYTES_MAX {
+        if log.dropped == 0 {
+            if log.bytes.len() <= JOINABLE_BYTES_MAX {
                 return true;
             }
+            drop(log);
             Flights::remove(&mut self.flights.table.lock(), key, &self.flight);
+            log = self.flight.log.lock();
         }
-        let read = self.flight.subscriptions.lock().values().min().copied();
-        let read = read.map_or(length, |read| read - dropped);
-        self.flight.log.send_if_modified(|log| {
-            log.bytes.drain(..read);
-            log.bytes.shrink_to(log.bytes.len() * 2 + SPARE_BYTES_MAX);
-            log.dropped += read;
-            false
-        });
-        length - read <= UNREAD_BYTES_MAX
+        let read = log.subscriptions.values().min();
+        let read = read.map_or(log.bytes.len(), |read| read - log.dropped);
+        log.bytes.drain(..read);
+        log.dropped += read;
+        let unread = log.bytes.len();
+        log.bytes.shrink_to(unread * 2 + SPARE_BYTES_MAX);
+        unread <= UNREAD_BYTES_MAX
     }
 
     /// Waits for capacity. After `lag_max`, the readers that are far behind another lose the response.
@@ -250,7 +251,7 @@ impl Lead {
             }
         };
         while tokio::time::timeout(lag_max, has_capacity()).await.is_err() {
-            let mut subscriptions = self.flight.subscriptions.lock();
+            let subscriptions = &mut self.flight.log.lock().subscriptions;
             let furthest = subscriptions.values().max().copied().unwrap_or(0);
             subscriptions.retain(|_, read| furthest - *read <= UNREAD_BYTES_MAX / 2);
         }
@@ -275,13 +276,8 @@ impl Lead {
         if let Some(key) = self.key {
             Flights::remove(&mut self.flights.table.lock(), key, &self.flight);
         }
-        self.flight.log.send_if_modified(|log| {
-            let first = log.outcome.is_none();
-            if first {
-                log.outcome = Some(outcome);
-            }
-            first
-        });
+        self.flight.log.lock().outcome.get_or_insert(outcome);
+        self.flight.written.notify_waiters();
     }
 }
 
@@ -295,16 +291,14 @@ impl Drop for Lead {
 #[derive(Debug)]
 pub(crate) struct Subscription {
     flight: Arc<Flight>,
-    log: watch::Receiver<Log>,
     flights: Flights,
     key: Option<FlightKey>,
     number: u64,
-    read_bytes: usize,
 }
 
 impl Subscription {
     pub(crate) fn head(&self) -> Option<Arc<ResponseHead>> {
-        self.log.borrow().head.clone()
+        self.flight.log.lock().head.clone()
     }
 
     /// The next piece of text, all that has accumulated since the last one, or the end.
@@ -312,45 +306,40 @@ impl Subscription {
     /// # Errors
     /// What the computation failed with, or [`ProcessError::Lost`] when it vanished.
     pub(crate) async fn next(&mut self) -> Result<Progress, ProcessError> {
+        let flight = Arc::clone(&self.flight);
         loop {
+            let written = flight.written.notified();
             if let Some(progress) = self.unread() {
                 return progress;
             }
-            // The sender lives in the flight we hold, so this cannot fail; failing closed anyway.
-            if self.log.changed().await.is_err() {
-                return Err(ProcessError::Lost);
-            }
+            written.await;
         }
     }
 
     /// Returns the generated text that this subscriber has not read yet, or else the final outcome; `None` if there is neither.
     pub(super) fn unread(&mut self) -> Option<Result<Progress, ProcessError>> {
-        let log = self.log.borrow_and_update();
-        let Some(from) = self.read_bytes.checked_sub(log.dropped) else {
+        let log = &mut *self.flight.log.lock();
+        let Some(read) = log.subscriptions.get_mut(&self.number) else {
             return Some(Err(ProcessError::Lost));
         };
-        let delta = log.bytes.get(from..);
-        if let Some(delta) = delta.filter(|delta| !delta.is_empty()).map(<[u8]>::to_vec) {
-            drop(log);
-            self.read_bytes += delta.len();
-            self.flight
-                .subscriptions
-                .lock()
-                .entry(self.number)
-                .and_modify(|read| *read = self.read_bytes);
-            self.flight.read.notify_one();
-            return Some(Ok(Progress::Delta(delta)));
+        let delta = match self.key {
+            Some(_) => log.bytes.get(*read - log.dropped..)?.to_vec(),
+            None => std::mem::take(&mut log.bytes),
+        };
+        if delta.is_empty() {
+            let outcome = log.outcome.clone();
+            return outcome.map(|outcome| outcome.map(Progress::Done));
         }
-        log.outcome
-            .clone()
-            .map(|outcome| outcome.map(Progress::Done))
+        *read += delta.len();
+        self.flight.read.notify_one();
+        Some(Ok(Progress::Delta(delta)))
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
         let mut table = self.flights.table.lock();
-        let mut subscriptions = self.flight.subscriptions.lock();
+        let subscriptions = &mut self.flight.log.lock().subscriptions;
         subscriptions.remove(&self.number);
         if !subscriptions.is_empty() {
             self.flight.read.notify_one();
@@ -514,7 +503,7 @@ mod tests {
             panic!("nothing to read")
         };
         assert_eq!(all.len(), JOINABLE_BYTES_MAX + UNREAD_BYTES_MAX);
-        assert!(lead.has_capacity() && lead.flight.log.borrow().bytes.is_empty());
+        assert!(lead.has_capacity() && lead.flight.log.lock().bytes.is_empty());
     }
 
     #[tokio::test]

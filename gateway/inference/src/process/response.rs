@@ -27,7 +27,9 @@ struct Stored<A> {
 }
 
 /// What the response cache has for a request, and whether it takes the response.
+#[derive(Default)]
 pub(super) struct ResponseLookup {
+    /// Meaningless if the request is not shareable.
     pub(super) key: RequestKey,
     pub(super) is_kept: bool,
     pub(super) found: Option<ModelOutput>,
@@ -43,17 +45,12 @@ impl Inner {
         extension: &Extension,
         domain: Domain,
     ) -> ResponseLookup {
-        let (mut key, mut is_cached, mut expected) = (
-            RequestKey::new(&self.model_identity, request),
-            request.is_shareable(),
-            None,
-        );
-        if is_cached {
-            key = key.extended(extension);
+        if !request.is_shareable() {
+            return ResponseLookup::default();
         }
-        if let Model::Servers(servers) = &self.model
-            && is_cached
-        {
+        let mut key = RequestKey::new(&self.model_identity, request).extended(extension);
+        let (mut is_cached, mut expected) = (true, None);
+        if let Model::Servers(servers) = &self.model {
             key = key.with_weights(&servers.epoch());
             if let Extension::Relay {
                 request,

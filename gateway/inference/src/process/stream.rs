@@ -3,13 +3,15 @@
 //! The stream enforces the request's own deadline and records its statistics exactly once, wherever the response came from.
 //! Dropping the stream cancels the request.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use ultrakv_actors::clock::{Deadline, Stopwatch};
+use tokio::time::Sleep;
+use ultrakv_actors::clock::{Clock, Deadline, Stopwatch};
 
 use crate::backend::{Model, ResponseHead};
 use crate::process::Inner;
@@ -42,6 +44,8 @@ pub struct ProcessStream {
     deadline: Deadline,
     /// If set, every piece of the response moves the stream's deadline this far ahead.
     silence_max: Option<Duration>,
+    /// The timer, and the deadline that it is set to. It is set again only when it fires, so that a piece costs no timer.
+    timer: Option<(Pin<Box<Sleep>>, Deadline)>,
     stopwatch: Stopwatch,
     source: Source,
     first_us: Option<u64>,
@@ -85,6 +89,7 @@ impl ProcessStream {
             source: Source::Ended,
             first_us: None,
             silence_max: None,
+            timer: None,
             conversation: None,
             head: None,
             computation: Mutex::new(None),
@@ -209,7 +214,6 @@ impl ProcessStream {
                 follows,
             } => {
                 let follows = *follows;
-                let remaining = self.inner.clock.remaining(self.deadline);
                 let computation = self.computation.get_mut();
                 let next = async {
                     let computed = std::future::poll_fn(|context| {
@@ -220,15 +224,17 @@ impl ProcessStream {
                         None => subscription.next().await,
                     }
                 };
-                let next = tokio::time::timeout(remaining, next).await;
-                if self.head.is_none() {
+                let next = tokio::select! {
+                    biased;
+                    next = next => next,
+                    () = until(self.deadline, &self.inner.clock, &mut self.timer) => Err(ProcessError::Deadline),
+                };
+                if self.head.is_none() && self.first_us.is_none() {
                     self.head = subscription.head();
                 }
-                match next {
-                    Err(_elapsed) => Err(ProcessError::Deadline),
-                    Ok(Err(error)) => Err(error),
-                    Ok(Ok(Progress::Delta(text))) => Ok(Piece::Bytes(text)),
-                    Ok(Ok(Progress::Done(result))) => Ok(self.done_from_flight(result, follows)),
+                match next? {
+                    Progress::Delta(text) => Ok(Piece::Bytes(text)),
+                    Progress::Done(result) => Ok(self.done_from_flight(result, follows)),
                 }
             }
         }
@@ -314,6 +320,24 @@ impl ProcessStream {
         self.inner
             .services
             .ended(&self.service, RequestOutcome::Failed);
+    }
+}
+
+/// Waits for a deadline, with a timer that may be set to an earlier one.
+async fn until(deadline: Deadline, clock: &Clock, timer: &mut Option<(Pin<Box<Sleep>>, Deadline)>) {
+    loop {
+        let set = || {
+            (
+                Box::pin(tokio::time::sleep(clock.remaining(deadline))),
+                deadline,
+            )
+        };
+        let (sleep, set_to) = timer.get_or_insert_with(set);
+        sleep.await;
+        if *set_to == deadline {
+            return;
+        }
+        *timer = None;
     }
 }
 

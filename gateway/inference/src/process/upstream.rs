@@ -147,7 +147,8 @@ impl RequestContext {
         let result = tokio::select! {
             biased;
             result = self.call_servers(&servers, raw, form, &lead) => result,
-            () = abandoned.cancelled() => return self.inner.recorder.cancelled(),
+            // A private relay runs in its reader's task, and is dropped with it.
+            () = abandoned.cancelled(), if form == Form::Text || !lead.is_private() => return self.inner.recorder.cancelled(),
         };
         match result {
             Ok((

@@ -154,10 +154,11 @@ impl Target {
 
     async fn send_directly(&self, call: &Call) -> Result<Response, OutboundError> {
         let (inner, endpoint) = (&self.inner, &self.endpoint);
-        let stream = match endpoint.pool.take() {
+        let stream = match endpoint.pool.take(tokio::time::Instant::now()) {
             Some(stream) => stream,
             None => Box::pin(endpoint.connect(&inner.networks, inner.timeout))
                 .await
+                .inspect_err(|_| endpoint.pool.connect_failed())
                 .map_err(|error| self.direct_error(&error, false))?,
         };
         let head = endpoint.head(

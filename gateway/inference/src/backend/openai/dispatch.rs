@@ -1,7 +1,7 @@
 //! Chooses the servers that one request is tried on, until a response begins.
 //!
-//! A request that waits on a silent server is also sent to a healthy one, and the first token wins, because a server that hangs cannot be
-//! told from one that is slow. Silence or an error status counts against a server only once another has served the request.
+//! A request that waits on a silent server is also sent to a healthy one, and the first token wins, because a server that hangs looks
+//! like one that is slow. Silence or an error status counts against a server only once another has served the request.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,6 +9,7 @@ use super::Form;
 use super::api::Api;
 use super::attempt::AttemptError;
 use super::object::{Object, json_text};
+use super::pattern::Pattern;
 use super::progress::{Progress, is_blank};
 use super::summary::{Fields, Summary};
 use super::wire::{Rejection, data_of, edit_data, event_end, object};
@@ -70,6 +71,8 @@ pub(super) struct EventReader {
     pub(super) held: Vec<u8>,
     pub(super) summary: Summary,
     events: u64,
+    /// The last event, if it was a token that is only counted and passed on.
+    pattern: Option<Pattern>,
     pub(super) is_done: bool,
     pub(super) is_failed: bool,
 }
@@ -87,6 +90,7 @@ impl EventReader {
             held: Vec::new(),
             summary: Summary::default(),
             events: 0,
+            pattern: None,
             is_done: false,
             is_failed: false,
         }
@@ -174,6 +178,12 @@ impl EventReader {
     }
 
     fn event(&mut self, event: &[u8], progress: &mut Progress) -> Result<(), AttemptError> {
+        if self.pattern.as_ref().is_some_and(|it| it.matches(event)) {
+            self.tokens += 1;
+            self.pass(event);
+            return Ok(());
+        }
+        self.pattern = None;
         let Some(data) = data_of(event).filter(|data| !data.is_empty()) else {
             // A comment.
             self.pass(event);
@@ -259,11 +269,16 @@ impl EventReader {
                 .continued_id()
                 .map(|id: &Value| ("id", json_text(id))),
         );
-        let mut event = Cow::Borrowed(event);
+        let (mut event, is_finish) = (
+            Cow::Borrowed(event),
+            fields.finish_reasons().next().is_some(),
+        );
         if !edits.is_empty() {
             event = edit_data(&event, |it| it.edited(&edits)).into();
+        } else if fields.has_choices() && !is_finish && !progress.is_tracking() {
+            self.pattern = Pattern::of(&event);
         }
-        match !wants_usage && fields.finish_reasons().next().is_some() {
+        match !wants_usage && is_finish {
             true => self.hold(&event),
             false => self.pass(&event),
         }

@@ -13,6 +13,7 @@ mod health;
 mod listing;
 mod manage;
 mod object;
+mod pattern;
 mod peers;
 mod prefix;
 mod progress;
