@@ -32,6 +32,10 @@ def stream(*deltas, reason="stop"):
     return [*map(chunk, deltas), chunk({}, reason), chunk({}) | {"choices": [], "usage": USAGE}, "[DONE]"]
 
 
+def compact(event):
+    return json.dumps(event, separators=(",", ":"))
+
+
 class ModelServer(ThreadingHTTPServer):
     """Responds with the next of `replies`: a `Reply`, or an iterable of events. The last one repeats. `card` has fields of each model."""
 
@@ -71,9 +75,12 @@ class Handler(BaseHTTPRequestHandler):
             {"content-type": "application/json"} | reply.headers if is_json else {"content-type": "text/event-stream"}
         ).items():
             self.send_header(name, value)
+        if is_json:
+            body = json.dumps(reply.body).encode()
+            self.send_header("content-length", len(body))
         self.end_headers()
         if is_json:
-            self.wfile.write(json.dumps(reply.body).encode())
+            self.wfile.write(body)
             return
         for event in reply:
-            self.wfile.write(f"data: {event if isinstance(event, str) else json.dumps(event)}\n\n".encode())
+            self.wfile.write(f"data: {event if isinstance(event, str) else compact(event)}\n\n".encode())

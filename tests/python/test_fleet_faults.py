@@ -12,7 +12,7 @@ import pytest
 from fleet import admin, client_of, document, route, send, server_of, settings
 from harness import testbed
 from harness.testbed import wait_until
-from model_server import SNAPSHOT, Reply, chunk, stream, whole
+from model_server import SNAPSHOT, Reply, chunk, compact, stream, whole
 
 ERROR = Reply({"error": {"message": "the engine is dead"}}, 500)
 
@@ -86,7 +86,7 @@ def test_a_server_that_hangs_after_its_first_event_loses_the_request_to_another(
         admin(node, "PUT", "b", {"draining": False})
         status, text = response.result()
         hung.released.set()
-    assert (status, text.count(json.dumps(first)), text.count('"ok"')) == (200, 1, 1)
+    assert (status, text.count(compact(first)), text.count('"ok"')) == (200, 1, 1)
 
 
 def test_servers_with_tls_relay_streams_and_fail_over(binary, serve, tmp_path, monkeypatch):

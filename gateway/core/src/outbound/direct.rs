@@ -34,19 +34,30 @@ const HEADERS_MAX: usize = 100;
 pub(super) struct Pool {
     /// Each with the time since when it is idle.
     idle: Mutex<Vec<(TcpStream, Instant)>>,
-    /// When a request was last made to connect; `None` if that failed.
+    /// When it was last checked that the server listens; `None` if it did not.
     checked: Mutex<Option<Instant>>,
 }
 
 impl Pool {
-    /// The connection that was used last, unless the server has closed it, or it is time to check that the server still listens.
-    pub(super) fn take(&self, now: Instant) -> Option<TcpStream> {
-        let mut checked = self.checked.lock();
-        if checked.is_none_or(|it| now - it >= CHECK_INTERVAL) {
-            *checked = Some(now);
-            return None;
+    /// An idle connection, or a new one in its place if it is time to check that the server still listens.
+    pub(super) async fn take(&self, now: Instant) -> Option<TcpStream> {
+        let stream = self.last_used(now)?;
+        match &mut *self.checked.lock() {
+            Some(checked) if now - *checked < CHECK_INTERVAL => return Some(stream),
+            checked => *checked = Some(now),
         }
-        drop(checked);
+        match Box::pin(connect(&[stream.peer_addr().ok()?], CHECK_INTERVAL)).await {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                self.idle.lock().clear();
+                *self.checked.lock() = None;
+                None
+            }
+            new => Some(new.unwrap_or(stream)),
+        }
+    }
+
+    /// The connection that was used last, unless the server has closed it.
+    fn last_used(&self, now: Instant) -> Option<TcpStream> {
         loop {
             let (stream, since) = self.idle.lock().pop()?;
             let is_open = stream
@@ -63,11 +74,6 @@ impl Pool {
         if idle.len() < IDLE_MAX {
             idle.push((stream, Instant::now()));
         }
-    }
-
-    /// Makes the next request connect too.
-    pub(super) fn connect_failed(&self) {
-        *self.checked.lock() = None;
     }
 
     pub(super) fn close_expired(&self) {
@@ -112,11 +118,17 @@ pub(super) async fn exchange(
     head: &[u8],
     body: &[u8],
 ) -> io::Result<(StatusCode, HeaderMap, Body)> {
-    // A server may refuse a request and close the connection before it has read it all.
-    let is_sent = stream
-        .write_all_buf(&mut Buf::chain(head, body))
-        .await
-        .is_ok();
+    // A server may refuse a request before it has read it all, and then close the connection or stop reading.
+    let ((mut reading, mut writing), mut request) = (stream.split(), Buf::chain(head, body));
+    let is_refused = async {
+        let mut start = [0; "HTTP/1.1 4".len()];
+        reading.peek(&mut start).await.is_ok() && matches!(start, [.., b'4' | b'5'])
+    };
+    let is_sent = tokio::select! {
+        biased;
+        sent = writing.write_all_buf(&mut request) => sent.is_ok(),
+        true = is_refused => false,
+    };
     let (buffer, read_bytes) = (BytesMut::new(), READ_BYTES.0);
     let mut body = Body {
         stream: Some(stream),
@@ -313,20 +325,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_idle_connection_is_used_only_while_the_server_is_known_to_listen() {
-        let (listener, pool) = (
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-            Pool::default(),
-        );
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
-        pool.put(stream.unwrap());
-        let start = Instant::now();
-        for now in [start, start + CHECK_INTERVAL] {
-            assert!(pool.take(now).is_none());
-            pool.connect_failed();
-            assert!(pool.take(now).is_none());
-            pool.put(pool.take(now).unwrap());
+    async fn idle_connections_are_given_up_when_the_server_stops_listening() {
+        // No other test listens on this address, so none can take the port.
+        let listener = TcpListener::bind("127.0.46.1:0").await.unwrap();
+        let (pool, mut accepted) = (Pool::default(), Vec::new());
+        for _ in 0..4 {
+            let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+            pool.put(stream.unwrap());
+            accepted.push(listener.accept().await.unwrap());
         }
+        let start = Instant::now();
+        assert!(pool.take(start).await.is_some());
+        drop(listener);
+        assert!(pool.take(start).await.is_some());
+        assert!(pool.take(start + CHECK_INTERVAL).await.is_none());
+        assert!(pool.idle.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_refusal_is_read_although_the_server_does_not_take_the_request() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let (mut server, _) = listener.accept().await.unwrap();
+        server.write_all(b"HTTP/1.1 413 No\r\n\r\n").await.unwrap();
+        let (pool, body) = (Arc::default(), vec![0; 64 << 20]);
+        let (status, _, body) = exchange(stream.unwrap(), &pool, b"a", &body).await.unwrap();
+        assert!(status == 413 && body.pool.is_none());
     }
 
     /// The body of a response after which the server closes, and whether the connection was pooled.

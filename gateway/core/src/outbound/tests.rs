@@ -255,6 +255,38 @@ async fn short_deadlines_do_not_open_the_circuit() {
 }
 
 #[tokio::test]
+async fn a_relayed_call_that_meets_a_closing_connection_is_sent_again() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (closing, mut closed) = tokio::sync::mpsc::channel(1);
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            let _read = socket.read(&mut [0; 1_024]).await;
+            let _sent = socket.write_all(b"HTTP/1.1 204 None\r\n\r\n").await;
+            if let Ok(1..) = socket.read(&mut [0; 1_024]).await {
+                closing.send(()).await.unwrap();
+            }
+        }
+    });
+    let clock = Clock::machine();
+    let target = target(&settings(&url.parse().unwrap()), &clock);
+    // On a busy machine, one attempt may be too late to count.
+    let is_served = async {
+        loop {
+            let reply = target.call_once(&get("/", &clock).relayed()).await;
+            let is_closed = closed.try_recv().is_ok();
+            if let Ok(reply) = reply
+                && reply.whole().await.is_ok()
+                && is_closed
+            {
+                return;
+            }
+        }
+    };
+    tokio::time::timeout(WITHIN, is_served).await.unwrap();
+}
+
+#[tokio::test]
 async fn truncated_response_is_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

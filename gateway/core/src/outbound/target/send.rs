@@ -1,11 +1,13 @@
 //! Sends a call to a target, within its limits, and records the outcome.
 
 use std::error::Error as _;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode, header};
+use tokio::time::Instant;
 use ultrakv_actors::clock::Deadline;
 use url::Url;
 
@@ -24,6 +26,8 @@ const TIMEOUT_SHARE_DIVISOR: u32 = 2;
 const BACKOFF_MS_MIN: u64 = 50;
 /// The longest backoff between retries. Longer outages are left to the circuit breaker.
 const BACKOFF_MS_MAX: u64 = 2_000;
+/// An idle connection that ends this soon after a request was being closed already, so the request is sent again on a new one.
+const CLOSED_WITHIN: Duration = Duration::from_millis(250);
 
 /// A response that has begun.
 type Response = (StatusCode, HeaderMap, Source);
@@ -154,20 +158,31 @@ impl Target {
 
     async fn send_directly(&self, call: &Call) -> Result<Response, OutboundError> {
         let (inner, endpoint) = (&self.inner, &self.endpoint);
-        let stream = match endpoint.pool.take(tokio::time::Instant::now()) {
-            Some(stream) => stream,
-            None => Box::pin(endpoint.connect(&inner.networks, inner.timeout))
-                .await
-                .inspect_err(|_| endpoint.pool.connect_failed())
-                .map_err(|error| self.direct_error(&error, false))?,
+        let (headers, pool) = (self.headers_of(call), &endpoint.pool);
+        let head = endpoint.head(&call.method, &call.path, &headers, call.body.len());
+        let connect = || Box::pin(endpoint.connect(&inner.networks, inner.timeout));
+        let exchange = |stream| direct::exchange(stream, pool, &head, &call.body);
+        let began = Instant::now();
+        let (stream, is_reused) = match pool.take(began).await {
+            Some(stream) => (stream, true),
+            None => (
+                connect()
+                    .await
+                    .map_err(|error| self.direct_error(&error, false))?,
+                false,
+            ),
         };
-        let head = endpoint.head(
-            &call.method,
-            &call.path,
-            &self.headers_of(call),
-            call.body.len(),
-        );
-        let response = direct::exchange(stream, &endpoint.pool, &head, &call.body).await;
+        let mut response = exchange(stream).await;
+        // If the server cannot be reached now, the first error stands: this request may have ended it.
+        if is_reused
+            && response
+                .as_ref()
+                .is_err_and(|it| it.kind() != ErrorKind::InvalidData)
+            && began.elapsed() < CLOSED_WITHIN
+            && let Ok(stream) = connect().await
+        {
+            response = Box::pin(exchange(stream)).await;
+        }
         let (status, headers, body) = response.map_err(|error| self.direct_error(&error, true))?;
         Ok((status, headers, Source::Direct(body)))
     }
