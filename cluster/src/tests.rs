@@ -388,8 +388,14 @@ impl Fixture {
 
     async fn entry_get(&self, key: &[u8]) -> Option<Bytes> {
         let domain = self.cluster.domain("a", None).unwrap();
-        let found = self.cluster.entry_get(&domain, key, self.deadline()).await;
-        found.unwrap().map(|found| found.value)
+        // A request waits only a few seconds for its slot, and a restarted shard claims thousands.
+        let deadline = self.deadline();
+        loop {
+            match self.cluster.entry_get(&domain, key, deadline).await {
+                Err(EntryError::Unavailable) if !deadline.passed(self.cluster.clock().now()) => {}
+                found => return found.unwrap().map(|found| found.value),
+            }
+        }
     }
 }
 

@@ -25,8 +25,8 @@ use ultrakv_actors::{
 use ultrakv_cache::{EntryBox, Now};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, Replica, SlotResponse,
-    SlotTarget, World, is_giving_up, urgency,
+    CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, ProposalReason, Replica,
+    SlotResponse, SlotTarget, World, is_giving_up, urgency,
 };
 use ultrakv_wire::Incarnation;
 
@@ -286,6 +286,9 @@ impl EntryShard {
                 let state = self.shared.slot_states.get(slot);
                 let is_leaving = state.is_some_and(|state| is_giving_up(&state.wish, self.me.node));
                 let haste = urgency(proposal.why, is_leaving, self.pace.is_busy(world.now));
+                if matches!(proposal.why, ProposalReason::Remove(_)) {
+                    self.moves.degraded.insert(slot);
+                }
                 let label = label(proposal.why);
                 let proposer = &self.shared.links.proposer;
                 if proposer.propose_slot(slot, proposal, haste) {

@@ -25,7 +25,7 @@ const EMPTY_STEPS_MAX: usize = 256;
 /// little, plus the writes that arrive meanwhile.
 const JOINING_MAX: usize = 128;
 
-/// The limit on a node's empty slots that wait for their move to be committed, since they serve nothing meanwhile.
+/// A node moves no further empty slot while this many of its slots wait for Raft or for another replica.
 const EMPTY_MOVES_MAX: usize = 1_024;
 
 /// The interval at which joining replicas are ticked while owners defer half of them. They are ticked together, or each would wake
@@ -49,9 +49,11 @@ struct CopyBackoff {
 pub(super) struct Moves {
     /// Slots that this shard owns and that do not match the plan.
     pub(super) moving: BTreeSet<u16>,
-    /// The moving slots that were not checked for entries yet, and those that had none and wait for Raft.
+    /// The moving slots that were not checked for entries yet.
     unchecked: BTreeSet<u16>,
-    empty: Vec<u16>,
+    /// Slots that have lost a silent follower. They are copied even if empty, at the pace of the joining node: starting them again at
+    /// once would keep up the overload that silenced it.
+    pub(super) degraded: BTreeSet<u16>,
     /// Slots that are to be copied to this shard, and the one that started last.
     arriving: BTreeSet<u16>,
     begun: Option<u16>,
@@ -143,7 +145,11 @@ impl EntryShard {
     pub(super) fn classify_slot(&mut self, state: &SlotState) {
         let is_moving = is_moving(&state.ownership, &state.wish, self.me);
         mark(&mut self.moves.moving, state.slot, is_moving);
-        mark(&mut self.moves.unchecked, state.slot, is_moving);
+        if !is_moving {
+            self.moves.degraded.remove(&state.slot);
+        }
+        let may_skip_copy = is_moving && !self.moves.degraded.contains(&state.slot);
+        mark(&mut self.moves.unchecked, state.slot, may_skip_copy);
         let wanted = self.wanted(state);
         mark(
             &mut self.moves.arriving,
@@ -177,7 +183,10 @@ impl EntryShard {
     pub(super) fn move_if_empty(&mut self, slot: u16, world: &mut ExtensionContext<'_>) -> bool {
         self.apply_slot_update(slot, world);
         if !self.moves.unchecked.remove(&slot) || self.pace.is_busy(world.now) {
-            return false;
+            return self
+                .replicas
+                .get(slot)
+                .is_some_and(Replica::is_handing_over);
         }
         let view = self.shared.view.load();
         let planned = || view.slots().planned_replicas(slot, view.members());
@@ -195,7 +204,6 @@ impl EntryShard {
         let is_moved =
             replica.is_some_and(|it| it.move_if_empty(&mut store, world.now, &mut effects));
         if is_moved {
-            self.moves.empty.push(slot);
             self.needs_tick.insert(slot);
         }
         for effect in effects {
@@ -205,17 +213,9 @@ impl EntryShard {
     }
 
     fn move_empty_slots(&mut self, world: &mut ExtensionContext<'_>) {
-        let is_waiting = |slot: &u16| {
-            self.replicas
-                .get(*slot)
-                .is_some_and(Replica::is_handing_over)
-        };
-        self.moves.empty.retain(is_waiting);
         let limit = EMPTY_MOVES_MAX.div_ceil(self.shared.ports.len().max(1));
-        for _ in 0..limit
-            .saturating_sub(self.moves.empty.len())
-            .min(EMPTY_STEPS_MAX)
-        {
+        let waiting = self.needs_tick.len();
+        for _ in 0..limit.saturating_sub(waiting).min(EMPTY_STEPS_MAX) {
             let Some(slot) = self.moves.unchecked.first().copied() else {
                 break;
             };
