@@ -97,6 +97,10 @@ pub struct Services {
     limits: Arc<BTreeMap<String, ServiceLimits>>,
 }
 
+// As released. A panic leaves at worst a request half counted.
+impl std::panic::UnwindSafe for Services {}
+impl std::panic::RefUnwindSafe for Services {}
+
 /// The current incarnation of a service's actor, and its state.
 #[derive(Debug, Clone)]
 struct Registered {
