@@ -42,9 +42,8 @@ impl Pool {
     /// An idle connection, or a new one in its place if it is time to check that the server still listens.
     pub(super) async fn take(&self, now: Instant) -> Option<TcpStream> {
         let stream = self.last_used(now)?;
-        match &mut *self.checked.lock() {
-            Some(checked) if now - *checked < CHECK_INTERVAL => return Some(stream),
-            checked => *checked = Some(now),
+        if !self.take_check(now) {
+            return Some(stream);
         }
         match Box::pin(connect(&[stream.peer_addr().ok()?], CHECK_INTERVAL)).await {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -54,6 +53,16 @@ impl Pool {
             }
             new => Some(new.unwrap_or(stream)),
         }
+    }
+
+    /// Returns whether a check is due, which the caller must then make.
+    fn take_check(&self, now: Instant) -> bool {
+        let mut checked = self.checked.lock();
+        let is_due = checked.is_none_or(|it| now - it >= CHECK_INTERVAL);
+        if is_due {
+            *checked = Some(now);
+        }
+        is_due
     }
 
     /// The connection that was used last, unless the server has closed it.
