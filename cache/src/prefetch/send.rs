@@ -43,11 +43,11 @@ impl Prefetcher {
                 });
                 batch.push_back(planned);
             }
-            for name in order {
-                let mut batch = ready.remove(&name).unwrap_or_default();
+            for (arena, link) in order {
+                let mut batch = ready.remove(&(arena, link)).unwrap_or_default();
                 while !batch.is_empty() {
                     let fetch = batch.drain(..batch.len().min(FETCH_BLOCKS_MAX)).collect();
-                    self.send(source, name, fetch, now, effects);
+                    self.send(source, arena, link, fetch, now, effects);
                 }
             }
         }
@@ -70,7 +70,8 @@ impl Prefetcher {
     fn send(
         &mut self,
         source: Source,
-        (arena, link): (ArenaId, LinkId),
+        arena: ArenaId,
+        link: LinkId,
         fetch: Vec<Planned>,
         now: Now,
         effects: &mut Vec<PrefetchEffect>,

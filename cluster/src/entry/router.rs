@@ -269,9 +269,15 @@ impl EntryRouter {
                 "compare the versions of both nodes",
             )
         })?;
-        let is_read = request.0.op == Op::Get;
+        let (request, ack) = request;
+        let is_read = request.op == Op::Get;
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
-        let response = match self.inner.shared.submit_one(slot, request, deadline).await {
+        let response = match self
+            .inner
+            .shared
+            .submit_one(slot, request, ack, deadline)
+            .await
+        {
             Ok(response) => response,
             Err(SubmitError::Unsent(RequestError::Busy)) => {
                 let message = RequestError::Busy.to_string();
@@ -408,7 +414,8 @@ impl Inner {
         tracing::debug!(target: ROUTE, slot, owner = node, "sending the request to the slot's owner");
         match owner {
             Some(owner) if owner.node == self.me => {
-                self.attempt_local(slot, request, deadline).await
+                let (request, ack) = request;
+                self.attempt_local(slot, request, ack, deadline).await
             }
             Some(owner) => self.attempt_remote(slot, owner, &request, deadline).await,
             None => Attempt::Retry(Cause::Unserved),
@@ -418,10 +425,11 @@ impl Inner {
     async fn attempt_local(
         &self,
         slot: u16,
-        request: (Request, EntryAck),
+        request: Request,
+        ack: EntryAck,
         deadline: Deadline,
     ) -> Attempt {
-        match self.shared.submit_one(slot, request, deadline).await {
+        match self.shared.submit_one(slot, request, ack, deadline).await {
             Ok(response) => Attempt::Responded(response),
             Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Retry(Cause::Unserved),
             Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),

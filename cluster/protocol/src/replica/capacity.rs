@@ -68,14 +68,7 @@ impl Replica {
                     peer.outstanding_since = now;
                 }
                 peer.is_probed = true;
-                append(
-                    (to, peer),
-                    epoch,
-                    committed,
-                    std::iter::empty(),
-                    now,
-                    effects,
-                );
+                append(to, peer, epoch, committed, std::iter::empty(), now, effects);
             }
         }
         have_capacity

@@ -387,8 +387,8 @@ impl Replica {
         let owner = &mut **owner;
         let joiners = owner.joiners.iter_mut();
         let joiners = joiners.map(|(to, joiner)| (to, &mut joiner.peer));
-        for peer in owner.peers.iter_mut().chain(joiners) {
-            append(peer, epoch, committed, std::iter::empty(), now, effects);
+        for (to, peer) in owner.peers.iter_mut().chain(joiners) {
+            append(to, peer, epoch, committed, std::iter::empty(), now, effects);
         }
     }
 

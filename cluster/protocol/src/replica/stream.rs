@@ -44,14 +44,7 @@ impl Replica {
         };
         for (to, peer) in &mut owner.peers {
             if peer.is_synced && peer.committed < committed {
-                append(
-                    (to, peer),
-                    epoch,
-                    committed,
-                    std::iter::empty(),
-                    now,
-                    effects,
-                );
+                append(to, peer, epoch, committed, std::iter::empty(), now, effects);
             }
         }
     }
@@ -170,14 +163,14 @@ impl Replica {
         for (to, peer) in peers.iter_mut() {
             if peer.is_synced && peer.sent < last {
                 let writes = self.list.above(peer.sent);
-                append((to, peer), epoch, committed, writes, now, effects);
+                append(to, peer, epoch, committed, writes, now, effects);
             }
         }
         for (to, joiner) in joiners.iter_mut() {
             let peer = &mut joiner.peer;
             if peer.sent < last {
                 let writes = writes_above(recent, &self.list, peer.sent);
-                append((to, peer), epoch, committed, writes, now, effects);
+                append(to, peer, epoch, committed, writes, now, effects);
             }
         }
     }
@@ -290,7 +283,7 @@ impl Replica {
         for (to, peer) in peers.iter_mut().filter(|(_, peer)| peer.is_synced) {
             if is_due(peer) {
                 let writes = self.list.above(peer.acked);
-                append((to, peer), epoch, committed, writes, now, effects);
+                append(to, peer, epoch, committed, writes, now, effects);
                 peer.record_resend(now);
             }
         }
@@ -308,7 +301,7 @@ impl Replica {
             if has_gap {
                 left_behind.push((*to, joiner.request_id));
             } else {
-                append((to, peer), epoch, committed, writes, now, effects);
+                append(to, peer, epoch, committed, writes, now, effects);
                 peer.record_resend(now);
             }
         }
@@ -433,7 +426,8 @@ fn without_unwanted(
 
 /// Sends as many writes as fit one message.
 pub(super) fn append<'a>(
-    (to, peer): (&Incarnation, &mut Peer),
+    to: &Incarnation,
+    peer: &mut Peer,
     epoch: Epoch,
     committed: Seq,
     writes: impl Iterator<Item = &'a Prepared>,

@@ -241,8 +241,8 @@ impl EntryShard {
         self.logging.handle(
             &self.shared,
             &self.live_members.retired,
-            replica,
-            (slot, event),
+            disk::SlotReplica { slot, replica },
+            event,
             &mut replica_world,
             &mut effects,
         );

@@ -230,7 +230,8 @@ impl Request {
         caller: &Caller,
         version: u32,
         kind: Kind,
-        (prefix, mut chain): (Prefix, Chain<'a>),
+        prefix: Prefix,
+        mut chain: Chain<'a>,
         admitted: Admitted,
     ) -> Result<(Self, Vec<&'a [u8]>), Problem> {
         let (state, options) = (&shared.state, Options::parse(chain.options, version, kind)?);

@@ -119,9 +119,16 @@ impl Session {
             .gate
             .charge(&shared.gate.account(caller.clone()))
             .await?;
-        let parsed = Chain::parse_version(self.version, kind, &body).map_err(malformed)?;
-        let (request, unresolved) =
-            Request::resolve(&shared, &caller, self.version, kind, parsed, admitted)?;
+        let (prefix, chain) = Chain::parse_version(self.version, kind, &body).map_err(malformed)?;
+        let (request, unresolved) = Request::resolve(
+            &shared,
+            &caller,
+            self.version,
+            kind,
+            prefix,
+            chain,
+            admitted,
+        )?;
         match kind {
             Kind::Load => self.load(&request).await,
             Kind::Store => self.store(&request).await,

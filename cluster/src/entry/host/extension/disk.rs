@@ -65,17 +65,24 @@ impl Log for ShardLog<'_> {
     }
 }
 
+/// This shard's replica of a slot.
+pub(super) struct SlotReplica<'a> {
+    pub(super) slot: u16,
+    pub(super) replica: &'a mut Replica,
+}
+
 impl Logging {
     /// Hands an event to a replica, with the node's log if it has one.
     pub(super) fn handle(
         &mut self,
         shared: &Shared,
         retired: &BTreeSet<DomainTag>,
-        replica: &mut Replica,
-        (slot, event): (u16, Event),
+        target: SlotReplica<'_>,
+        event: Event,
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
     ) {
+        let SlotReplica { slot, replica } = target;
         let Some(log) = shared.log.get() else {
             replica.handle(event, world, effects);
             return;

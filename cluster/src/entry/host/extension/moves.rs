@@ -51,8 +51,8 @@ pub(super) struct Moves {
     pub(super) moving: BTreeSet<u16>,
     /// The moving slots that were not checked for entries yet.
     unchecked: BTreeSet<u16>,
-    /// Slots that have lost a silent follower. They are copied even if empty, at the pace of the joining node: starting them again at
-    /// once would keep up the overload that silenced it.
+    /// Slots that have lost a replica. They are copied even if empty, at the pace of the joining node: if an overload silenced
+    /// the replica, starting them again at once would keep it up.
     pub(super) degraded: BTreeSet<u16>,
     /// Slots that are to be copied to this shard, and the one that started last.
     arriving: BTreeSet<u16>,

@@ -70,7 +70,8 @@ impl Shared {
     pub(in crate::entry) async fn submit_one(
         &self,
         slot: u16,
-        (request, ack): (Request, EntryAck),
+        request: Request,
+        ack: EntryAck,
         deadline: Deadline,
     ) -> Result<SlotResponse, SubmitError> {
         let mut result = Err(SubmitError::Unsent(RequestError::Stopped));
