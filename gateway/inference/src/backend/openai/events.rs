@@ -289,13 +289,10 @@ impl EventReader {
     /// server would have put them.
     fn drop_usage(&mut self, data: &[u8]) {
         let usage = Object::parse_prefix(Bytes::copy_from_slice(data));
-        let moved = ["system_fingerprint", "timings"].map(|name| Some((name, usage.raw(name)?)));
-        let moved = moved.into_iter().flatten();
-        let edits: Vec<_> = moved
-            .map(|(name, it)| (name, Some(usage.text().slice_ref(it))))
-            .collect();
-        if !edits.is_empty() {
-            self.held = edit_data(&self.held, |it| it.edited(&edits));
+        for name in ["system_fingerprint", "timings"] {
+            if usage.raw(name).is_some() {
+                self.held = edit_data(&self.held, |it| it.with_field_of(&usage, name));
+            }
         }
         self.pass(&[]);
     }

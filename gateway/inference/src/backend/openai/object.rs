@@ -129,6 +129,22 @@ impl Object {
         text.into()
     }
 
+    /// The text with a field of `source`. A new field follows the last one that precedes it there, so the order is that of `source`.
+    pub(crate) fn with_field_of(&self, source: &Self, name: &str) -> Bytes {
+        let own = |name: &str| self.fields().find(|(known, _)| *known == name);
+        let value = source.raw(name).unwrap_or(b"null");
+        let earlier = source.fields().take_while(|(known, _)| *known != name);
+        let previous = earlier.filter_map(|(known, _)| own(known)).last();
+        let (edited, text) = match previous.filter(|_| own(name).is_none()) {
+            Some((previous, text)) => (
+                previous,
+                [text, b",\"", name.as_bytes(), b"\":", value].concat(),
+            ),
+            None => (name, value.to_vec()),
+        };
+        self.edited(&[(edited, Some(text.into()))])
+    }
+
     /// Applies these changes.
     pub(crate) fn edit(&mut self, edits: &[Edit<'_>]) {
         *self = Self::parse_prefix(self.edited(edits));
@@ -186,6 +202,20 @@ mod tests {
             r#"{"id":"b","output":[1,"#
         );
         assert!(Object::parse(r#"{"a":1,"\u0061":2}"#.into()).is_err());
+    }
+
+    #[test]
+    fn a_copied_field_keeps_its_order() {
+        let source = Object::parse(r#"{"a":1,"b":2,"c":3}"#.into()).unwrap();
+        for (before, after) in [
+            (r#"{"a":0,"z":0}"#, r#"{"a":0,"c":3,"z":0}"#),
+            (r#"{"b":null,"z":0}"#, r#"{"b":null,"c":3,"z":0}"#),
+            (r#"{"c":null,"a":0}"#, r#"{"c":3,"a":0}"#),
+            (r#"{"z":0}"#, r#"{"z":0,"c":3}"#),
+        ] {
+            let object = Object::parse(before.into()).unwrap();
+            assert_eq!(object.with_field_of(&source, "c"), after);
+        }
     }
 
     proptest! {
