@@ -199,7 +199,19 @@ impl Engine {
         messages: &[ChatMessage],
         options: &ChatOptions,
     ) -> Result<String, ChatError> {
-        self.shared.text.render_chat(messages, options)
+        self.shared.text.render_chat(messages, options, true)
+    }
+
+    /// As [`Self::render_chat`], with the template variable `enable_thinking` set to false.
+    ///
+    /// # Errors
+    /// As [`Self::render_chat`].
+    pub fn render_chat_without_thinking(
+        &self,
+        messages: &[ChatMessage],
+        options: &ChatOptions,
+    ) -> Result<String, ChatError> {
+        self.shared.text.render_chat(messages, options, false)
     }
 
     /// Starts a generation for a prompt. Computes nothing yet.

@@ -28,6 +28,7 @@
 
 mod config;
 mod decoder;
+mod encoder;
 mod engine;
 pub mod files;
 mod generation;
@@ -40,6 +41,7 @@ mod sampling;
 mod tests;
 mod text;
 
+pub use encoder::Encoder;
 pub use engine::Engine;
 pub use generation::{
     BeginError, ComputeError, Finish, Generation, PrefillStep, ReadTokens, RestoreError,

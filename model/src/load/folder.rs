@@ -48,7 +48,7 @@ fn has_revised_windows(config: &DecoderConfig, json: &Value) -> bool {
 }
 
 /// Returns the folder's name or, for a hub cache path `models--ORG--NAME/snapshots/COMMIT`, the model's name on the hub.
-fn name_of(folder: &Path) -> Option<String> {
+pub(crate) fn name_of(folder: &Path) -> Option<String> {
     let own = |folder: &Path| Some(folder.file_name()?.to_string_lossy().into_owned());
     let of_hub = || {
         let snapshots = folder

@@ -9,10 +9,10 @@ mod safetensors;
 pub use builtin::BUILT_IN_CONFIG;
 pub(crate) use builtin::{built_in_decoder, load_built_in};
 pub use error::LoadError;
-pub(crate) use folder::load_folder;
+pub(crate) use folder::{load_folder, name_of};
 pub use reference::ReferenceConfig;
 pub(crate) use reference::load_reference;
-pub(crate) use safetensors::read_index;
+pub(crate) use safetensors::{Shards, read_index};
 
 use std::sync::OnceLock;
 

@@ -150,6 +150,7 @@ impl Chat {
         &self,
         messages: &[ChatMessage],
         options: &ChatOptions,
+        may_think: bool,
     ) -> Result<String, ChatError> {
         if messages.is_empty() {
             return Err(ChatError::Empty);
@@ -180,6 +181,9 @@ impl Chat {
                     "add_generation_prompt",
                     Value::from(options.add_generation_prompt),
                 );
+                if !may_think {
+                    context.insert("enable_thinking", Value::from(false));
+                }
                 if let Some(now) = options.now_unix_s {
                     let format = move |format: &str| strftime(now, format);
                     context.insert("strftime_now", Value::from_function(format));
@@ -298,7 +302,9 @@ mod tests {
             message("system", " Be <brief>. "),
             message("user", "Hi \"you\""),
         ];
-        read(&folder(template)).unwrap().render(&messages, options)
+        read(&folder(template))
+            .unwrap()
+            .render(&messages, options, true)
     }
 
     #[test]
@@ -371,7 +377,7 @@ mod tests {
             Err(ChatError::Failed { .. })
         ));
         assert!(matches!(
-            Chat::Plain.render(&[], &options),
+            Chat::Plain.render(&[], &options, true),
             Err(ChatError::Empty)
         ));
         assert!(matches!(
@@ -390,7 +396,7 @@ mod tests {
             name: None,
         };
         assert!(matches!(
-            chat.render(&[message], &ChatOptions::default()),
+            chat.render(&[message], &ChatOptions::default(), true),
             Err(ChatError::NoTemplate)
         ));
     }

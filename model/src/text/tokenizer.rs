@@ -163,8 +163,9 @@ impl Text {
         &self,
         messages: &[ChatMessage],
         options: &ChatOptions,
+        may_think: bool,
     ) -> Result<String, ChatError> {
-        self.chat.render(messages, options)
+        self.chat.render(messages, options, may_think)
     }
 
     /// Returns whether the chat template writes its own special tokens.

@@ -1,0 +1,286 @@
+//! A BERT sentence encoder: turns a short text into a vector that stands for its meaning.
+//!
+//! The vector is the mean of the last layer's rows, as in the MiniLM models of Sentence Transformers.
+//!
+//! # Source
+//! J. Devlin et al., *BERT* (2018); N. Reimers and I. Gurevych, *Sentence-BERT* (2019).
+
+use std::path::Path;
+
+use serde::Deserialize;
+
+use crate::config::read_json;
+use crate::decoder::WeightSource;
+use crate::files;
+use crate::kernel::PackedMatrix;
+use crate::kernel::math::{exp, exponentials};
+use crate::load::{LoadError, Shards, name_of};
+use crate::text::{Text, TokenizeError};
+
+/// The fields of `config.json`. Their narrow types keep every product of dimensions from overflowing.
+#[derive(Deserialize)]
+struct Config {
+    vocab_size: u32,
+    hidden_size: u16,
+    intermediate_size: u16,
+    num_hidden_layers: u8,
+    num_attention_heads: u8,
+    max_position_embeddings: u16,
+    type_vocab_size: u8,
+    layer_norm_eps: f32,
+    hidden_act: String,
+    position_embedding_type: Option<String>,
+}
+
+/// A loaded sentence model.
+pub struct Encoder {
+    name: String,
+    text: Text,
+    width: usize,
+    head_size: usize,
+    words: Vec<f32>,
+    /// The embedding of each position, plus that of the first token type.
+    positions: Vec<f32>,
+    norm: Norm,
+    layers: Vec<Layer>,
+}
+
+struct Layer {
+    query: PackedMatrix,
+    key: PackedMatrix,
+    value: PackedMatrix,
+    attention_out: PackedMatrix,
+    attention_norm: Norm,
+    up: PackedMatrix,
+    down: PackedMatrix,
+    norm: Norm,
+}
+
+/// A layer normalization.
+struct Norm {
+    scale: Vec<f32>,
+    bias: Vec<f32>,
+    epsilon: f32,
+}
+
+impl Config {
+    fn read(file: &Path) -> Result<Self, LoadError> {
+        let bad = |field, value: String, why: &str| LoadError::BadField {
+            file: file.to_owned(),
+            field,
+            value,
+            why: why.to_owned(),
+        };
+        let json: serde_json::Value = read_json(file)?;
+        let kind = json.get("model_type").cloned().unwrap_or_default();
+        if kind != "bert" {
+            let why = "an embedding model must be a BERT model";
+            return Err(bad("model_type", kind.to_string(), why));
+        }
+        let config: Self = read_json(file)?;
+        let (width, heads) = (config.hidden_size, config.num_attention_heads.into());
+        let sizes = [
+            width,
+            config.intermediate_size,
+            config.type_vocab_size.into(),
+        ];
+        if sizes.contains(&0) || !width.is_multiple_of(heads) || config.max_position_embeddings == 0
+        {
+            let why = "the heads must divide it, and no size may be zero";
+            return Err(bad("hidden_size", width.to_string(), why));
+        }
+        if config.hidden_act != "gelu" {
+            return Err(bad(
+                "hidden_act",
+                config.hidden_act,
+                "only gelu is supported",
+            ));
+        }
+        match &config.position_embedding_type {
+            Some(kind) if kind != "absolute" => Err(bad(
+                "position_embedding_type",
+                kind.clone(),
+                "only absolute positions are supported",
+            )),
+            _ => Ok(config),
+        }
+    }
+}
+
+impl Encoder {
+    /// Checks that a `config.json` describes a supported model.
+    ///
+    /// # Errors
+    /// The [`LoadError`] that loading the whole folder would end with.
+    pub fn check_config(file: &Path) -> Result<(), LoadError> {
+        Config::read(file).map(drop)
+    }
+
+    /// Loads a model from a Hugging Face directory.
+    ///
+    /// # Errors
+    /// [`LoadError`] names the file, field or tensor that is wrong.
+    pub fn load(folder: &Path) -> Result<Self, LoadError> {
+        let config = Config::read(&folder.join(files::CONFIG))?;
+        let vocab = usize::try_from(config.vocab_size).unwrap_or(usize::MAX);
+        let (text, weights) = (Text::read(folder, vocab)?, Shards::read(folder)?);
+        let (width, inner) = (config.hidden_size.into(), config.intermediate_size.into());
+        let norm = |name: &str| {
+            Ok::<_, LoadError>(Norm {
+                scale: weights.tensor(&format!("{name}.LayerNorm.weight"), &[width])?,
+                bias: weights.tensor(&format!("{name}.LayerNorm.bias"), &[width])?,
+                epsilon: config.layer_norm_eps,
+            })
+        };
+        let layer = |index: u8| {
+            let name = |part: &str| format!("encoder.layer.{index}.{part}");
+            let matrix = |part: &str, outputs: usize, inputs: usize| {
+                let numbers = weights.tensor(&(name(part) + ".weight"), &[outputs, inputs])?;
+                let bias = weights.tensor(&(name(part) + ".bias"), &[outputs])?;
+                Ok::<_, LoadError>(PackedMatrix::pack(&[&numbers], inputs).with_bias(bias))
+            };
+            Ok(Layer {
+                query: matrix("attention.self.query", width, width)?,
+                key: matrix("attention.self.key", width, width)?,
+                value: matrix("attention.self.value", width, width)?,
+                attention_out: matrix("attention.output.dense", width, width)?,
+                attention_norm: norm(&name("attention.output"))?,
+                up: matrix("intermediate.dense", inner, width)?,
+                down: matrix("output.dense", width, inner)?,
+                norm: norm(&name("output"))?,
+            })
+        };
+        let table = |name: &str, rows: usize| {
+            weights.tensor(
+                &format!("embeddings.{name}_embeddings.weight"),
+                &[rows, width],
+            )
+        };
+        let mut positions = table("position", config.max_position_embeddings.into())?;
+        let types = table("token_type", config.type_vocab_size.into())?;
+        for row in positions.chunks_exact_mut(width) {
+            add(row, &types, 1.0);
+        }
+        let layers = (0..config.num_hidden_layers).map(layer);
+        Ok(Self {
+            name: name_of(folder).unwrap_or_default(),
+            text,
+            width,
+            head_size: width / usize::from(config.num_attention_heads),
+            words: table("word", vocab)?,
+            positions,
+            norm: norm("embeddings")?,
+            layers: layers.collect::<Result<_, LoadError>>()?,
+        })
+    }
+
+    /// The model's name on the hub, or that of its folder.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The vector of a text. One that is longer than the model's context is encoded in parts.
+    ///
+    /// # Errors
+    /// If the tokenizer fails.
+    pub fn embed(&self, text: &str) -> Result<Vec<f32>, TokenizeError> {
+        let (tokens, mut mean) = (self.text.encode(text, true)?, vec![0.0; self.width]);
+        for part in tokens.chunks(self.positions.len() / self.width) {
+            let mut rows = Vec::with_capacity(part.len() * self.width);
+            for token in part {
+                let index = usize::try_from(*token).unwrap_or(usize::MAX);
+                rows.extend(
+                    self.words
+                        .chunks_exact(self.width)
+                        .nth(index)
+                        .unwrap_or_default(),
+                );
+            }
+            self.norm.add_and_apply(&mut rows, &self.positions);
+            for layer in &self.layers {
+                let attended = layer.attention_out.multiply(&self.attend(layer, &rows));
+                layer.attention_norm.add_and_apply(&mut rows, &attended);
+                let mut inner = layer.up.multiply(&rows);
+                inner.iter_mut().for_each(|x| *x = gelu(*x));
+                layer
+                    .norm
+                    .add_and_apply(&mut rows, &layer.down.multiply(&inner));
+            }
+            for row in rows.chunks_exact(self.width) {
+                add(&mut mean, row, 1.0 / float(tokens.len()));
+            }
+        }
+        Ok(mean)
+    }
+
+    /// The attention of every row to every row.
+    fn attend(&self, layer: &Layer, rows: &[f32]) -> Vec<f32> {
+        let [queries, keys, values] =
+            [&layer.query, &layer.key, &layer.value].map(|matrix| matrix.multiply(rows));
+        let (size, scale) = (self.head_size, float(self.head_size).sqrt());
+        let (heads, mut out) = (self.width / size, vec![0.0; rows.len()]);
+        let pairs = queries.chunks_exact(size).zip(out.chunks_exact_mut(size));
+        for (head, (query, out)) in (0..heads).cycle().zip(pairs) {
+            let keys = keys.chunks_exact(size).skip(head).step_by(heads);
+            let score = |key: &[f32]| key.iter().zip(query).map(|(a, b)| a * b).sum::<f32>();
+            let mut weights = Vec::from_iter(keys.map(|key| score(key) / scale));
+            let sum = exponentials(&mut weights);
+            let values = values.chunks_exact(size).skip(head).step_by(heads);
+            for (value, weight) in values.zip(weights) {
+                add(out, value, weight / sum);
+            }
+        }
+        out
+    }
+}
+
+impl core::fmt::Debug for Encoder {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.debug_tuple("Encoder").field(&self.name).finish()
+    }
+}
+
+impl Norm {
+    /// Adds `other` to the rows, and normalizes each.
+    fn add_and_apply(&self, rows: &mut [f32], other: &[f32]) {
+        add(rows, other, 1.0);
+        for row in rows.chunks_exact_mut(self.scale.len()) {
+            let count = float(row.len());
+            let mean = row.iter().sum::<f32>() / count;
+            let variance = row.iter().map(|x| (x - mean).powi(2)).sum::<f32>() / count;
+            let deviation = (variance + self.epsilon).sqrt();
+            for ((x, scale), bias) in row.iter_mut().zip(&self.scale).zip(&self.bias) {
+                *x = (*x - mean) / deviation * scale + bias;
+            }
+        }
+    }
+}
+
+fn add(sums: &mut [f32], terms: &[f32], factor: f32) {
+    for (sum, term) in sums.iter_mut().zip(terms) {
+        *sum += term * factor;
+    }
+}
+
+/// `x` times the normal distribution's share below `x`.
+///
+/// # Source
+/// Abramowitz and Stegun, formula 7.1.26, for the error function; it is off by at most 1.5e-7.
+fn gelu(x: f32) -> f32 {
+    let z = x.abs() * core::f32::consts::FRAC_1_SQRT_2;
+    let t = 1.0 / (1.0 + 0.327_591_1 * z);
+    let terms = [
+        1.061_405_4,
+        -1.453_152,
+        1.421_413_8,
+        -0.284_496_72,
+        0.254_829_6,
+    ];
+    let tail = terms.iter().fold(0.0, |sum, term| (sum + term) * t) * exp(-z * z) / 2.0;
+    x * if x < 0.0 { tail } else { 1.0 - tail }
+}
+
+fn float(count: usize) -> f32 {
+    u16::try_from(count).unwrap_or(u16::MAX).into()
+}
