@@ -18,7 +18,7 @@ use serde::Serialize;
 
 pub use crate::analysis::OutputLanguage;
 pub use catalogue::{AGENTS, AREAS};
-pub use prompt::{AgentError, INPUT_CHARACTERS_MAX, Prompt, prompt};
+pub use prompt::{AgentError, INPUT_CHARACTERS_MAX, Prompt, prompt, prompt_in};
 
 #[doc(hidden)]
 #[deprecated = "use `OutputLanguage`"]

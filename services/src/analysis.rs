@@ -16,6 +16,7 @@
 //! ```
 
 mod copies;
+mod fingerprint;
 mod label;
 mod language;
 mod message;
@@ -25,15 +26,18 @@ mod prepared;
 mod quality;
 mod readability;
 mod report;
+mod restore;
 mod shingle;
 mod similarity;
 mod structure;
 mod syllable;
 mod text;
 mod vocabulary;
+mod wording;
 mod work;
 
 pub use copies::{Containment, containment};
+pub use fingerprint::{BANDS, Fingerprint};
 pub use label::named_label;
 pub use language::Language;
 pub(crate) use language::language_tag;
@@ -44,10 +48,12 @@ pub use readability::{Level, Readability};
 pub use report::{
     Analysis, Options, QualityReport, REPEATED_MAX, THRESHOLD_DEFAULT, analyze, quality,
 };
+pub use restore::restored;
 pub use shingle::{SHINGLE_WORDS_DEFAULT, SHINGLE_WORDS_MAX, Width};
 pub use similarity::{COMMON_WORDS_MAX, CommonWord, EXACT_SHINGLES_MAX, Similarity, similarity};
 pub use text::{AnalysisError, TEXT_CHARACTERS_MAX, TEXT_CHARACTERS_MIN, Text};
 pub(crate) use vocabulary::unaccented;
+pub use wording::{Comparison, Wording};
 pub use work::Work;
 
 #[doc(hidden)]

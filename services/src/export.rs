@@ -1,4 +1,4 @@
-//! Document export for Export IA: parses a source once into one model, renders it in eight formats, and scores it.
+//! Document export for Export IA: parses a source once into one model, renders it in ten formats, and scores it.
 //!
 //! ```
 //! use ultrakv_services::export::{Document, Format, SectionSource, Source, render};
@@ -18,19 +18,27 @@
 
 mod block;
 mod clean;
+mod direction;
 mod document;
 mod docx;
 mod error;
+mod file_format;
 mod html;
 mod loss;
 mod markdown;
 mod markup;
+mod package;
 mod parse;
 mod pdf;
+mod picture;
+mod pptx;
 mod rtf;
 mod score;
+mod slides;
 mod stamp;
 mod text;
+mod typeset;
+mod xlsx;
 mod xml;
 
 use serde::{Deserialize, Serialize};
@@ -41,6 +49,7 @@ pub use document::{
     SECTIONS_MAX, Section, SectionSource, Source, TITLE_CHARACTERS_MAX, VALUE_CHARACTERS_MAX,
 };
 pub use error::ExportError;
+pub use file_format::FileFormat;
 pub use loss::warnings;
 pub use pdf::PAGES_MAX;
 pub use score::{Fault, Scores, blocks, validate};
@@ -50,7 +59,7 @@ pub use stamp::Stamp;
 #[deprecated = "use `TextStyle`"]
 pub use self::TextStyle as Look;
 
-/// An output format.
+/// An output format of running text; [`FileFormat`] adds slides and sheets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
@@ -167,26 +176,7 @@ pub fn ascii_file_name(name: &str) -> String {
 /// # Errors
 /// [`ExportError::TooManyPages`] for PDF, [`ExportError::Writer`] where a writer fails.
 pub fn render(document: &Document, format: Format) -> Result<File, ExportError> {
-    let bytes = match format {
-        Format::Pdf => pdf::write(document)?,
-        Format::Docx => docx::write(document)?,
-        Format::Html => html::write(document),
-        Format::Markdown => markdown::write(document),
-        Format::Rtf => rtf::write(document),
-        Format::Txt => text::write(document),
-        Format::Json => {
-            serde_json::to_vec_pretty(document).map_err(|error| ExportError::Writer {
-                format: "json",
-                reason: error.to_string(),
-            })?
-        }
-        Format::Xml => xml::write(document),
-    };
-    Ok(File {
-        bytes,
-        name: file_name(&document.title, format),
-        media_type: format.media_type(),
-    })
+    FileFormat::Text(format).render(document)
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`analysis`] | a text's structure, redundancy, similarity and readability |
-//! | [`export`] | rendering a document in eight formats, and scoring it |
+//! | [`draft`] | the document in a model's output, its title and its language |
+//! | [`export`] | rendering a document in ten formats, and scoring it |
 //! | [`workflow`] | the state machine that schedules a workflow's steps |
 //! | [`agents`] | the agent catalogue, and the prompt for each capability |
 //!
@@ -17,5 +18,6 @@
 
 pub mod agents;
 pub mod analysis;
+pub mod draft;
 pub mod export;
 pub mod workflow;

@@ -107,7 +107,7 @@ pub struct Estimate {
 }
 
 /// Returns the hash constant of each position of a MinHash signature: consecutive outputs of splitmix64.
-fn constants(seed: u64) -> Vec<u64> {
+pub(super) fn constants(seed: u64) -> Vec<u64> {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
     (1..=SIGNATURE_LEN)
         .scan(seed, |state, _| {
@@ -117,7 +117,7 @@ fn constants(seed: u64) -> Vec<u64> {
         .collect()
 }
 
-const fn mix(mut value: u64) -> u64 {
+pub(super) const fn mix(mut value: u64) -> u64 {
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)

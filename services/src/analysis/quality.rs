@@ -12,6 +12,7 @@
 //!
 //! - to 79 (*good*) if readability is not measured;
 //! - to 59 (*fair*) if a text in Latin script has almost no stop words, or almost nothing else;
+//! - to 39 (*poor*) if it ends with a word such as "the";
 //! - linearly down to 0 as the share of words that look like random letters grows from 20 % to 50 %.
 //!
 //! The weights and limits are this project's own choice.

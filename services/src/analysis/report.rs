@@ -13,6 +13,10 @@ use super::similarity::{CommonWord, most_common};
 use super::text::{AnalysisError, Text};
 use super::vocabulary::Vocabulary;
 use super::work::{Work, share};
+use crate::draft::ends_with_open_word;
+
+/// The highest quality score of a text that was cut off.
+const CUT_OFF_MAX: f64 = 39.0;
 
 /// The maximum number of repeated passages in a report.
 pub const REPEATED_MAX: usize = 5;
@@ -177,7 +181,7 @@ pub fn quality(text: &Text, options: &Options) -> Result<QualityReport, Analysis
     let redundancy_score = shingles.redundancy();
     let readability = Readability::of(&prepared, &vocabulary, language, &mut work);
     let distinct = vocabulary.len();
-    let quality = Quality::of(
+    let mut quality = Quality::of(
         &prepared,
         distinct,
         stop_words(&prepared, &vocabulary, &mut work),
@@ -185,6 +189,9 @@ pub fn quality(text: &Text, options: &Options) -> Result<QualityReport, Analysis
         language,
         readability.as_ref(),
     );
+    if ends_with_open_word(text.composed()) {
+        quality.score = quality.score.min(CUT_OFF_MAX);
+    }
     let lix = lix(&prepared);
     let (sentence_words_mean, sentence_words_max) = sentence_lengths(&prepared);
     Ok(QualityReport {

@@ -75,9 +75,43 @@ pub struct Span {
     /// The text's style.
     #[serde(flatten)]
     pub look: TextStyle,
-    /// The link target: an `http`, `https` or `mailto` address.
+    /// The link target: an `http`, `https` or `mailto` address. A `data:` address makes the span a PNG or JPEG picture, which its
+    /// text describes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
+}
+
+impl Span {
+    pub(crate) fn of(text: impl Into<String>) -> Self {
+        Self {
+            text: text.into(),
+            ..Self::default()
+        }
+    }
+
+    /// The `data:` address of a picture.
+    pub(crate) fn picture(&self) -> Option<&str> {
+        self.link.as_deref().filter(|it| it.starts_with("data:"))
+    }
+
+    /// The target of a link.
+    pub(crate) fn target(&self) -> Option<&str> {
+        self.link.as_deref().filter(|_| self.picture().is_none())
+    }
+}
+
+impl Table {
+    /// The header and then the other rows, each with whether it is the header.
+    pub(crate) fn all_rows(&self) -> impl Iterator<Item = (bool, &[Vec<Span>])> {
+        let rows = self.rows.iter().map(|row| (false, row.as_slice()));
+        std::iter::once((true, self.head.as_slice())).chain(rows)
+    }
+
+    /// The spans and the alignment of a row's cell.
+    pub(crate) fn cell<'a>(&self, row: &'a [Vec<Span>], column: usize) -> (&'a [Span], Align) {
+        let align = self.columns.get(column).copied().unwrap_or(Align::Start);
+        (row.get(column).map_or(&[], Vec::as_slice), align)
+    }
 }
 
 /// The inline style of a span.

@@ -2,13 +2,21 @@
 
 use unicode_normalization::UnicodeNormalization;
 
-/// Text in normal form C, line ends as `\n`, without control characters and non-characters. Stream-safe first, so that runs of
-/// combining marks cost linear time.
+/// Text in normal form C, line ends as `\n`, without colour codes, control characters and non-characters. Stream-safe first, so that
+/// runs of combining marks cost linear time.
 ///
 /// # Source
 /// XML 1.0 (fifth edition), production 2 `Char`, the narrowest set among the formats here; C1 controls, which it only discourages,
 /// are left out too.
 pub(crate) fn text(raw: &str) -> String {
+    let mut parts = raw.split("\u{1b}[");
+    let first = parts.next().unwrap_or_default();
+    // A terminal's colour code ends with `m`.
+    let rest = parts.map(|part| {
+        let end = part.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == ';');
+        end.strip_prefix('m').unwrap_or(part)
+    });
+    let raw: String = std::iter::once(first).chain(rest).collect();
     let lines = raw.replace("\r\n", "\n").replace('\r', "\n");
     lines
         .stream_safe()

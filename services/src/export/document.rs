@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::block::{Block, plain};
-use super::clean;
 use super::error::ExportError;
 use super::parse::{ParseStats, markdown};
+use super::picture::Pictures;
 use super::stamp::Stamp;
+use super::{clean, direction, slides};
 use crate::analysis::{Text, language_tag};
+use crate::draft;
 
 /// Longest title or heading in characters: two lines of a page.
 pub const TITLE_CHARACTERS_MAX: usize = 300;
@@ -238,6 +240,11 @@ pub struct Document {
     pub(crate) sections: Vec<Section>,
     #[serde(skip)]
     pub(crate) parse_stats: ParseStats,
+    #[serde(skip)]
+    pub(crate) pictures: Pictures,
+    /// Whether the document as a whole runs from right to left.
+    #[serde(skip)]
+    pub(crate) is_rtl: bool,
 }
 
 impl Document {
@@ -262,12 +269,20 @@ impl Document {
             .map(|section| section.content.len())
             .sum();
         at_most(bytes, "the content", "bytes", CONTENT_BYTES_MAX)?;
-        let mut parse_stats = ParseStats::default();
-        let sections = source
-            .sections
-            .iter()
-            .map(|section| read_section(section, &mut parse_stats));
-        let mut sections = sections.collect::<Result<Vec<_>, _>>()?;
+        let (mut parse_stats, mut pictures) = (ParseStats::default(), Pictures::default());
+        let sections = source.sections.iter().enumerate().map(|(index, section)| {
+            let heading = short(&section.heading, "a heading", TITLE_CHARACTERS_MAX)?;
+            let mut content = clean::text(&section.content);
+            if index == 0 && heading.is_empty() {
+                content = draft::without_title(&content, &title).to_owned();
+            }
+            if source.document_type == Some(DocumentType::Presentation) {
+                content = slides::prepare(&content);
+            }
+            let blocks = markdown(&content, &mut parse_stats, &mut pictures)?;
+            Ok(Section { heading, blocks })
+        });
+        let mut sections = sections.collect::<Result<Vec<_>, ExportError>>()?;
         sections.retain(|section| !section.heading.is_empty() || !section.blocks.is_empty());
         if sections.is_empty() {
             return Err(ExportError::NoContent);
@@ -276,9 +291,16 @@ impl Document {
             "" => Colour::DEFAULT,
             given => Colour::parse(given)?,
         };
+        let language = language(source.language_or("es"))?;
+        let texts = sections
+            .iter()
+            .map(|it| it.heading.clone() + &section_text(&it.blocks));
+        let text: String = texts.chain([title.clone()]).collect();
         Ok(Self {
             title,
-            language: language(source.language_or("es"))?,
+            is_rtl: direction::is_rtl(&text, direction::is_rtl_language(&language)),
+            language,
+            pictures,
             document_type: source.document_type,
             created: source.created_s.map(Stamp::of_unix_s),
             metadata: metadata(&source.metadata)?,
@@ -302,6 +324,16 @@ impl Document {
         &self.sections
     }
 
+    pub(crate) fn is_presentation(&self) -> bool {
+        self.document_type == Some(DocumentType::Presentation)
+    }
+
+    /// The line of a title slide: the company, the author and the date.
+    pub(crate) fn credits(&self) -> String {
+        let parts = [self.company.clone(), self.byline()].into_iter();
+        Vec::from_iter(parts.filter(|part| !part.is_empty())).join(" · ")
+    }
+
     /// Returns a metadata value.
     pub(crate) fn metadatum(&self, name: &str) -> Option<&str> {
         self.metadata.get(name).map(String::as_str)
@@ -323,16 +355,6 @@ impl Document {
         let parts = [self.metadatum("author").map(str::to_owned), day];
         parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
     }
-}
-
-fn read_section(
-    section: &SectionSource,
-    parse_stats: &mut ParseStats,
-) -> Result<Section, ExportError> {
-    Ok(Section {
-        heading: short(&section.heading, "a heading", TITLE_CHARACTERS_MAX)?,
-        blocks: markdown(&clean::text(&section.content), parse_stats)?,
-    })
 }
 
 fn metadata(given: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, ExportError> {

@@ -86,9 +86,11 @@ impl ExportError {
             Self::TooLarge { .. } => "shorten it, or make several documents",
             Self::BadColour { .. } => "write the colour as #rrggbb, for example #1a5fb4",
             Self::BadLanguage { .. } => "write the language as es, en or es-MX",
-            Self::UnknownFormat { .. } => "choose pdf, docx, html, markdown, rtf, txt, json or xml",
+            Self::UnknownFormat { .. } => {
+                "choose pdf, docx, pptx, xlsx, html, markdown, rtf, txt, json or xml"
+            }
             Self::Unwritable { .. } => {
-                "the pdf fonts cover Latin, Greek and Cyrillic: replace these characters, or export as html or docx"
+                "the pdf fonts cover Latin, Greek, Cyrillic, Arabic and Hebrew: replace these characters, or export as html or docx"
             }
             Self::TooManyPages { .. } => "shorten the document, or export its parts",
             Self::Writer { .. } => "try another format, and report this with the document",

@@ -3,21 +3,37 @@
 //!
 //! As a second defence, the page's content security policy forbids scripts and all remote content.
 
-use super::block::{Align, Block, Span, Table};
+use super::block::{Align, Block, Span, Table, plain};
+use super::direction::{is_rtl, is_rtl_block};
 use super::document::{Document, is_spanish};
+use super::slides::{self, Slide};
 
 /// The minimum number of sections with headings for a table of contents.
 const CONTENTS_SECTIONS_MIN: usize = 4;
 
+/// The style of a presentation: each slide has the shape of a screen, and is a page in print.
+const SLIDES_STYLE: &str = "body { max-width: 60rem; background: #e9ecf1; }\n\
+    .slide { box-sizing: border-box; aspect-ratio: 16 / 9; margin: 1.5rem 0; padding: 4% 6%; background: #fff; \
+    box-shadow: 0 1px 6px #0004; font-size: clamp(.8rem, 2vw, 1.25rem); }\n\
+    .slide h1 { margin-top: 16%; font-size: 2.4em; } .slide h2 { margin-top: 0; font-size: 1.6em; } .slide img { max-height: 12em; }\n\
+    @page { size: 320mm 180mm; margin: 0; }\n\
+    @media print { body { max-width: none; margin: 0; padding: 0; background: none; } aside { display: none; } \
+    .slide { aspect-ratio: auto; margin: 0; box-shadow: none; font-size: 15pt; } .slide ~ .slide { break-before: page; } }\n";
+
 /// Renders a document as one self-contained HTML page.
 pub(crate) fn write(document: &Document) -> Vec<u8> {
-    let mut page = Page(String::new());
+    let mut page = Page {
+        html: String::new(),
+        is_rtl: document.is_rtl,
+    };
     page.head(document);
+    if document.is_presentation() {
+        page.presentation(document);
+        return page.html.into_bytes();
+    }
     page.raw("<body>\n<header>\n");
     page.line("p", "kicker", &document.kicker());
-    page.raw("<h1>");
-    page.text(&document.title);
-    page.raw("</h1>\n");
+    page.line("h1", "", &document.title);
     page.line("p", "byline", &document.byline());
     page.raw("</header>\n");
     page.contents(document);
@@ -35,27 +51,31 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
         page.raw("</footer>\n");
     }
     page.raw("</body>\n</html>\n");
-    page.0.into_bytes()
+    page.html.into_bytes()
 }
 
-struct Page(String);
+struct Page {
+    html: String,
+    /// The direction of the innermost open element.
+    is_rtl: bool,
+}
 
 impl Page {
     /// Appends trusted markup without escaping.
     fn raw(&mut self, markup: &str) {
-        self.0.push_str(markup);
+        self.html.push_str(markup);
     }
 
     /// Appends untrusted text, escaped for content and for attributes in double or single quotes.
     fn text(&mut self, text: &str) {
         for letter in text.chars() {
             match letter {
-                '&' => self.0.push_str("&amp;"),
-                '<' => self.0.push_str("&lt;"),
-                '>' => self.0.push_str("&gt;"),
-                '"' => self.0.push_str("&quot;"),
-                '\'' => self.0.push_str("&#39;"),
-                other => self.0.push(other),
+                '&' => self.html.push_str("&amp;"),
+                '<' => self.html.push_str("&lt;"),
+                '>' => self.html.push_str("&gt;"),
+                '"' => self.html.push_str("&quot;"),
+                '\'' => self.html.push_str("&#39;"),
+                other => self.html.push(other),
             }
         }
     }
@@ -70,17 +90,55 @@ impl Page {
         } else {
             format!(" class=\"{class}\"")
         };
-        self.raw(&format!("<{name}{class}>"));
+        let direction = self.direction(is_rtl(text, self.is_rtl));
+        self.raw(&format!("<{name}{class}{direction}>"));
         self.text(text);
         self.raw(&format!("</{name}>\n"));
+    }
+
+    /// The attribute of an element whose direction differs from its parent's.
+    const fn direction(&self, is_rtl: bool) -> &'static str {
+        match (self.is_rtl, is_rtl) {
+            (false, true) => " dir=\"rtl\"",
+            (true, false) => " dir=\"ltr\"",
+            _ => "",
+        }
+    }
+
+    fn presentation(&mut self, document: &Document) {
+        let (opening, others) = slides::of(document);
+        self.raw("<body>\n<main>\n");
+        self.slide(&opening, "h1", &document.credits());
+        for slide in &others {
+            self.slide(slide, "h2", &document.footer);
+        }
+        self.raw("</main>\n</body>\n</html>\n");
+    }
+
+    fn slide(&mut self, slide: &Slide<'_>, heading: &str, last_line: &str) {
+        let direction = self.direction(is_rtl(&plain(&slide.title), self.is_rtl));
+        self.raw(&format!(
+            "<section class=\"slide\">\n<{heading}{direction}>"
+        ));
+        self.spans(&slide.title);
+        self.raw(&format!("</{heading}>\n"));
+        self.blocks(slide.blocks);
+        self.line("p", "byline", last_line);
+        self.raw("</section>\n");
+        if !slide.notes.is_empty() {
+            self.raw("<aside>\n");
+            self.blocks(slide.notes);
+            self.raw("</aside>\n");
+        }
     }
 
     fn head(&mut self, document: &Document) {
         self.raw("<!DOCTYPE html>\n<html lang=\"");
         self.text(&document.language);
+        self.raw(if document.is_rtl { "\" dir=\"rtl" } else { "" });
         self.raw(
             "\">\n<head>\n<meta charset=\"utf-8\">\n<meta http-equiv=\"Content-Security-Policy\" \
-             content=\"default-src 'none'; style-src 'unsafe-inline'\">\n\
+             content=\"default-src 'none'; style-src 'unsafe-inline'; img-src data:\">\n\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n",
         );
         for (name, meta) in [
@@ -103,9 +161,11 @@ impl Page {
              .kicker, .byline, footer {{ color: #595959; }}\n\
              table {{ border-collapse: collapse; }} th, td {{ border: 1px solid #8c8c8c; padding: .3rem .6rem; text-align: start; }}\n\
              .center {{ text-align: center; }} .end {{ text-align: end; }}\n\
-             pre {{ overflow-x: auto; background: #f4f4f4; padding: .8rem; }} blockquote {{ border-left: 4px solid #8c8c8c; margin-left: 0; padding-left: 1rem; }}\n\
-             </style>\n</head>\n",
-            document.colour.hex()
+             pre {{ overflow-x: auto; background: #f4f4f4; padding: .8rem; }} img {{ max-width: 100%; }}\n\
+             blockquote {{ border-inline-start: 4px solid #8c8c8c; margin-inline-start: 0; padding-inline-start: 1rem; }}\n\
+             {}</style>\n</head>\n",
+            document.colour.hex(),
+            if document.is_presentation() { SLIDES_STYLE } else { "" }
         ));
     }
 
@@ -136,7 +196,14 @@ impl Page {
 
     fn blocks(&mut self, blocks: &[Block]) {
         for block in blocks {
+            let (outer, is_rtl) = (self.is_rtl, is_rtl_block(block, self.is_rtl));
+            if is_rtl != outer {
+                self.raw(&format!("<div{}>\n", self.direction(is_rtl)));
+            }
+            self.is_rtl = is_rtl;
             self.block(block);
+            self.is_rtl = outer;
+            self.raw(if is_rtl == outer { "" } else { "</div>\n" });
         }
     }
 
@@ -211,6 +278,14 @@ impl Page {
 
     fn spans(&mut self, spans: &[Span]) {
         for span in spans {
+            if let Some(address) = span.picture() {
+                self.raw("<img src=\"");
+                self.text(address);
+                self.raw("\" alt=\"");
+                self.text(&span.text);
+                self.raw("\">");
+                continue;
+            }
             let mut ends: Vec<&str> = Vec::new();
             if let Some(link) = &span.link {
                 self.raw("<a rel=\"noopener noreferrer\" href=\"");

@@ -1,7 +1,8 @@
 //! Lists what a document loses when it is written in a format.
 
+use super::block::{Block, walk};
 use super::document::Document;
-use super::{Format, pdf};
+use super::{FileFormat, Format, pdf, pptx, slides};
 use crate::analysis::OutputLanguage;
 
 /// The maximum number of missing characters that a warning lists.
@@ -11,18 +12,86 @@ const NAMED_MAX: usize = 8;
 /// affected items.
 #[must_use]
 pub fn warnings(document: &Document, format: Format, language: OutputLanguage) -> Vec<String> {
+    of(document, format.into(), language)
+}
+
+pub(super) fn of(document: &Document, format: FileFormat, language: OutputLanguage) -> Vec<String> {
+    let losses = of_format(document, format)
+        .into_iter()
+        .chain(of_parser(document));
+    let messages = losses.filter_map(|(detail, english, spanish)| {
+        let text = match language {
+            OutputLanguage::English => english,
+            OutputLanguage::Spanish => spanish,
+        };
+        Some(format!("{text} ({}).", detail?))
+    });
+    messages.collect()
+}
+
+/// How much of one kind is lost, if anything, and the warning in English and in Spanish.
+type Loss = (Option<String>, &'static str, &'static str);
+
+fn count(count: usize) -> Option<String> {
+    (count > 0).then(|| count.to_string())
+}
+
+fn of_format(document: &Document, format: FileFormat) -> [Loss; 8] {
     let stats = document.parse_stats;
-    let count = |count: usize| (count > 0).then(|| count.to_string());
-    let losses = [
+    let is_plain = format == Format::Txt.into() || format == FileFormat::Xlsx;
+    [
         (
             missing_characters(document, format),
             "Characters that the PDF fonts lack are replaced; HTML and DOCX keep them",
             "Los caracteres que faltan en las fuentes del PDF se sustituyen; HTML y DOCX los conservan",
         ),
         (
+            count(document.pictures.uses).filter(|_| is_plain),
+            "The format has no pictures; only their descriptions remain",
+            "El formato no admite imágenes; solo quedan sus descripciones",
+        ),
+        (
+            count(document.pictures.turned).filter(|_| !is_plain && format != Format::Html.into()),
+            "Photographs with an Exif orientation may not be upright; save them upright first",
+            "Las fotografías con orientación Exif pueden salir giradas; guárdelas antes derechas",
+        ),
+        (
+            (format == FileFormat::Pptx)
+                .then(|| pptx::overfull_slides(document))
+                .and_then(count),
+            "Titles and table rows that are too long run off their slides",
+            "Los títulos y las filas demasiado largos se salen de sus diapositivas",
+        ),
+        (
+            count(hidden_notes(document, format)),
+            "Speaker notes are left out; PPTX and HTML keep them",
+            "Las notas del orador se omiten; PPTX y HTML las conservan",
+        ),
+        (
+            (format == FileFormat::Xlsx && !has_table(document)).then(|| "XLSX".to_owned()),
+            "The document has no table, so its one sheet has only text",
+            "El documento no tiene tablas, así que su única hoja solo tiene texto",
+        ),
+        (
+            count(stats.struck).filter(|_| is_plain),
+            "Struck-through text is shown as ordinary text",
+            "El texto tachado se muestra como texto normal",
+        ),
+        (
+            dropped_metadata(document, format),
+            "Metadata that the format has no place for is left out",
+            "Los metadatos que el formato no admite se omiten",
+        ),
+    ]
+}
+
+fn of_parser(document: &Document) -> [Loss; 7] {
+    let stats = document.parse_stats;
+    [
+        (
             count(stats.pictures),
-            "Pictures are left out; only their descriptions remain",
-            "Las imágenes se omiten; solo quedan sus descripciones",
+            "Pictures that are not PNG or JPEG in a data: address, or exceed the limits, are left out; only their descriptions remain",
+            "Las imágenes que no son PNG o JPEG en una dirección data:, o superan los límites, se omiten; solo quedan sus descripciones",
         ),
         (
             count(stats.footnotes),
@@ -36,8 +105,8 @@ pub fn warnings(document: &Document, format: Format, language: OutputLanguage) -
         ),
         (
             count(stats.links_dropped),
-            "Links that are not valid http, https or mailto addresses lose their target",
-            "Los enlaces que no son direcciones http, https o mailto válidas pierden su destino",
+            "Links around pictures, and those that are not valid http, https or mailto addresses, lose their target",
+            "Los enlaces de las imágenes, y los que no son direcciones http, https o mailto válidas, pierden su destino",
         ),
         (
             count(stats.link_titles),
@@ -54,41 +123,40 @@ pub fn warnings(document: &Document, format: Format, language: OutputLanguage) -
             "Lists and quotations that are nested too deeply are flattened",
             "Las listas y citas demasiado anidadas se aplanan",
         ),
-        (
-            count(stats.struck).filter(|_| format == Format::Txt),
-            "Struck-through text is shown as ordinary text",
-            "El texto tachado se muestra como texto normal",
-        ),
-        (
-            dropped_metadata(document, format),
-            "Metadata that the format has no place for is left out",
-            "Los metadatos que el formato no admite se omiten",
-        ),
-    ];
-    let messages = losses.into_iter().filter_map(|(detail, english, spanish)| {
-        let text = match language {
-            OutputLanguage::English => english,
-            OutputLanguage::Spanish => spanish,
-        };
-        Some(format!("{text} ({}).", detail?))
-    });
-    messages.collect()
+    ]
 }
 
-fn missing_characters(document: &Document, format: Format) -> Option<String> {
-    let missing = (format == Format::Pdf).then(|| pdf::missing_characters(document))?;
+fn hidden_notes(document: &Document, format: FileFormat) -> usize {
+    if format != Format::Pdf.into() || !document.is_presentation() {
+        return 0;
+    }
+    let (opening, others) = slides::of(document);
+    let all = others.iter().chain([&opening]);
+    all.filter(|slide| !slide.notes.is_empty()).count()
+}
+
+fn has_table(document: &Document) -> bool {
+    let mut found = false;
+    for section in &document.sections {
+        walk(&section.blocks, &mut |it| {
+            found |= matches!(it, Block::Table(_))
+        });
+    }
+    found
+}
+
+fn missing_characters(document: &Document, format: FileFormat) -> Option<String> {
+    let missing = (format == Format::Pdf.into()).then(|| pdf::missing_characters(document))?;
     let named = missing.iter().take(NAMED_MAX);
     let named = named.map(|letter| format!("{letter} U+{:04X}", u32::from(*letter)));
     listed(named.chain((missing.len() > NAMED_MAX).then(|| "…".to_owned())))
 }
 
-fn dropped_metadata(document: &Document, format: Format) -> Option<String> {
+fn dropped_metadata(document: &Document, format: FileFormat) -> Option<String> {
     let kept: &[&str] = match format {
-        Format::Json | Format::Xml => return None,
-        Format::Markdown | Format::Txt => &["author"],
-        Format::Pdf | Format::Docx | Format::Html | Format::Rtf => {
-            &["author", "subject", "keywords"]
-        }
+        FileFormat::Text(Format::Json | Format::Xml) => return None,
+        FileFormat::Text(Format::Markdown | Format::Txt) => &["author"],
+        _ => &["author", "subject", "keywords"],
     };
     let names = document.metadata.keys();
     listed(names.filter(|name| !kept.contains(&name.as_str())).cloned())

@@ -139,6 +139,11 @@ fn rows(table: &Table) -> String {
 fn spans(spans: &[Span]) -> String {
     let mut out = String::new();
     for span in spans {
+        if let Some(address) = span.picture() {
+            let description = escape(&span.text.replace('\n', " "));
+            out.push_str(&format!("![{description}]({address})"));
+            continue;
+        }
         // Emphasis markers must touch the text, so whitespace at a span's ends goes outside them.
         let from_start = span.text.trim_start();
         let inner = from_start.trim_end();

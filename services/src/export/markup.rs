@@ -58,6 +58,23 @@ impl Markup {
         self.write(Event::Text(BytesText::new(text)));
     }
 
+    /// Writes complete elements that are part of the source code.
+    pub(crate) fn fixed(&mut self, elements: &'static str) {
+        self.writer.get_mut().extend_from_slice(elements.as_bytes());
+    }
+
+    /// Writes an element whose content `content` writes.
+    pub(crate) fn within(
+        &mut self,
+        name: &'static str,
+        attributes: Attributes<'_>,
+        content: impl FnOnce(&mut Self),
+    ) {
+        self.open(name, attributes);
+        content(self);
+        self.close();
+    }
+
     /// Closes all open elements and returns the bytes.
     pub(crate) fn finish(mut self) -> Vec<u8> {
         while !self.open.is_empty() {

@@ -1,7 +1,7 @@
 //! Parses a section's Markdown into blocks.
 //!
-//! Raw HTML is treated as text. Links other than `http`, `https` and `mailto` lose their target and keep their text. Images are
-//! replaced by their description, since nothing is fetched. Footnotes stay where they are written, as text after `[label]`.
+//! Raw HTML is treated as text. Links other than `http`, `https` and `mailto` lose their target and keep their text. A picture that
+//! is not embedded is replaced by its description. Footnotes stay where they are written, as text after `[label]`.
 //! Nesting deeper than [`DEPTH_MAX`] is flattened, which bounds the writers' recursion.
 //!
 //! # Source
@@ -9,8 +9,9 @@
 
 use pulldown_cmark::{Alignment, CodeBlockKind, Event, LinkType, Options, Parser, Tag, TagEnd};
 
-use super::block::{Align, Block, Span, Table, TextStyle};
+use super::block::{Align, Block, Span, Table, TextStyle, plain};
 use super::error::ExportError;
+use super::picture::Pictures;
 
 /// Deepest nesting of lists and quotations.
 pub(crate) const DEPTH_MAX: usize = 8;
@@ -31,7 +32,7 @@ pub(crate) struct ParseStats {
     pub(crate) html: usize,
     /// Headings that skipped a level.
     pub(crate) levels_skipped: usize,
-    /// Pictures, with or without a description.
+    /// Pictures that are left out.
     pub(crate) pictures: usize,
     /// Footnote definitions.
     pub(crate) footnotes: usize,
@@ -46,15 +47,34 @@ pub(crate) struct ParseStats {
 }
 
 /// Parses a section's sanitized content.
-pub(crate) fn markdown(content: &str, stats: &mut ParseStats) -> Result<Vec<Block>, ExportError> {
+pub(crate) fn markdown(
+    content: &str,
+    stats: &mut ParseStats,
+    pictures: &mut Pictures,
+) -> Result<Vec<Block>, ExportError> {
     let options = Options::ENABLE_TABLES
         | Options::ENABLE_STRIKETHROUGH
         | Options::ENABLE_TASKLISTS
         | Options::ENABLE_FOOTNOTES;
-    let mut reader = Reader::new(stats);
-    let mut cell_end = 0;
+    let mut reader = Reader::new(stats, pictures);
+    let (mut cell_end, mut has_short_line) = (0, false);
     for (event, range) in Parser::new_ext(content, options).into_offset_iter() {
         match event {
+            Event::Start(Tag::Paragraph) => {
+                let lines = content.get(range).unwrap_or_default().lines();
+                has_short_line = lines.rev().skip(1).any(|it| it.chars().count() < 40);
+            }
+            Event::End(TagEnd::Paragraph) => has_short_line = false,
+            Event::SoftBreak => {
+                let (before, after) = (content.get(..range.start), content.get(range.end..));
+                let line = before.and_then(|it| it.rsplit('\n').next());
+                let next = after.and_then(|it| it.lines().next());
+                if has_short_line || !is_wrapped(line.unwrap_or_default(), next.unwrap_or_default())
+                {
+                    reader.push("\n");
+                    continue;
+                }
+            }
             Event::End(TagEnd::TableCell) => cell_end = range.end,
             // The parser has no event for surplus cells: they are what follows the last cell.
             Event::End(TagEnd::TableRow) => {
@@ -68,6 +88,32 @@ pub(crate) fn markdown(content: &str, stats: &mut ParseStats) -> Result<Vec<Bloc
     }
     reader.flush();
     Ok(reader.finish())
+}
+
+/// Whether an editor broke a paragraph between these lines. CommonMark joins all lines, but those of an address, a memo's head or a
+/// signature are meant.
+fn is_wrapped(line: &str, next: &str) -> bool {
+    let next = next.trim_start_matches([' ', '>']);
+    let is_label = next
+        .split(' ')
+        .take(2)
+        .any(|word| word.trim_end_matches('*').ends_with(':'));
+    match line.chars().count() {
+        ..40 => false,
+        40..60
+            if next.starts_with("www.")
+                || next
+                    .split(' ')
+                    .next()
+                    .is_some_and(|it| it.contains(['@', '/'])) =>
+        {
+            false
+        }
+        _ if next.starts_with(char::is_lowercase) => true,
+        40..60 => false,
+        60..=100 => !is_label,
+        _ => !is_label && !line.trim_end().ends_with(['.', '!', '?', ':']),
+    }
 }
 
 /// The kind of an open Markdown container, such as a list or a quotation.
@@ -96,15 +142,18 @@ struct Reader<'n> {
     code: Option<(Option<String>, String)>,
     table: Option<Table>,
     row: Vec<Vec<Span>>,
-    picture_text: Option<usize>,
+    /// For each open picture, its address if it is embedded, and the spans before it.
+    open_pictures: Vec<(Option<String>, Vec<Span>)>,
+    pictures: &'n mut Pictures,
     /// Whether the open paragraph is a footnote's label, which the footnote's first paragraph continues.
     is_label: bool,
-    level: u8,
+    /// The levels of the open headings, as they are written.
+    levels: Vec<u8>,
     stats: &'n mut ParseStats,
 }
 
 impl<'n> Reader<'n> {
-    fn new(stats: &'n mut ParseStats) -> Self {
+    fn new(stats: &'n mut ParseStats, pictures: &'n mut Pictures) -> Self {
         Self {
             frames: vec![Frame {
                 kind: Kind::Root,
@@ -120,9 +169,10 @@ impl<'n> Reader<'n> {
             code: None,
             table: None,
             row: Vec::new(),
-            picture_text: None,
+            open_pictures: Vec::new(),
+            pictures,
             is_label: false,
-            level: LEVEL_MIN - 1,
+            levels: Vec::new(),
             stats,
         }
     }
@@ -173,9 +223,10 @@ impl<'n> Reader<'n> {
                 title,
                 ..
             } => self.link(link_type, &dest_url, &title),
-            Tag::Image { .. } => {
-                self.stats.pictures += 1;
-                self.picture_text = Some(self.written());
+            Tag::Image { dest_url, .. } => {
+                let address = self.pictures.add(&dest_url);
+                self.open_pictures
+                    .push((address, std::mem::take(&mut self.spans)));
             }
             Tag::FootnoteDefinition(label) => {
                 self.flush();
@@ -239,10 +290,7 @@ impl<'n> Reader<'n> {
             TagEnd::Emphasis => self.emphasis = self.emphasis.saturating_sub(1),
             TagEnd::Strikethrough => self.strike = self.strike.saturating_sub(1),
             TagEnd::Link => drop(self.links.pop()),
-            TagEnd::Image => {
-                let before = self.picture_text.take();
-                self.stats.pictures_undescribed += usize::from(before == Some(self.written()));
-            }
+            TagEnd::Image => self.end_picture(),
             TagEnd::List(_) | TagEnd::Item | TagEnd::BlockQuote(_) => self.unnest(),
             TagEnd::CodeBlock => {
                 if let Some((language, text)) = self.code.take() {
@@ -251,10 +299,13 @@ impl<'n> Reader<'n> {
                 }
             }
             TagEnd::Heading(level) => {
-                let requested = LEVEL_MIN - 1 + heading_number(level);
-                let level = requested.min(self.level + 1).min(LEVEL_MAX);
-                self.stats.levels_skipped += usize::from(requested > self.level + 1);
-                self.level = level;
+                let written = heading_number(level);
+                self.levels.retain(|outer| *outer < written);
+                let outer = self.levels.last().copied().unwrap_or(0);
+                self.stats.levels_skipped += usize::from(written > outer + 1);
+                let depth = u8::try_from(self.levels.len()).unwrap_or(LEVEL_MAX);
+                let level = (LEVEL_MIN + depth).min(LEVEL_MAX);
+                self.levels.push(written);
                 let spans = trim_spans(std::mem::take(&mut self.spans));
                 if !spans.is_empty() {
                     self.put(Block::Heading { level, spans });
@@ -283,6 +334,21 @@ impl<'n> Reader<'n> {
         self.update_style();
     }
 
+    fn end_picture(&mut self) {
+        let (address, before) = self.open_pictures.pop().unwrap_or_default();
+        let description = plain(&std::mem::replace(&mut self.spans, before));
+        self.stats.pictures_undescribed += usize::from(description.is_empty());
+        if address.is_none() {
+            self.stats.pictures += 1;
+            return self.push(&description);
+        }
+        self.stats.links_dropped += usize::from(matches!(self.links.last(), Some(Some(_))));
+        self.spans.push(Span {
+            link: address,
+            ..Span::of(description)
+        });
+    }
+
     fn update_style(&mut self) {
         self.text_style = TextStyle {
             strong: self.strong > 0,
@@ -307,11 +373,6 @@ impl<'n> Reader<'n> {
                 link,
             });
         }
-    }
-
-    /// The length of the open paragraph's text, in bytes.
-    fn written(&self) -> usize {
-        self.spans.iter().map(|span| span.text.len()).sum()
     }
 
     fn flush(&mut self) {
@@ -429,7 +490,7 @@ fn trim_spans(mut spans: Vec<Span>) -> Vec<Span> {
     if let Some(last) = spans.last_mut() {
         last.text = last.text.trim_end().to_owned();
     }
-    spans.retain(|span| !span.text.is_empty());
+    spans.retain(|span| !span.text.is_empty() || span.picture().is_some());
     spans
 }
 
@@ -437,12 +498,13 @@ fn trim_spans(mut spans: Vec<Span>) -> Vec<Span> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::block::{plain, walk};
+    use super::super::block::walk;
     use super::*;
 
     fn read(content: &str) -> (Vec<Block>, ParseStats) {
         let mut stats = ParseStats::default();
-        let blocks = markdown(content, &mut stats).expect("the table is narrow");
+        let blocks =
+            markdown(content, &mut stats, &mut Pictures::default()).expect("the table is narrow");
         (blocks, stats)
     }
 
@@ -546,7 +608,11 @@ mod tests {
     fn wide_tables_are_refused() {
         let head = "|a".repeat(COLUMNS_MAX + 1);
         let rule = "|-".repeat(COLUMNS_MAX + 1);
-        let error = markdown(&format!("{head}|\n{rule}|\n"), &mut ParseStats::default());
+        let error = markdown(
+            &format!("{head}|\n{rule}|\n"),
+            &mut ParseStats::default(),
+            &mut Pictures::default(),
+        );
         assert_eq!(
             error.err().map(|error| error.code()),
             Some("document_too_large")

@@ -1,17 +1,14 @@
-//! The PDF writer: A4 pages with embedded fonts, links, an outline and metadata. A character that the fonts lack is drawn as
-//! U+FFFD, the replacement character.
+//! The PDF writer: A4 pages or slides, with embedded fonts, links, an outline and metadata. A character that the fonts lack is
+//! drawn as U+FFFD, the replacement character.
 //!
 //! It uses krilla, Typst's PDF writer, which subsets and embeds fonts and keeps text extractable. The 14 standard fonts are not
-//! used because they cover only Latin-1 and their metrics would have to be copied. Glyphs are placed in sequence, without
-//! ligatures, kerning or right-to-left text, which is enough for precomposed Latin, Greek and Cyrillic.
+//! used because they cover only Latin-1 and their metrics would have to be copied. Only Arabic and words with combining marks are
+//! shaped; other glyphs are placed in sequence, without ligatures or kerning.
 //!
 //! # Source
 //! ISO 32000-2 (PDF 2.0), through krilla; the fonts' tables through ttf-parser.
 
-mod columns;
 mod flow;
-mod font;
-mod measure;
 mod page;
 
 use std::collections::BTreeSet;
@@ -25,8 +22,8 @@ use krilla::outline::{Outline, OutlineNode};
 
 use super::document::Document;
 use super::error::ExportError;
+use super::typeset::font::Fonts;
 use flow::Flow;
-use font::Fonts;
 
 /// The page limit. A mebibyte of prose is about four hundred pages; a document of empty paragraphs could have more.
 pub const PAGES_MAX: usize = 2000;

@@ -6,16 +6,27 @@
 //! would otherwise drop the rest of the word along with the `?`.
 
 use super::block::{Align, Block, Span, Table};
+use super::direction::{is_rtl, is_rtl_block, runs};
 use super::document::Document;
+use super::error::ExportError;
+use super::picture::Picture;
+use super::typeset::columns::{self, PADDING};
+use super::typeset::font::Fonts;
 
-/// Width of a page's text in twips, a twentieth of a point: A4 with margins of 2.5 cm.
-const TEXT_TWIPS: usize = 9072;
-/// One level of indentation in twips.
+/// The width and the height of a page's text in points: A4 with margins of 2.5 cm.
+const TEXT_WIDTH: f32 = 453.6;
+const TEXT_HEIGHT: f32 = 680.0;
+/// One level of indentation in twips, a twentieth of a point.
 const INDENT_TWIPS: usize = 360;
 
 /// Writes RTF, which is ASCII throughout.
-pub(crate) fn write(document: &Document) -> Vec<u8> {
-    let mut rtf = Rtf(String::new());
+pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
+    let mut rtf = Rtf {
+        out: String::new(),
+        document,
+        fonts: Fonts::load()?,
+        is_rtl: document.is_rtl,
+    };
     let colour = document.colour;
     rtf.raw("{\\rtf1\\ansi\\ansicpg1252\\deff0\\uc1\n");
     rtf.raw("{\\fonttbl{\\f0\\fswiss Arial;}{\\f1\\fmodern Courier New;}}\n");
@@ -44,15 +55,21 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
         rtf.blocks(&section.blocks, 0);
     }
     rtf.raw("}\n");
-    rtf.0.into_bytes()
+    Ok(rtf.out.into_bytes())
 }
 
-struct Rtf(String);
+struct Rtf<'a> {
+    out: String,
+    document: &'a Document,
+    fonts: Fonts,
+    /// The direction of the current paragraph.
+    is_rtl: bool,
+}
 
-impl Rtf {
+impl Rtf<'_> {
     /// Appends trusted control words without escaping.
     fn raw(&mut self, control: &str) {
-        self.0.push_str(control);
+        self.out.push_str(control);
     }
 
     /// Appends untrusted text, escaped.
@@ -60,19 +77,19 @@ impl Rtf {
         for letter in text.chars() {
             match letter {
                 '\\' | '{' | '}' => {
-                    self.0.push('\\');
-                    self.0.push(letter);
+                    self.out.push('\\');
+                    self.out.push(letter);
                 }
-                '\n' => self.0.push_str("\\line "),
-                '\t' => self.0.push_str("\\tab "),
-                ' '..='~' => self.0.push(letter),
+                '\n' => self.out.push_str("\\line "),
+                '\t' => self.out.push_str("\\tab "),
+                ' '..='~' => self.out.push(letter),
                 other => {
                     let mut units = [0_u16; 2];
-                    self.0.push('{');
+                    self.out.push('{');
                     for unit in other.encode_utf16(&mut units) {
-                        self.0.push_str(&format!("\\u{}?", unit.cast_signed()));
+                        self.out.push_str(&format!("\\u{}?", unit.cast_signed()));
                     }
-                    self.0.push('}');
+                    self.out.push('}');
                 }
             }
         }
@@ -105,9 +122,19 @@ impl Rtf {
     /// Writes a paragraph in one style, unless the text is empty.
     fn line(&mut self, control: &str, text: &str) {
         if !text.is_empty() {
-            self.raw(&format!("{{\\pard{control} "));
-            self.text(text);
+            self.is_rtl = is_rtl(text, self.document.is_rtl);
+            self.raw(&format!("{{{}{control} ", self.paragraph()));
+            self.spans(&[Span::of(text)], TEXT_WIDTH);
             self.raw("\\par}\n");
+        }
+    }
+
+    /// The control words that begin a paragraph.
+    const fn paragraph(&self) -> &'static str {
+        if self.is_rtl {
+            "\\pard\\rtlpar\\qr"
+        } else {
+            "\\pard"
         }
     }
 
@@ -119,21 +146,22 @@ impl Rtf {
 
     /// Writes one document element as RTF. `mark` is the list marker that precedes its first line.
     fn block(&mut self, block: &Block, depth: usize, mark: Option<&str>) {
-        let indent = depth * INDENT_TWIPS;
+        self.is_rtl = is_rtl_block(block, self.document.is_rtl);
+        let (indent, pard) = (depth * INDENT_TWIPS, self.paragraph());
         match block {
             Block::Heading { level, spans } => {
                 let half_points = 34 - 2 * usize::from(*level);
                 let outline = usize::from(*level) - 1;
                 self.raw(&format!(
-                    "{{\\pard\\keepn\\sb240\\sa80\\outlinelevel{outline}\\b\\fs{half_points}\\cf1 "
+                    "{{{pard}\\keepn\\sb240\\sa80\\outlinelevel{outline}\\b\\fs{half_points}\\cf1 "
                 ));
-                self.spans(spans);
+                self.spans(spans, TEXT_WIDTH);
                 self.raw("\\par}\n");
             }
             Block::Paragraph { spans } => {
-                self.raw(&format!("{{\\pard\\sa120\\li{indent} "));
+                self.raw(&format!("{{{pard}\\sa120\\li{indent}\\lin{indent} "));
                 self.marked(mark, indent);
-                self.spans(spans);
+                self.spans(spans, TEXT_WIDTH);
                 self.raw("\\par}\n");
             }
             Block::List { start, items } => {
@@ -186,39 +214,63 @@ impl Rtf {
     }
 
     fn table(&mut self, table: &Table) {
-        let columns = table.columns.len().max(1);
-        let rows =
-            std::iter::once((true, &table.head)).chain(table.rows.iter().map(|row| (false, row)));
-        for (is_head, row) in rows {
-            self.raw("\\trowd\\trgaph70");
-            if is_head {
-                self.raw("\\trhdr");
+        let layout = columns::layout(table, &self.fonts, TEXT_WIDTH, 7.0..=11.0);
+        for part in &layout.parts {
+            for (is_head, row) in table.all_rows() {
+                self.raw("\\trowd\\trgaph70");
+                self.raw(if is_head { "\\trhdr" } else { "" });
+                self.raw(if self.is_rtl { "\\rtlrow" } else { "" });
+                let mut right = 0.0;
+                for (_, width) in part {
+                    right += 20.0 * width;
+                    self.raw("\\clbrdrt\\brdrs\\clbrdrl\\brdrs\\clbrdrb\\brdrs\\clbrdrr\\brdrs");
+                    self.raw(&format!("\\cellx{right:.0}"));
+                }
+                self.raw("\n");
+                for (column, width) in part {
+                    let (cell, align) = table.cell(row, *column);
+                    let alignment = match (align, self.is_rtl) {
+                        (Align::Center, _) => "\\qc",
+                        (Align::Start, false) | (Align::End, true) => "\\ql",
+                        (Align::Start, true) | (Align::End, false) => "\\qr",
+                    };
+                    let (pard, weight) = (self.paragraph(), if is_head { "\\b" } else { "\\b0" });
+                    self.raw(&format!(
+                        "{pard}\\intbl{alignment}{{\\fs{:.0}{weight} ",
+                        2.0 * layout.size
+                    ));
+                    self.spans(cell, width - 2.0 * PADDING);
+                    self.raw("}\\cell\n");
+                }
+                self.raw("\\row\n");
             }
-            for column in 1..=columns {
-                self.raw("\\clbrdrt\\brdrs\\clbrdrl\\brdrs\\clbrdrb\\brdrs\\clbrdrr\\brdrs");
-                self.raw(&format!("\\cellx{}", TEXT_TWIPS * column / columns));
-            }
-            self.raw("\n");
-            for (cell, align) in row.iter().zip(&table.columns) {
-                let alignment = match align {
-                    Align::Start => "\\ql",
-                    Align::Center => "\\qc",
-                    Align::End => "\\qr",
-                };
-                self.raw(&format!(
-                    "\\pard\\intbl{alignment}{{{} ",
-                    if is_head { "\\b" } else { "\\b0" }
-                ));
-                self.spans(cell);
-                self.raw("}\\cell\n");
-            }
-            self.raw("\\row\n");
+            self.raw("\\pard\\par\n");
         }
-        self.raw("\\pard\\par\n");
     }
 
-    fn spans(&mut self, spans: &[Span]) {
-        for span in spans {
+    fn picture(&mut self, picture: &Picture, width_max: f32) {
+        let kind = if picture.is_png { "png" } else { "jpeg" };
+        let [width, height] = picture
+            .size_within(width_max, TEXT_HEIGHT)
+            .map(|it| 20.0 * it);
+        let [columns, rows] = picture.pixels;
+        self.raw(&format!(
+            "{{\\pict\\{kind}blip\\picw{columns}\\pich{rows}\\picwgoal{width:.0}\\pichgoal{height:.0}"
+        ));
+        for line in picture.bytes.chunks(64) {
+            self.out.push('\n');
+            self.out
+                .extend(line.iter().map(|byte| format!("{byte:02x}")));
+        }
+        self.raw("}");
+    }
+
+    fn spans(&mut self, spans: &[Span], width: f32) {
+        for (span, level) in runs(spans, self.is_rtl) {
+            if let Some(picture) = self.document.pictures.of(&span) {
+                self.picture(picture, width);
+                continue;
+            }
             if let Some(link) = &span.link {
                 self.raw("{\\field{\\*\\fldinst{HYPERLINK \"");
                 self.text(link);
@@ -230,6 +282,7 @@ impl Rtf {
                 (span.look.strike, "\\strike"),
                 (span.look.code, "\\f1"),
                 (span.link.is_some(), "\\ul"),
+                (level.is_rtl(), "\\rtlch"),
             ];
             self.raw("{");
             for (_, control_word) in styles.iter().filter(|(applies, _)| *applies) {

@@ -2,13 +2,14 @@
 //!
 //! Each score starts at 1, and each fault subtracts the penalty listed in [`Fault`], down to 0. `overall` is
 //! `0.3 formatting + 0.3 content + 0.2 accessibility + 0.2 professional`. A *share* is the affected fraction of sections, words
-//! and so on. The weights are this project's own choice.
+//! and so on. `overall` is at most 0.4 if the text is empty or ends in mid-sentence. The weights are this project's own choice.
 
 use serde::Serialize;
 
-use super::block::{Block, walk};
+use super::block::{Block, plain, walk};
 use super::document::{Document, section_text};
 use crate::analysis::{Options, OutputLanguage, QualityReport, TEXT_CHARACTERS_MAX, Text, quality};
+use crate::draft::ends_with_open_word;
 
 /// A quality issue in a document. Each variant lists what it subtracts from the document's scores, which range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -63,7 +64,7 @@ pub struct Scores {
     pub professional: f64,
     /// The issues found.
     pub issues: Vec<Fault>,
-    /// One suggestion for each issue, in the requested language.
+    /// One suggestion for each issue, and one if the text ends in mid-sentence; in the requested language.
     pub suggestions: Vec<String>,
 }
 
@@ -71,6 +72,10 @@ pub struct Scores {
 const WALL_WORDS: usize = 300;
 /// The length below which a document is very short.
 const WORDS_MIN: usize = 100;
+/// The highest overall score of an empty or unfinished text: below every quality level but the lowest.
+const UNFINISHED_MAX: f64 = 0.4;
+/// A shorter last line may be a closing phrase.
+const CUT_WORDS_MIN: usize = 8;
 /// Placeholder strings, matched in lower case.
 const PLACEHOLDERS: &[&str] = &[
     "lorem ipsum",
@@ -102,8 +107,18 @@ pub fn validate(document: &Document, language: OutputLanguage) -> Scores {
     let cut = |score: f64| score.clamp(0.0, 1.0);
     let [formatting, content] = [cut(sheet.formatting), cut(sheet.content)];
     let [accessibility, professional] = [cut(sheet.accessibility), cut(sheet.professional)];
+    let overall = 0.3 * formatting + 0.3 * content + 0.2 * accessibility + 0.2 * professional;
+    let is_empty = document.sections.iter().all(|it| it.blocks.is_empty());
+    let ending = ends_in_mid_sentence(document).then_some(match language {
+        OutputLanguage::Spanish => "Termine la última frase: el texto parece cortado.",
+        OutputLanguage::English => "Finish the last sentence: the text seems to be cut off.",
+    });
     Scores {
-        overall: 0.3 * formatting + 0.3 * content + 0.2 * accessibility + 0.2 * professional,
+        overall: if is_empty || ending.is_some() {
+            overall.min(UNFINISHED_MAX)
+        } else {
+            overall
+        },
         formatting,
         content,
         accessibility,
@@ -111,10 +126,35 @@ pub fn validate(document: &Document, language: OutputLanguage) -> Scores {
         suggestions: sheet
             .issues
             .iter()
-            .map(|fault| fault.message(language).to_owned())
+            .map(|fault| fault.message(language))
+            .chain(ending)
+            .map(str::to_owned)
             .collect(),
         issues: sheet.issues,
     }
+}
+
+/// Whether the text ends with a word such as "the", or with prose of some length that ends with a lower-case word or a comma, unlike
+/// a signature or an address.
+fn ends_in_mid_sentence(document: &Document) -> bool {
+    let blocks = document.sections.last().map_or(&[][..], |it| &it.blocks);
+    if matches!(
+        blocks.last(),
+        Some(Block::Paragraph { .. } | Block::List { .. })
+    ) && ends_with_open_word(&section_text(blocks))
+    {
+        return true;
+    }
+    let Some(Block::Paragraph { spans }) = blocks.last() else {
+        return false;
+    };
+    if spans.last().is_some_and(|it| it.link.is_some()) {
+        return false;
+    }
+    let text = plain(spans);
+    let words = Vec::from_iter(text.lines().last().unwrap_or_default().split_whitespace());
+    let is_open = |word: &&str| word.ends_with(',') || word.chars().all(char::is_lowercase);
+    words.len() >= CUT_WORDS_MIN && words.last().is_some_and(is_open)
 }
 
 struct Sheet {

@@ -48,11 +48,11 @@ fn paragraph(text: &str, indent: &str, out: &mut String) {
 }
 
 /// Renders spans as text, with each link's target in parentheses after it.
-fn render_spans(spans: &[Span]) -> String {
+pub(super) fn render_spans(spans: &[Span]) -> String {
     let mut text = String::new();
     for span in spans {
         text.push_str(&span.text);
-        if let Some(link) = span.link.as_deref().filter(|link| *link != span.text) {
+        if let Some(link) = span.target().filter(|link| *link != span.text) {
             text.push_str(&format!(" ({link})"));
         }
     }

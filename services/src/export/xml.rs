@@ -102,6 +102,10 @@ fn write_table(table: &Table, xml: &mut Markup) {
 
 fn spans(spans_in: &[Span], xml: &mut Markup) {
     for span in spans_in {
+        if let Some(address) = span.picture() {
+            xml.leaf("picture", &[("source", address)], &span.text);
+            continue;
+        }
         let mut opened = 0;
         if let Some(link) = &span.link {
             xml.open("link", &[("target", link)]);

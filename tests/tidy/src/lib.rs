@@ -159,17 +159,22 @@ const PURE: &[Pure] = &[
     Pure {
         folder: "services",
         dependencies: &[
+            "base64",
             "caseless",
             "chrono",
+            "harfrust",
+            "html-escape",
             "krilla",
             "md-5",
             "minijinja",
+            "png",
             "pulldown-cmark",
             "quick-xml",
             "serde",
             "serde_json",
             "thiserror",
             "ttf-parser",
+            "unicode-bidi",
             "unicode-normalization",
             "unicode-segmentation",
             "xxhash-rust",
@@ -529,7 +534,13 @@ fn nonstandard_words_do_not_spread() {
                 spaced.push(letter.to_ascii_lowercase());
                 previous = letter;
             }
-            for word in spaced.split(|letter: char| !letter.is_ascii_lowercase()) {
+            // A slide's speaker notes have their standard name.
+            let is_exempt =
+                |word: &str| word == "notes" && shown(&path).starts_with("services/src/export");
+            for word in spaced
+                .split(|letter: char| !letter.is_ascii_lowercase())
+                .filter(|it| !is_exempt(it))
+            {
                 *uses.entry(word.to_owned()).or_default() += 1;
             }
         }

@@ -45,8 +45,9 @@ pub(super) fn styles(document: &Document) -> Vec<u8> {
             ("w:eastAsia", font),
         ],
     );
-    xml.empty("w:sz", &[("w:val", "22")]);
-    xml.empty("w:lang", &[("w:val", &document.language)]);
+    xml.fixed("<w:sz w:val=\"22\"/><w:szCs w:val=\"22\"/>");
+    let script = if document.is_rtl { "w:bidi" } else { "w:val" };
+    xml.empty("w:lang", &[(script, &document.language)]);
     (0..3).for_each(|_| xml.close());
     xml.open(
         "w:style",
@@ -113,12 +114,14 @@ fn paragraph(row: &Row, document: &Document, xml: &mut Markup) {
         );
     }
     if bold {
-        xml.empty("w:b", &[]);
+        xml.fixed("<w:b/><w:bCs/>");
         xml.empty("w:color", &[("w:val", &document.colour.hex())]);
     } else if id == "Quote" {
         xml.empty("w:i", &[]);
     }
-    xml.empty("w:sz", &[("w:val", &half_points.to_string())]);
+    for name in ["w:sz", "w:szCs"] {
+        xml.empty(name, &[("w:val", &half_points.to_string())]);
+    }
     xml.close();
     xml.close();
 }

@@ -1,12 +1,16 @@
 //! PDF layout: positions content on pages and breaks pages.
 
-use super::columns::{self, PADDING};
-use super::font::{Fonts, Style};
-use super::measure::{Line, lines};
-use super::page::{HEIGHT, Item, MARGIN, Page, WIDTH};
-use crate::export::block::{Align, Block, Span, Table};
+use super::page::{Item, Page, Paper};
+use crate::export::block::{Align, Block, Span, Table, plain};
+use crate::export::direction::{is_rtl, is_rtl_block};
 use crate::export::document::{Colour, Document};
+use crate::export::slides;
+use crate::export::typeset::columns::{self, PADDING};
+use crate::export::typeset::font::{Fonts, Style};
+use crate::export::typeset::measure::{Line, lines};
 
+/// The longest slide title that is repeated on the pages that continue its slide.
+const REPEATED_TITLE_BYTES_MAX: usize = 160;
 const TEXT_SIZE: f32 = 10.5;
 const CODE_SIZE: f32 = 9.0;
 /// Line height as a multiple of the font size.
@@ -58,6 +62,12 @@ const BODY: ParagraphStyle = ParagraphStyle {
     after: 6.0,
 };
 
+const SMALL: ParagraphStyle = ParagraphStyle {
+    size: 10.0,
+    colour: GREY,
+    ..BODY
+};
+
 /// The state of a document's page layout.
 pub(super) struct Flow<'a> {
     document: &'a Document,
@@ -66,17 +76,29 @@ pub(super) struct Flow<'a> {
     page: Page,
     /// The vertical position at which the next content goes.
     top: f32,
+    /// The position at which the content of the current page began.
+    page_top: f32,
     headings: Vec<Heading>,
+    paper: Paper,
+    /// Whether the current block runs from right to left. It is laid out from the left, and then mirrored.
+    is_rtl: bool,
+    /// The title that a further page of the current slide begins with.
+    slide_title: Vec<Span>,
 }
 
 impl<'a> Flow<'a> {
     pub(super) fn new(document: &'a Document, fonts: &'a Fonts) -> Self {
+        let paper = Paper::of(document);
         Self {
             document,
             fonts,
+            paper,
+            is_rtl: document.is_rtl,
+            slide_title: Vec::new(),
+            page_top: paper.margin,
             pages: Vec::new(),
             page: Page::default(),
-            top: MARGIN,
+            top: paper.margin,
             headings: Vec::new(),
         }
     }
@@ -88,71 +110,118 @@ impl<'a> Flow<'a> {
 
     pub(super) fn document(&mut self) {
         let document = self.document;
-        let small = ParagraphStyle {
-            size: 10.0,
-            colour: GREY,
-            ..BODY
-        };
-        let title = ParagraphStyle {
-            size: 22.0,
-            face: Style::Bold,
-            colour: document.colour,
-            before: 0.0,
-            after: 6.0,
-        };
-        self.line(&document.kicker(), small);
-        self.line(&document.title, title);
+        if document.is_presentation() {
+            return self.presentation();
+        }
+        self.line(&document.kicker(), SMALL);
+        self.line(&document.title, self.heading_style(22.0, 0.0));
         self.line(
             &document.byline(),
             ParagraphStyle {
                 after: 14.0,
-                ..small
+                ..SMALL
             },
         );
         for section in &document.sections {
             if !section.heading.is_empty() {
-                let style = ParagraphStyle {
-                    size: 16.0,
-                    before: 14.0,
-                    ..title
-                };
-                self.ensure_space(style.size * 4.0);
-                let (page, top) = (self.pages.len(), self.top);
-                self.headings.push(Heading {
-                    text: section.heading.clone(),
-                    page,
-                    top,
-                });
-                self.line(&section.heading, style);
+                self.ensure_space(64.0);
+                self.add_to_outline(section.heading.clone());
+                self.line(&section.heading, self.heading_style(16.0, 14.0));
             }
             self.blocks(&section.blocks, 0.0, BODY);
         }
     }
 
+    fn presentation(&mut self) {
+        let (opening, others) = slides::of(self.document);
+        self.top += 56.0;
+        self.line(&self.document.title, self.heading_style(24.0, 0.0));
+        self.area(self.paper.margin, 64.0, 2.0, self.document.colour);
+        self.top += 12.0;
+        self.blocks(opening.blocks, 0.0, BODY);
+        self.line(&self.document.credits(), SMALL);
+        for slide in others {
+            self.slide_title.clear();
+            self.new_page();
+            let title = plain(&slide.title);
+            self.title_of_slide(&slide.title);
+            if title.len() <= REPEATED_TITLE_BYTES_MAX {
+                self.slide_title = slide.title;
+            }
+            self.add_to_outline(title);
+            self.blocks(slide.blocks, 0.0, BODY);
+        }
+    }
+
+    fn title_of_slide(&mut self, title: &[Span]) {
+        let is_rtl = is_rtl(&plain(title), self.document.is_rtl);
+        let outer = std::mem::replace(&mut self.is_rtl, is_rtl);
+        self.paragraph(title, 0.0, self.heading_style(16.0, 0.0));
+        (self.page_top, self.is_rtl) = (self.top, outer);
+    }
+
+    const fn heading_style(&self, size: f32, before: f32) -> ParagraphStyle {
+        ParagraphStyle {
+            size,
+            face: Style::Bold,
+            colour: self.document.colour,
+            before,
+            after: 6.0,
+        }
+    }
+
+    fn add_to_outline(&mut self, text: String) {
+        let (page, top) = (self.pages.len(), self.top);
+        self.headings.push(Heading { text, page, top });
+    }
+
     /// Lays out a paragraph in one style, unless the text is empty.
     fn line(&mut self, text: &str, style: ParagraphStyle) {
         if !text.is_empty() {
-            self.paragraph(
-                &[Span {
-                    text: text.to_owned(),
-                    ..Span::default()
-                }],
-                0.0,
-                style,
-            );
+            self.is_rtl = is_rtl(text, self.document.is_rtl);
+            self.paragraph(&[Span::of(text)], 0.0, style);
         }
     }
 
     /// Starts a new page if less than `height` is left on the current page.
     fn ensure_space(&mut self, height: f32) {
-        if self.top + height > HEIGHT - MARGIN && self.top > MARGIN {
-            self.pages.push(std::mem::take(&mut self.page));
-            self.top = MARGIN;
+        if self.top + height > self.paper.bottom && self.top > self.page_top {
+            self.new_page();
         }
     }
 
+    fn new_page(&mut self) {
+        self.pages.push(std::mem::take(&mut self.page));
+        (self.top, self.page_top) = (self.paper.margin, self.paper.margin);
+        let title = std::mem::take(&mut self.slide_title);
+        if !title.is_empty() {
+            self.title_of_slide(&title);
+        }
+        self.slide_title = title;
+    }
+
+    /// The left edge of an item, mirrored in a right-to-left block.
+    fn left(&self, left: f32, width: f32) -> f32 {
+        if self.is_rtl {
+            self.paper.width - left - width
+        } else {
+            left
+        }
+    }
+
+    fn lines(&self, spans: &[Span], width: f32, style: ParagraphStyle) -> Vec<Line> {
+        lines(
+            spans,
+            self.fonts,
+            style.size,
+            width,
+            style.face,
+            self.is_rtl,
+        )
+    }
+
     fn put(&mut self, line: Line, left: f32, style: ParagraphStyle) {
-        let baseline = self.top + style.size;
+        let (left, baseline) = (self.left(left, line.width), self.top + style.size);
         let ParagraphStyle { size, colour, .. } = style;
         self.page.items.push(Item::Text {
             line,
@@ -164,7 +233,7 @@ impl<'a> Flow<'a> {
     }
 
     fn area(&mut self, left: f32, width: f32, height: f32, colour: Colour) {
-        let top = self.top;
+        let (left, top) = (self.left(left, width), self.top);
         self.page.items.push(Item::Area {
             left,
             top,
@@ -174,27 +243,57 @@ impl<'a> Flow<'a> {
         });
     }
 
+    /// Lays out the picture of a span, if it has one, on a line of its own. It shrinks to half of a page's height to stay on this one.
+    fn picture(&mut self, span: &Span, left: f32, width: f32) {
+        let Some(picture) = self.document.pictures.of(span) else {
+            return;
+        };
+        let [_, height] = picture.size_within(width, (self.paper.bottom - self.page_top) / 2.0);
+        self.ensure_space(height);
+        let [width, height] = picture.size_within(width, self.paper.bottom - self.top);
+        let frame = [self.left(left, width), self.top, width, height];
+        self.page
+            .items
+            .push(Item::Picture(picture.image.clone(), frame));
+        self.top += height + 2.0;
+    }
+
     fn paragraph(&mut self, spans: &[Span], indent: f32, style: ParagraphStyle) {
         // Space before a paragraph is dropped at the top of a page.
-        self.top += if self.top > MARGIN { style.before } else { 0.0 };
-        for line in lines(
-            spans,
-            self.fonts,
-            style.size,
-            WIDTH - 2.0 * MARGIN - indent,
-            style.face,
-        ) {
-            self.ensure_space(style.size * LEADING);
-            self.put(line, MARGIN + indent, style);
-            self.top += style.size * LEADING;
+        self.top += if self.top > self.page_top {
+            style.before
+        } else {
+            0.0
+        };
+        let (left, width) = (self.paper.margin + indent, self.paper.text_width() - indent);
+        for part in spans.split_inclusive(|span| span.picture().is_some()) {
+            for line in self.lines(part, width, style) {
+                self.ensure_space(style.size * LEADING);
+                self.put(line, left, style);
+                self.top += style.size * LEADING;
+            }
+            part.iter().for_each(|span| self.picture(span, left, width));
         }
         self.top += style.after;
     }
 
     fn blocks(&mut self, blocks: &[Block], indent: f32, style: ParagraphStyle) {
+        // The blocks in a list or a quotation keep its direction.
+        let within_rtl = if indent > 0.0 {
+            self.is_rtl
+        } else {
+            self.document.is_rtl
+        };
         for block in blocks {
+            let is_own = indent == 0.0 || matches!(block, Block::Code { .. });
+            self.is_rtl = if is_own {
+                is_rtl_block(block, within_rtl)
+            } else {
+                within_rtl
+            };
             self.block(block, indent, style);
         }
+        self.is_rtl = within_rtl;
     }
 
     fn block(&mut self, block: &Block, indent: f32, style: ParagraphStyle) {
@@ -202,11 +301,8 @@ impl<'a> Flow<'a> {
             Block::Heading { level, spans } => {
                 let size = 16.5 - f32::from(*level);
                 let heading = ParagraphStyle {
-                    size,
-                    face: Style::Bold,
-                    colour: self.document.colour,
-                    before: 8.0,
                     after: 4.0,
+                    ..self.heading_style(size, 8.0)
                 };
                 self.ensure_space(size * 4.0);
                 self.paragraph(spans, indent, heading);
@@ -229,7 +325,12 @@ impl<'a> Flow<'a> {
             Block::Rule => {
                 self.ensure_space(12.0);
                 self.top += 4.0;
-                self.area(MARGIN + indent, WIDTH - 2.0 * MARGIN - indent, 0.7, RULE);
+                self.area(
+                    self.paper.margin + indent,
+                    self.paper.text_width() - indent,
+                    0.7,
+                    RULE,
+                );
                 self.top += 8.0;
             }
         }
@@ -249,18 +350,16 @@ impl<'a> Flow<'a> {
             } else {
                 "\u{2022}".to_owned()
             };
-            let span = Span {
-                text: mark,
-                ..Span::default()
+            let plain = ParagraphStyle {
+                face: Style::Regular,
+                ..style
             };
-            let mark = lines(&[span], self.fonts, style.size, WIDTH, Style::Regular)
-                .into_iter()
-                .next();
+            let mark = self.lines(&[Span::of(mark)], self.paper.width, plain).pop();
             let width = mark.as_ref().map_or(0.0, |mark| mark.width);
             // A long item number increases the indent, so that it never overlaps the text.
             let inner = indent + INDENT.max(width + 6.0);
             if let Some(mark) = mark {
-                self.put(mark, MARGIN + indent + 2.0, style);
+                self.put(mark, self.paper.margin + indent + 2.0, style);
             }
             let (page, top) = (self.pages.len(), self.top);
             self.blocks(
@@ -284,29 +383,24 @@ impl<'a> Flow<'a> {
             face: Style::Mono,
             ..BODY
         };
-        let span = Span {
-            text: text.to_owned(),
-            ..Span::default()
-        };
-        let width = WIDTH - 2.0 * MARGIN - indent;
-        for line in lines(
-            &[span],
-            self.fonts,
-            style.size,
-            width - 2.0 * PADDING,
-            style.face,
-        ) {
+        let width = self.paper.text_width() - indent;
+        for line in self.lines(&[Span::of(text)], width - 2.0 * PADDING, style) {
             let height = style.size * LEADING;
             self.ensure_space(height);
-            self.area(MARGIN + indent, width, height, SHADE);
-            self.put(line, MARGIN + indent + PADDING, style);
+            self.area(self.paper.margin + indent, width, height, SHADE);
+            self.put(line, self.paper.margin + indent + PADDING, style);
             self.top += height;
         }
         self.top += style.after;
     }
 
     fn table(&mut self, table: &Table, indent: f32) {
-        let layout = columns::layout(table, self.fonts, WIDTH - 2.0 * MARGIN - indent);
+        let layout = columns::layout(
+            table,
+            self.fonts,
+            self.paper.text_width() - indent,
+            7.0..=9.5,
+        );
         let style = |face| ParagraphStyle {
             size: layout.size,
             face,
@@ -334,9 +428,9 @@ impl<'a> Flow<'a> {
         let leading = style.size * LEADING;
         let mut columns: Vec<std::vec::IntoIter<Line>> = Vec::with_capacity(part.len());
         for (index, width) in part {
-            let cell = cells.get(*index).map_or(&[][..], Vec::as_slice);
+            let (cell, _) = table.cell(cells, *index);
             let text_width = (width - 2.0 * PADDING).max(style.size);
-            columns.push(lines(cell, self.fonts, style.size, text_width, style.face).into_iter());
+            columns.push(self.lines(cell, text_width, style).into_iter());
         }
         // Line by line over all cells, so that a row may be longer than a page.
         let mut first = true;
@@ -346,7 +440,7 @@ impl<'a> Flow<'a> {
                 break;
             }
             self.ensure_space(leading);
-            let mut left = MARGIN + indent;
+            let mut left = self.paper.margin + indent;
             if style.face == Style::Bold {
                 self.area(left, total, leading, SHADE);
             }
@@ -367,6 +461,13 @@ impl<'a> Flow<'a> {
             }
             self.top += leading;
             first = false;
+        }
+        let mut left = self.paper.margin + indent + PADDING;
+        for (index, width) in part {
+            for span in table.cell(cells, *index).0 {
+                self.picture(span, left, width - 2.0 * PADDING);
+            }
+            left += width;
         }
     }
 }

@@ -4,23 +4,51 @@ use krilla::Document as Pdf;
 use krilla::action::{Action, LinkAction};
 use krilla::annotation::{Annotation, LinkAnnotation, Target};
 use krilla::color::rgb;
-use krilla::geom::{PathBuilder, Point, Rect};
+use krilla::geom::{PathBuilder, Point, Rect, Size, Transform};
+use krilla::image::Image;
 use krilla::num::NormalizedF32;
 use krilla::page::PageSettings;
 use krilla::paint::{Fill, FillRule};
 use krilla::surface::Surface;
 use krilla::text::{GlyphId, KrillaGlyph};
 
-use super::font::{Fonts, Style};
-use super::measure::{Line, lines};
 use crate::export::block::Span;
+use crate::export::direction::is_rtl;
 use crate::export::document::{Colour, Document};
+use crate::export::typeset::font::{Fonts, Style};
+use crate::export::typeset::measure::{Line, lines};
 
-/// The width of an A4 page, in points.
-pub(super) const WIDTH: f32 = 595.28;
-pub(super) const HEIGHT: f32 = 841.89;
-/// Margin on each side, 2.5 cm.
-pub(super) const MARGIN: f32 = 70.9;
+/// The dimensions of a page, in points.
+#[derive(Clone, Copy)]
+pub(super) struct Paper {
+    pub(super) width: f32,
+    height: f32,
+    /// The margin at the top and the sides.
+    pub(super) margin: f32,
+    /// Where the text ends, and the footer's space begins.
+    pub(super) bottom: f32,
+}
+
+impl Paper {
+    /// A4 with margins of 2.5 cm, or for a presentation a page of 16 to 9 that is so small that the same type fills a screen.
+    pub(super) fn of(document: &Document) -> Self {
+        let (width, height, margin, footer) = match document.is_presentation() {
+            true => (512.0, 288.0, 28.0, 44.0),
+            false => (595.28, 841.89, 70.9, 70.9),
+        };
+        Self {
+            width,
+            height,
+            margin,
+            bottom: height - footer,
+        }
+    }
+
+    pub(super) fn text_width(self) -> f32 {
+        self.width - 2.0 * self.margin
+    }
+}
+
 const FOOTER_SIZE: f32 = 8.5;
 const GREY: Colour = Colour {
     red: 0x59,
@@ -51,6 +79,8 @@ pub(super) enum Item {
         height: f32,
         colour: Colour,
     },
+    /// A picture, and its left, top, width and height.
+    Picture(Image, [f32; 4]),
 }
 
 /// A laid-out PDF page: the items to draw on it.
@@ -68,7 +98,8 @@ impl Page {
         number: usize,
         count: usize,
     ) {
-        let Some(settings) = PageSettings::from_wh(WIDTH, HEIGHT) else {
+        let paper = Paper::of(document);
+        let Some(settings) = PageSettings::from_wh(paper.width, paper.height) else {
             return;
         };
         let mut page = pdf.start_page_with(settings);
@@ -76,6 +107,7 @@ impl Page {
         let mut surface = page.surface();
         for item in &self.items {
             match item {
+                Item::Picture(image, frame) => picture(&mut surface, image, *frame),
                 Item::Area {
                     left,
                     top,
@@ -128,16 +160,27 @@ fn draw_footer(
         "" => format!("{number} / {count}"),
         footer => format!("{footer} · {number} / {count}"),
     };
-    let span = Span {
-        text: footer,
-        ..Span::default()
-    };
-    let text_width = WIDTH - 2.0 * MARGIN;
-    let mut baseline = HEIGHT - MARGIN + 2.5 * FOOTER_SIZE;
-    for line in lines(&[span], fonts, FOOTER_SIZE, text_width, Style::Regular) {
-        let position = [(WIDTH - line.width) / 2.0, baseline, FOOTER_SIZE];
+    let (paper, is_rtl) = (Paper::of(document), is_rtl(&footer, false));
+    let mut baseline = paper.bottom + 2.5 * FOOTER_SIZE;
+    for line in lines(
+        &[Span::of(footer)],
+        fonts,
+        FOOTER_SIZE,
+        paper.text_width(),
+        Style::Regular,
+        is_rtl,
+    ) {
+        let position = [(paper.width - line.width) / 2.0, baseline, FOOTER_SIZE];
         text(surface, fonts, &line, position, GREY, &mut Vec::new());
         baseline += 1.3 * FOOTER_SIZE;
+    }
+}
+
+fn picture(surface: &mut Surface<'_>, image: &Image, [left, top, width, height]: [f32; 4]) {
+    if let Some(size) = Size::from_wh(width, height) {
+        surface.push_transform(&Transform::from_translate(left, top));
+        surface.draw_image(image.clone(), size);
+        surface.pop();
     }
 }
 
@@ -170,20 +213,18 @@ fn text(
 ) {
     let mut at = left;
     for piece in &line.pieces {
-        let mut glyphs = Vec::with_capacity(piece.glyphs.len());
-        for (glyph, (start, letter)) in piece.glyphs.iter().zip(piece.text.char_indices()) {
-            let range = start..start + letter.len_utf8();
-            let id = GlyphId::new(glyph.id);
-            glyphs.push(KrillaGlyph::new(
-                id,
+        let glyphs = Vec::from_iter(piece.glyphs.iter().map(|glyph| {
+            let ([x, y], [start, end]) = (glyph.offset, glyph.source);
+            KrillaGlyph::new(
+                GlyphId::new(glyph.id),
                 glyph.advance,
+                x,
+                y,
                 0.0,
-                0.0,
-                0.0,
-                range,
+                start..end,
                 None,
-            ));
-        }
+            )
+        }));
         let colour = if piece.link.is_some() { LINK } else { colour };
         surface.set_fill(Some(fill(colour)));
         let font = fonts.face(piece.style).font.clone();

@@ -16,7 +16,11 @@ fn warned(content: &str, format: Format) -> Vec<String> {
 fn each_loss_has_one_warning() {
     let deep = format!("{}word", "> ".repeat(40));
     for (content, format, expected) in [
-        ("Done ✓ ❤\u{fe0f}", Format::Pdf, "(✓ U+2713, ❤ U+2764)."),
+        (
+            "Done ✓ 一 🦀\u{fe0f}",
+            Format::Pdf,
+            "(一 U+4E00, 🦀 U+1F980).",
+        ),
         ("一二三四五六七八九十", Format::Pdf, ", …)."),
         (
             "![A map](a.png) ![](b.png)",

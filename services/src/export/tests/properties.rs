@@ -6,6 +6,7 @@ use super::parsers::{check_html, check_rtf, parts};
 use super::{section, written};
 use crate::analysis::OutputLanguage;
 use crate::export::parse::{self, ParseStats};
+use crate::export::picture::Pictures;
 use crate::export::{
     Align, Block, Document, Format, Source, Span, Table, block, markdown, render, validate,
 };
@@ -70,7 +71,7 @@ proptest! {
     #[test]
     fn markdown_reads_back_as_it_was(blocks in blocks_of(2)) {
         let written = markdown::blocks(&blocks);
-        let read = parse::markdown(&written, &mut ParseStats::default()).expect("tables are narrow");
+        let read = parse::markdown(&written, &mut ParseStats::default(), &mut Pictures::default()).expect("tables are narrow");
         // The comment that separates two lists is parsed as text, but is not a block of the original document.
         let read = without_comments(read);
         prop_assert_eq!(read, blocks, "{}", written);

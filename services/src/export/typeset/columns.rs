@@ -1,25 +1,27 @@
-//! Column widths of a PDF table. No column is narrower than its longest word: a table that does not fit is set smaller, and then
+//! Column widths of a table. No column is narrower than its longest word: a table that does not fit is set smaller, and then
 //! continued below in further tables. Only a word wider than the page is split.
+
+use std::ops::RangeInclusive;
 
 use super::font::{Fonts, Style};
 use super::measure::lines;
 use crate::export::block::Table;
 
 /// Space between a cell's edge and its text.
-pub(super) const PADDING: f32 = 4.0;
+pub(crate) const PADDING: f32 = 4.0;
 /// What a column needs besides its text: the padding, and a margin for rounding.
 const EXTRA: f32 = 2.0 * PADDING + 0.1;
-const SIZE: f32 = 9.5;
-const SIZE_MIN: f32 = 7.0;
+/// The width that a column with a picture needs, as a multiple of the font size.
+const PICTURE_WIDTH: f32 = 6.0;
 /// A word wider than this multiple of the font size, such as a URL, is measured as if it broke at the next hyphen or slash.
 const COMPOUND_WIDTH_MAX: f32 = 12.0;
 
 /// The layout of a table.
-pub(super) struct Layout {
+pub(crate) struct Layout {
     /// The font size.
-    pub(super) size: f32,
+    pub(crate) size: f32,
     /// The tables that a wide table is split into, each as its columns' indices and widths.
-    pub(super) parts: Vec<Vec<(usize, f32)>>,
+    pub(crate) parts: Vec<Vec<(usize, f32)>>,
 }
 
 /// The widths of a column's longest word and longest line.
@@ -30,14 +32,21 @@ struct Extent {
     line: f32,
 }
 
-/// Lays out a table within a width of `available` points.
-pub(super) fn layout(table: &Table, fonts: &Fonts, available: f32) -> Layout {
+/// Lays out a table within a width of `available` points, in the largest of these font sizes that fits.
+pub(crate) fn layout(
+    table: &Table,
+    fonts: &Fonts,
+    available: f32,
+    sizes: RangeInclusive<f32>,
+) -> Layout {
     let mut columns = Vec::from_iter((0..table.columns.len()).map(|at| extent(table, at, fonts)));
     let for_text = columns
         .iter()
         .fold(available, |available, _| available - EXTRA);
     let words: f32 = columns.iter().map(|column| column.word).sum();
-    let size = (for_text / words.max(1.0)).clamp(SIZE_MIN, SIZE);
+    let size = (for_text / words.max(1.0)).clamp(*sizes.start(), *sizes.end());
+    // Office formats have sizes in half points.
+    let size = (2.0 * size).floor() / 2.0;
     for column in &mut columns {
         column.word = (column.word * size + EXTRA).min(available);
         column.line = (column.line * size + EXTRA).min(available);
@@ -79,20 +88,29 @@ fn extent(table: &Table, index: usize, fonts: &Fonts) -> Extent {
         index,
         ..Extent::default()
     };
-    let body = table.rows.iter().map(|row| (row, Style::Regular));
-    for (row, face) in std::iter::once((&table.head, Style::Bold)).chain(body) {
-        let cell = row.get(index).map_or(&[][..], Vec::as_slice);
-        for line in lines(cell, fonts, 1.0, f32::INFINITY, face) {
+    for (is_head, row) in table.all_rows() {
+        let face = if is_head { Style::Bold } else { Style::Regular };
+        let (cell, _) = table.cell(row, index);
+        if cell.iter().any(|span| span.picture().is_some()) {
+            extent.word = extent.word.max(PICTURE_WIDTH);
+            extent.line = extent.line.max(PICTURE_WIDTH);
+        }
+        for line in lines(cell, fonts, 1.0, f32::INFINITY, face, false) {
             let mut word = 0.0_f32;
-            let pieces = line.pieces.iter();
-            for (letter, glyph) in pieces.flat_map(|piece| piece.text.chars().zip(&piece.glyphs)) {
-                word = if letter == ' ' {
-                    0.0
-                } else {
-                    word + glyph.advance
-                };
+            let glyphs = line.pieces.iter().flat_map(|piece| {
+                let letter = |[start, _]: [usize; 2]| piece.text.get(start..)?.chars().next();
+                piece
+                    .glyphs
+                    .iter()
+                    .filter_map(move |it| Some((letter(it.source)?, it.advance)))
+            });
+            for (letter, advance) in glyphs {
+                word = if letter == ' ' { 0.0 } else { word + advance };
                 extent.word = extent.word.max(word);
-                if word > COMPOUND_WIDTH_MAX && matches!(letter, '-' | '/') {
+                // Scripts that the fonts lack, such as Chinese, may break anywhere.
+                if word > COMPOUND_WIDTH_MAX
+                    && matches!(letter, '-' | '/' | char::REPLACEMENT_CHARACTER)
+                {
                     word = 0.0;
                 }
             }

@@ -1,7 +1,8 @@
-//! The four PDF font faces: glyph lookup and widths.
+//! The bundled font faces: glyph lookup, widths and shaping.
 
 use std::collections::BTreeSet;
 
+use harfrust::{Direction, FontRef, ShapeOptions, ShaperData, UnicodeBuffer};
 use krilla::text::Font;
 use ttf_parser::{Face, GlyphId};
 
@@ -13,43 +14,57 @@ const REGULAR: &[u8] = include_bytes!("../../../fonts/NotoSans-Regular.ttf");
 const BOLD: &[u8] = include_bytes!("../../../fonts/NotoSans-Bold.ttf");
 const ITALIC: &[u8] = include_bytes!("../../../fonts/NotoSans-Italic.ttf");
 const MONO: &[u8] = include_bytes!("../../../fonts/NotoSansMono-Regular.ttf");
+const SYMBOLS: &[u8] = include_bytes!("../../../fonts/NotoSansSymbols2-Regular.ttf");
+const ARABIC: &[u8] = include_bytes!("../../../fonts/NotoSansArabic-Regular.ttf");
+const HEBREW: &[u8] = include_bytes!("../../../fonts/NotoSansHebrew-Regular.ttf");
 
 /// A loaded font face.
-pub(super) struct Typeface {
+pub(crate) struct Typeface {
     face: Face<'static>,
     /// The same face as a font of the PDF writer.
-    pub(super) font: Font,
+    pub(crate) font: Font,
     units_per_em: f32,
+    tables: FontRef<'static>,
+    shaping: ShaperData,
 }
 
-/// Selects one of the four font faces: regular, bold, italic or monospace.
+/// Selects a font face.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
+pub(crate) enum Style {
     Regular,
     Bold,
     Italic,
     Mono,
+    Symbols,
+    Arabic,
+    Hebrew,
 }
 
-/// The four font faces of exported PDFs: regular, bold, italic and monospace.
-pub(super) struct Fonts {
+/// All font faces.
+pub(crate) struct Fonts {
     regular: Typeface,
     bold: Typeface,
     italic: Typeface,
     mono: Typeface,
+    symbols: Typeface,
+    arabic: Typeface,
+    hebrew: Typeface,
 }
 
-/// A glyph's face, id, and advance as a fraction of the font size.
+/// A glyph in a face. Its advance and offset are fractions of the font size.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Glyph {
-    pub(super) style: Style,
-    pub(super) id: u32,
-    pub(super) advance: f32,
+pub(crate) struct Glyph {
+    pub(crate) style: Style,
+    pub(crate) id: u32,
+    pub(crate) advance: f32,
+    pub(crate) offset: [f32; 2],
+    /// The first byte of the text that the glyph stands for, and the end.
+    pub(crate) source: [usize; 2],
 }
 
 impl Style {
     /// Returns the face for a text style. Bold takes precedence over italic.
-    pub(super) const fn of(text_style: TextStyle) -> Self {
+    pub(crate) const fn of(text_style: TextStyle) -> Self {
         match text_style {
             TextStyle { code: true, .. } => Self::Mono,
             TextStyle { strong: true, .. } => Self::Bold,
@@ -69,10 +84,13 @@ impl Typeface {
         let font =
             Font::new(bytes.into(), 0).ok_or_else(|| failed("a bundled font failed to load"))?;
         let units_per_em = f32::from(face.units_per_em());
+        let tables = FontRef::new(bytes).map_err(|error| failed(&error.to_string()))?;
         Ok(Self {
             face,
             font,
             units_per_em,
+            shaping: ShaperData::new(&tables),
+            tables,
         })
     }
 
@@ -84,42 +102,91 @@ impl Typeface {
 }
 
 impl Fonts {
-    pub(super) fn load() -> Result<Self, ExportError> {
+    pub(crate) fn load() -> Result<Self, ExportError> {
         Ok(Self {
             regular: Typeface::load(REGULAR)?,
             bold: Typeface::load(BOLD)?,
             italic: Typeface::load(ITALIC)?,
             mono: Typeface::load(MONO)?,
+            symbols: Typeface::load(SYMBOLS)?,
+            arabic: Typeface::load(ARABIC)?,
+            hebrew: Typeface::load(HEBREW)?,
         })
     }
 
-    pub(super) const fn face(&self, style: Style) -> &Typeface {
+    pub(crate) const fn face(&self, style: Style) -> &Typeface {
         match style {
             Style::Regular => &self.regular,
             Style::Bold => &self.bold,
             Style::Italic => &self.italic,
             Style::Mono => &self.mono,
+            Style::Symbols => &self.symbols,
+            Style::Arabic => &self.arabic,
+            Style::Hebrew => &self.hebrew,
         }
     }
 
-    /// Returns a character's glyph in a face, falling back to the monospace face, which also has arrows, shapes and box lines, and
-    /// then to the regular one.
+    /// The glyphs of a word with its letters joined and its marks positioned, in reading order.
+    pub(crate) fn shape(&self, style: Style, word: &str, is_rtl: bool) -> Vec<Glyph> {
+        let (face, mut buffer) = (self.face(style), UnicodeBuffer::new());
+        buffer.push_str(word);
+        buffer.set_direction(if is_rtl {
+            Direction::RightToLeft
+        } else {
+            Direction::LeftToRight
+        });
+        buffer.guess_segment_properties();
+        let shaper = face.shaping.shaper(&face.tables).build();
+        let shaped = shaper.shape(buffer, ShapeOptions::new());
+        let em = |units: i32| f32::from(i16::try_from(units).unwrap_or(0)) / face.units_per_em;
+        let pairs = shaped.glyph_infos().iter().zip(shaped.glyph_positions());
+        let mut glyphs = Vec::from_iter(pairs.map(|(info, position)| Glyph {
+            style,
+            id: info.glyph_id,
+            advance: em(position.x_advance),
+            offset: [position.x_offset, position.y_offset].map(em),
+            source: [usize::try_from(info.cluster).unwrap_or(0), word.len()],
+        }));
+        if is_rtl {
+            glyphs.reverse();
+        }
+        let mut end = word.len();
+        for cluster in glyphs.chunk_by_mut(|a, b| a.source == b.source).rev() {
+            let last = end;
+            for glyph in cluster {
+                [end, _] = glyph.source;
+                glyph.source = [end, last];
+            }
+        }
+        glyphs
+    }
+
+    /// Returns a character's glyph in a face, or else in the first that has it. The monospace face has arrows, shapes and box lines.
     fn glyph(&self, style: Style, letter: char) -> Option<Glyph> {
         let letter = plain(letter);
-        [style, Style::Mono, Style::Regular]
-            .into_iter()
-            .find_map(|style| {
-                let (id, advance) = self.face(style).glyph(letter)?;
-                Some(Glyph {
-                    style,
-                    id: u32::from(id.0),
-                    advance,
-                })
+        [
+            style,
+            Style::Regular,
+            Style::Mono,
+            Style::Symbols,
+            Style::Arabic,
+            Style::Hebrew,
+        ]
+        .into_iter()
+        .find_map(|style| {
+            let (id, advance) = self.face(style).glyph(letter)?;
+            Some(Glyph {
+                style,
+                id: u32::from(id.0),
+                advance,
+                offset: [0.0; 2],
+                source: [0; 2],
             })
+        })
     }
 
     /// Returns the character to draw and its glyph: the replacement character if no face has it, or `None` if it is invisible.
-    pub(super) fn drawn(&self, style: Style, letter: char) -> Option<(char, Glyph)> {
+    pub(crate) fn drawn(&self, style: Style, letter: char) -> Option<(char, Glyph)> {
         if is_invisible(letter) {
             return None;
         }
@@ -128,7 +195,7 @@ impl Fonts {
     }
 
     /// The visible characters of a document that have no glyph.
-    pub(super) fn missing(&self, document: &Document) -> BTreeSet<char> {
+    pub(crate) fn missing(&self, document: &Document) -> BTreeSet<char> {
         let mut missing = BTreeSet::new();
         let mut check = |text: &str| {
             let lacking = text
@@ -168,11 +235,15 @@ const fn is_invisible(letter: char) -> bool {
     matches!(letter, '\u{ad}' | '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}')
 }
 
-/// Maps variants of the space, including the zero-width one, and of the hyphen to their ASCII forms.
+/// Maps variants of the space, including the zero-width one, and of the hyphen to their ASCII forms, and coloured marks to black ones.
 const fn plain(letter: char) -> char {
     match letter {
         '\u{a0}' | '\u{2000}'..='\u{200b}' | '\u{202f}' | '\u{205f}' | '\u{3000}' | '\t' => ' ',
         '\u{2010}' | '\u{2011}' => '-',
+        '✅' => '✔',
+        '❌' | '❎' => '✖',
+        '❗' | '❕' => '!',
+        '❓' | '❔' => '?',
         other => other,
     }
 }

@@ -1,0 +1,249 @@
+//! Decides how far one text is a copy of another, by their words and pairs of adjacent words.
+//!
+//! The score is the mean of the Dice coefficients of both. Changing one word in ten costs about 0.15, where it costs the Jaccard
+//! similarity of word triples 0.46. A *conflict* is a small difference that changes the meaning: a sign, a suffix as in `C++`, or a
+//! negation. Each multiplies the score by about `words / (words + 16)`, so it decides about a sentence and not about a page.
+
+use std::collections::BTreeMap;
+
+use unicode_normalization::char::is_combining_mark;
+
+use super::restore::restored;
+use super::vocabulary::unaccented;
+use super::work::{real, share};
+
+const CONFLICT_WORDS: usize = 16;
+/// The most conflicts that a comparison names.
+const CONFLICTS_MAX: usize = 20;
+const NEGATIONS: &str =
+    "not no never cannot none nor nunca jamas ni tampoco nao pas jamais nicht kein keine 不";
+
+/// The words of a text, without case, accents and the marks of copying.
+#[derive(Clone, Debug)]
+pub struct Wording {
+    pub(super) words: Vec<String>,
+}
+
+/// How far two texts have the same wording.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Comparison {
+    /// From 0 to 1, with the conflicts.
+    pub score: f64,
+    /// What the conflicts multiply a score by.
+    pub factor: f64,
+    /// For each conflict, the word in either text. A missing negation is an empty word.
+    pub conflicts: Vec<[String; 2]>,
+}
+
+impl Wording {
+    /// Finds the words of a text, in linear time.
+    #[must_use]
+    pub fn of(text: &str) -> Self {
+        let folded = unaccented(&caseless::default_case_fold_str(&restored(text)));
+        let letters = Vec::from_iter(
+            folded
+                .chars()
+                .map(|it| if matches!(it, '−' | '–') { '-' } else { it }),
+        );
+        let (mut words, mut word) = (Vec::new(), String::new());
+        let at =
+            |index: Option<usize>| index.and_then(|it| letters.get(it)).copied().unwrap_or(' ');
+        for (index, &letter) in letters.iter().enumerate() {
+            let (previous, next) = (at(index.checked_sub(1)), at(Some(index + 1)));
+            let belongs = match letter {
+                // A hyphen within a word may come from a line's end.
+                '-' | '\u{2010}' if previous.is_alphabetic() && next.is_alphabetic() => continue,
+                '\'' => previous.is_alphabetic() && next.is_alphabetic(),
+                '+' | '-' if word.is_empty() && previous != '%' => {
+                    next.is_ascii_digit() || "$€£".contains(next)
+                }
+                '+' | '#' => word.starts_with(char::is_alphabetic) && !next.is_alphabetic(),
+                '$' | '€' | '£' if matches!(&*word, "+" | "-") => continue,
+                '.' | ',' => previous.is_ascii_digit() && next.is_ascii_digit(),
+                _ => {
+                    !is_word_alone(letter)
+                        && (letter.is_alphanumeric() || is_combining_mark(letter))
+                }
+            };
+            if belongs {
+                word.push(letter);
+                continue;
+            }
+            words.extend(Some(std::mem::take(&mut word)).filter(|it| !it.is_empty()));
+            words.extend(is_word_alone(letter).then(|| letter.to_string()));
+        }
+        words.extend(Some(word).filter(|it| !it.is_empty()));
+        for at in 1..words.len() {
+            if let Some([word, next]) = words.get_mut(at - 1..=at)
+                && word == "no"
+                && next.starts_with(|it: char| it.is_ascii_digit())
+            {
+                "number".clone_into(word);
+            }
+        }
+        if words.is_empty() {
+            words.extend(folded.split_whitespace().map(str::to_owned));
+        }
+        Self { words }
+    }
+
+    /// What the conflicts of signs and suffixes multiply the share of this text by that occurs in a source.
+    #[must_use]
+    pub fn factor_within(&self, source: &Self) -> f64 {
+        let words = surplus([self, source].map(|it| it.words.iter().map(String::as_str)));
+        let count = conflicts(&words)
+            .iter()
+            .filter(|pair| !pair.contains(&String::new()))
+            .count();
+        let length = self.words.len().max(1);
+        share(length, length + CONFLICT_WORDS * count)
+    }
+
+    /// Compares two texts. The result does not depend on their order, except for that within each conflict.
+    #[must_use]
+    pub fn compare(&self, other: &Self) -> Comparison {
+        let sides = [&self.words, &other.words];
+        let total = self.words.len() + other.words.len();
+        let words = surplus(sides.map(|words| words.iter().map(String::as_str)));
+        let pairs = surplus(sides.map(|words| words.windows(2)));
+        let dice = |unmatched: usize, total: usize| 1.0 - share(unmatched, total);
+        let of_words = dice(words.values().map(|it| it.unsigned_abs()).sum(), total);
+        let of_pairs = match total.saturating_sub(2) {
+            0 => of_words,
+            total => dice(
+                pairs
+                    .values()
+                    .map(|it| it.unsigned_abs())
+                    .sum::<usize>()
+                    .min(total),
+                total,
+            ),
+        };
+        let mut conflicts = conflicts(&words);
+        let length = real(total.max(1)) / 2.0;
+        let factor = length / (length + real(CONFLICT_WORDS * conflicts.len()));
+        conflicts.truncate(CONFLICTS_MAX);
+        Comparison {
+            score: f64::midpoint(of_words, of_pairs) * factor,
+            factor,
+            conflicts,
+        }
+    }
+}
+
+/// Whether a character counts as a word: those of scripts without spaces, and pictographs.
+const fn is_word_alone(letter: char) -> bool {
+    matches!(letter,
+        '\u{e00}'..='\u{eff}' | '\u{2600}'..='\u{27bf}' | '\u{3040}'..='\u{30ff}' | '\u{3400}'..='\u{9fff}' | '\u{1f300}'..='\u{1faff}'
+        | '\u{20000}'..='\u{323af}')
+}
+
+/// For each item, how much more often the first side has it than the second.
+fn surplus<T: Ord>(sides: [impl Iterator<Item = T>; 2]) -> BTreeMap<T, isize> {
+    let mut counts = BTreeMap::new();
+    for (items, step) in sides.into_iter().zip([1, -1]) {
+        items.for_each(|item| *counts.entry(item).or_default() += step);
+    }
+    counts.retain(|_, count| *count != 0);
+    counts
+}
+
+fn conflicts(surplus: &BTreeMap<&str, isize>) -> Vec<[String; 2]> {
+    let (mut by_stem, mut negations) = (BTreeMap::<&str, [&str; 2]>::new(), Vec::new());
+    for (&word, &count) in surplus {
+        let stem = word
+            .trim_start_matches(['+', '-'])
+            .trim_end_matches(['+', '#']);
+        let [first, second] = by_stem.entry(stem).or_default();
+        *(if count > 0 { first } else { second }) = word;
+        if word.ends_with("n't") || NEGATIONS.split(' ').any(|it| it == word) {
+            negations.push((word, count));
+        }
+    }
+    let differ = |[first, second]: &[&str; 2]| {
+        !first.is_empty()
+            && !second.is_empty()
+            && first.trim_start_matches('+') != second.trim_start_matches('+')
+    };
+    let excess = negations
+        .iter()
+        .map(|(_, count)| count)
+        .sum::<isize>()
+        .signum();
+    let negation = negations.iter().find(|(_, count)| count.signum() == excess);
+    let negation = negation.map(|&(word, count)| if count > 0 { [word, ""] } else { ["", word] });
+    let all = by_stem.into_values().filter(differ).chain(negation);
+    all.map(|pair| pair.map(str::to_owned)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn compare(one: &str, other: &str) -> Comparison {
+        Wording::of(one).compare(&Wording::of(other))
+    }
+
+    #[test]
+    fn copies_score_high_and_small_reversals_low() {
+        for (one, other) in [
+            (
+                "Please pay invoice No. 5 of –3 March",
+                "Please pay invoice number 5 of -3 March",
+            ),
+            (
+                "The well-known oﬃce opens on 3 March",
+                "<p>THE WELL-\nKNOWN office opens on ３ March</p>",
+            ),
+            (
+                "The printer on the second floor jams on every large job",
+                "The printer on the second floor stops on every large job",
+            ),
+            (
+                "我们公司下个月在上海开设新的仓库和办公室",
+                "我们公司下个月在北京开设新的仓库和办公室",
+            ),
+            (
+                "It rose by +5 and we don't know why it did so in May",
+                "It rose by 5 and we don’t know why it did so in May",
+            ),
+        ] {
+            let found = compare(one, other);
+            assert!(
+                found.score >= 0.8 && found.conflicts.is_empty(),
+                "{one}: {found:?}"
+            );
+        }
+        let sentence = |word: &str| {
+            format!("We told the whole team on Monday that the answer is {word} for this year")
+        };
+        for (one, other) in [
+            ("C++", "C#"),
+            ("C", "C++"),
+            ("+5", "-5"),
+            ("$5", "-$5"),
+            ("5", "–5"),
+            ("not", ""),
+        ] {
+            let found = compare(&sentence(one), &sentence(other));
+            assert!(
+                found.score < 0.5 && found.conflicts.len() == 1,
+                "{one}: {found:?}"
+            );
+        }
+        assert_eq!(compare("👍👍👍 👍", "👎👎👎 👎").score, 0.0);
+        assert_eq!(compare("!!!!", "....").score, 0.0);
+    }
+
+    proptest! {
+        #[test]
+        fn a_score_is_symmetric_and_one_for_equal_texts(one in "[a-c5+#<>&;\n -]{0,40}", other in "\\PC{0,40}") {
+            let score = compare(&one, &other).score;
+            prop_assert!((0.0..=1.0).contains(&score) && score == compare(&other, &one).score);
+            prop_assert_eq!([compare(&one, &one).score, compare(&other, &other).score], [1.0; 2]);
+        }
+    }
+}
