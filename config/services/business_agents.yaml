@@ -10,7 +10,7 @@ settings:
   response_ttl: 1h
   requests_concurrent_max: 256
 
-# The prefix of every document's prompt. Agents have their own roles.
+# The prefix of every document's prompt, and of every step of a workflow. Agents have their own roles.
 system: |
   You write business documents that people use as they stand. Keep to these rules, always:
   1. Write in the language that is named, or else in that of the request.
@@ -71,6 +71,7 @@ routes:
       agent_id: "{{ result.agent }}"
       capability: "{{ result.capability }}"
       result: "{{ result.text }}"
+      finish_reason: "{{ result.finish_reason }}"
       execution_time: "{{ result.execution_time }}"
       cache_hit: "{{ result.cache_hit }}"
       prompt_tokens: "{{ result.prompt_tokens }}"
@@ -191,7 +192,7 @@ routes:
     with:
       data:
         - name: Campaign
-          description: Plans a campaign and writes it down.
+          description: Plans a campaign and writes a brief for its team.
           business_area: marketing
           variables: {product: Coffee, audience: offices}
           steps:
@@ -202,7 +203,15 @@ routes:
               next_steps: [write]
             - name: write
               step_type: document_generation
-              parameters: {title: Campaign, document_type: report, description: "{% raw %}{{ steps.plan.output.text }}{% endraw %}"}
+              parameters:
+                title: Campaign
+                document_type: report
+                description: |-
+                  {% raw %}the plan below.
+
+                  {{ steps.plan.output.text }}
+
+                  Do not repeat the plan. Write a short brief for the team that carries it out: its tasks, in order, as a list.{% endraw %}
     answer: {templates: "{{ result.data }}"}
 
   - route: POST /documents/generate
@@ -215,8 +224,8 @@ routes:
       description: {maxLength: 20000, default: ""}
       business_area: {maxLength: 100, default: ""}
       variables: {type: object}
-      format: {enum: [markdown, html, pdf, docx, rtf, txt, json, xml, png, jpg, pptx], notBuilt: [png, jpg, pptx], default: markdown}
-      max_length: {type: integer, minimum: 1, maximum: 4000, default: 400}
+      format: {enum: [markdown, html, pdf, docx, rtf, txt, json, xml, pptx, xlsx, png, jpg], notBuilt: [png, jpg], default: markdown}
+      max_length: {type: integer, minimum: 1, maximum: 4000}
     action: document
     with:
       wait: true
@@ -224,10 +233,12 @@ routes:
       area: "{{ request.business_area }}"
       format: "{{ request.format }}"
       max_length: "{{ request.max_length }}"
+      document_type: "{{ request.document_type }}"
       about: {document_type: "{{ request.document_type }}", description: "{{ request.description[:1000] }}"}
       prompt: |
         Write this document: {{ request.title }}
         Type: {{ request.document_type }}
+        Language: {{ language_of(request.title ~ ' ' ~ request.description, none) }}
         {% if request.business_area %}Area of business: {{ request.business_area }}
         {% endif %}{% for name in request.variables or {} %}{{ name }}: {{ request.variables[name] }}
         {% endfor %}{{ request.description }}
@@ -236,11 +247,12 @@ routes:
       request_id: "{{ id }}"
       title: "{{ result.title }}"
       content: "{{ result.content }}"
-      file_path: "{{ '/business-agents/documents/' ~ result.task_id ~ '/download' }}"
+      file_path: "{{ prefix ~ '/documents/' ~ result.task_id ~ '/download' }}"
       format: "{{ request.format }}"
       size_bytes: "{{ result.file_size }}"
       created_at: "{{ result.created_at }}"
       cache_hit: "{{ result.result.cache_hit }}"
+      finish_reason: "{{ result.result.finish_reason }}"
       warnings: "{{ result.warnings }}"
 
   - route: GET /documents
@@ -270,8 +282,12 @@ routes:
 
   - route: GET /documents/{document_id}/download
     summary: {en: The document as a file., es: El documento como archivo.}
+    query:
+      format:
+        enum: [markdown, html, pdf, docx, rtf, txt, json, xml, pptx, xlsx]
+        description: {en: Another format than the one that was ordered., es: Un formato distinto del que se encargó.}
     action: task
-    with: {do: download, id: "{{ request.document_id }}"}
+    with: {do: download, id: "{{ request.document_id }}", format: "{{ request.format }}"}
 
   - route: GET /business-areas
     summary: {en: The business areas., es: Las áreas de negocio.}
@@ -292,15 +308,17 @@ routes:
     body:
       content: {required: true, minLength: 1, maxLength: 20000}
       goal: {maxLength: 500, default: clarity}
-      max_length: {type: integer, minimum: 1, maximum: 4000, default: 600}
+      max_length: {type: integer, minimum: 1, maximum: 4000}
     action: generate
     with:
       max_length: "{{ request.max_length }}"
+      target_words: "{{ 1 + (request.content | length) // 4 }}"
       prompt: |
         Rewrite the text below for {{ request.goal }}. Keep its language, its facts and its meaning.
         {{ request.content }}
     answer:
       optimized_content: "{{ result.text }}"
+      finish_reason: "{{ result.finish_reason }}"
       cache_hit: "{{ result.cache_hit }}"
       processing_time: "{{ result.processing_time }}"
       warnings: "{{ result.warnings }}"
@@ -346,3 +364,22 @@ routes:
     summary: {en: Not implemented; supervisors restart failed components., es: No está hecho; los supervisores reinician lo que falla.}
     action: not_built
     with: {instead: "nothing needs it: what fails is restarted by itself; a node is restarted by whoever runs it"}
+
+  - route: PUT /references/{name}
+    summary: {en: Stores a reference document that leads every prompt., es: Guarda un documento de referencia que encabeza cada petición al modelo.}
+    query: &reference {name: {required: true, minLength: 1, maxLength: 100, example: price-list}}
+    body:
+      content: {required: true, minLength: 1, maxLength: 250000, example: A wheel of cured cheese costs 48 euros.}
+    action: references
+    with: {do: put, name: "{{ request.name }}", content: "{{ request.content }}"}
+
+  - route: GET /references
+    summary: {en: The reference documents., es: Los documentos de referencia.}
+    action: references
+    with: {do: list}
+
+  - route: DELETE /references/{name}
+    summary: {en: Deletes a reference document., es: Borra un documento de referencia.}
+    query: *reference
+    action: references
+    with: {do: delete, name: "{{ request.name }}"}

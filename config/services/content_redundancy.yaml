@@ -55,19 +55,22 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /similarity
-    also: [/ai/semantic-similarity]
     summary: {en: "Measures how much wording two texts share; it does not compare meanings.", es: "Mide cuánta redacción comparten dos textos; no compara significados."}
-    body:
+    body: &pair
       text1: {required: true, minLength: 1, maxLength: 50000}
       text2: {required: true, minLength: 1, maxLength: 50000}
       threshold: {type: number, minimum: 0, maximum: 1, default: 0.8}
     action: similarity
     with: {text: "{{ request.text1 }}", other: "{{ request.text2 }}", threshold: "{{ request.threshold }}"}
-    answer:
+    answer: &similarity
       success: true
       data:
-        similarity_score: "{{ result.similarity_score }}"
         is_similar: "{{ result.is_similar }}"
+        duplicate_score: "{{ result.duplicate_score }}"
+        method: "{{ result.method }}"
+        semantic_score: "{{ result.semantic_score }}"
+        conflicts: "{{ result.conflicts }}"
+        similarity_score: "{{ result.similarity_score }}"
         common_words: "{{ result.common_words }}"
         word_similarity: "{{ result.word_similarity }}"
         exact: "{{ result.exact }}"
@@ -77,6 +80,49 @@ routes:
         timestamp: "{{ now }}"
       error: null
       timestamp: "{{ now }}"
+
+  - route: POST /ai/semantic-similarity
+    summary:
+      en: "Compares the meaning of two texts if the node has an embedding model, and otherwise their wording."
+      es: "Compara el significado de dos textos si el nodo tiene un modelo de embeddings, y si no, su redacción."
+    body: *pair
+    action: similarity
+    with: {text: "{{ request.text1 }}", other: "{{ request.text2 }}", threshold: "{{ request.threshold }}", semantic: true}
+    answer: *similarity
+
+  - route: POST /corpus/documents
+    summary: {en: "Adds documents to the corpus, or replaces those with the same ids.", es: "Añade documentos al corpus, o sustituye los que tienen el mismo id."}
+    body:
+      documents:
+        type: array
+        required: true
+        minItems: 1
+        maxItems: 1000
+        items:
+          type: object
+          properties:
+            id: {required: true, minLength: 1, maxLength: 255, example: note-1}
+            content: {required: true, minLength: 1, maxLength: 50000, example: Más vale tarde que nunca.}
+    action: corpus
+    with: {do: add, documents: "{{ request.documents }}"}
+    answer: &corpus {success: true, data: "{{ result }}", error: null, timestamp: "{{ now }}"}
+
+  - route: POST /corpus/search
+    summary: {en: Finds the near-duplicates of a text in the corpus., es: Busca en el corpus los casi duplicados de un texto.}
+    body:
+      content: {required: true, minLength: 1, maxLength: 50000, example: Más vale tarde que nunca.}
+      threshold: {type: number, minimum: 0.7, maximum: 1, default: 0.8}
+      limit: {type: integer, minimum: 1, maximum: 100, default: 10}
+    action: corpus
+    with: {do: search, text: "{{ request.content }}", threshold: "{{ request.threshold }}", limit: "{{ request.limit }}"}
+    answer: *corpus
+
+  - route: DELETE /corpus/documents/{document_id}
+    summary: {en: Deletes a document from the corpus., es: Borra un documento del corpus.}
+    query: {document_id: {required: true, minLength: 1, maxLength: 255, example: note-1}}
+    action: corpus
+    with: {do: delete, id: "{{ request.document_id }}"}
+    answer: *corpus
 
   - route: POST /quality
     also: [/ai/readability]
@@ -92,6 +138,9 @@ routes:
         complexity_score: "{{ result.complexity_score }}"
         quality_score: "{{ result.quality_score }}"
         quality_rating: "{{ result.quality_rating }}"
+        quality_measures: >-
+          {{ {'es': 'Legibilidad, longitud de las frases y repetición, de 0 a 100; ni los hechos ni la pertinencia.',
+          'en': 'Readability, sentence length and repetition, from 0 to 100; neither facts nor relevance.'}[language] }}
         suggestions: "{{ result.suggestions }}"
         readability: "{{ result.readability }}"
         redundancy_score: "{{ result.redundancy_score }}"
@@ -126,6 +175,8 @@ routes:
       data:
         is_plagiarized: "{{ result.is_similar }}"
         similarity_score: "{{ result.similarity_score }}"
+        duplicate_score: "{{ result.duplicate_score }}"
+        method: lexical
         matches: "{{ result.matches }}"
       error: null
       timestamp: "{{ now }}"
@@ -160,7 +211,7 @@ routes:
     action: generate
     with:
       prompt: "Name the {{ request.num_topics }} main subjects of these texts, one a line, in the language of the texts.\n---\n{{ request.texts | join('\n\n') }}"
-      max_length: "{{ 12 * request.num_topics }}"
+      target_words: "{{ 12 * request.num_topics }}"
       temperature: 0
     answer:
       success: true
@@ -179,7 +230,8 @@ routes:
     action: generate
     with:
       prompt: "List the people, places and organisations that this text names, one a line, each as `kind: name`.\n---\n{{ request.content }}"
-      max_length: 200
+      target_words: 200
+      may_be_empty: true
       temperature: 0
     answer:
       success: true
@@ -200,7 +252,7 @@ routes:
     action: generate
     with:
       prompt: "Summarise this text in its own language, in at most {{ request.max_length }} words.\n---\n{{ request.content }}"
-      max_length: "{{ 2 * request.max_length }}"
+      target_words: "{{ request.max_length }}"
       temperature: 0
     answer:
       success: true
@@ -273,7 +325,7 @@ routes:
 
   - route: POST /export/{format}
     summary: {en: Exports an analysis as a file., es: Escribe un análisis como archivo.}
-    query: {format: {required: true, enum: [pdf, docx, html, markdown, rtf, txt, json, xml]}}
+    query: {format: {required: true, enum: [pdf, docx, html, markdown, rtf, txt, json, xml, pptx, xlsx]}}
     body:
       title: {maxLength: 300, default: Análisis}
       content: {required: true, minLength: 10, maxLength: 50000}
@@ -324,7 +376,7 @@ routes:
       timestamp: "{{ now }}"
 
   - route: POST /cache/clear
-    summary: {en: Deletes everything that the service has cached or stored., es: Olvida todo lo que el servicio ha guardado.}
+    summary: {en: "Deletes everything that the service has cached or stored, its corpus too.", es: "Olvida todo lo que el servicio ha guardado, también su corpus."}
     action: clear
     answer:
       success: true

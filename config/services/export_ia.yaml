@@ -1,9 +1,9 @@
-# Export IA: exports documents in eight file formats. See docs/services.md for the format.
+# Export IA: exports documents in ten file formats. See docs/services.md for the format.
 name: export_ia
 title: {en: Export IA, es: Export IA}
 summary:
-  en: "Exports documents as HTML, Markdown, DOCX, PDF, RTF, text, JSON and XML, and rates their quality."
-  es: Hace archivos HTML, Markdown, DOCX, PDF, RTF, texto, JSON y XML de documentos, y dice qué tal están.
+  en: "Exports documents as HTML, Markdown, DOCX, PPTX, XLSX, PDF, RTF, text, JSON and XML, and rates their quality."
+  es: Hace archivos HTML, Markdown, DOCX, PPTX, XLSX, PDF, RTF, texto, JSON y XML de documentos, y dice qué tal están.
 
 settings:
   port: 8005
@@ -36,7 +36,7 @@ routes:
                   default: ""
                   description: {en: Markdown., es: Markdown.}
                   example: Las ventas crecen un **4 %**.
-      format: {enum: [pdf, docx, html, markdown, rtf, txt, json, xml, png, jpg, pptx], notBuilt: [png, jpg, pptx], default: pdf}
+      format: {enum: [pdf, docx, html, markdown, rtf, txt, json, xml, pptx, xlsx, png, jpg], notBuilt: [png, jpg], default: pdf}
       document_type: &type
         enum: [business_plan, report, proposal, presentation, manual, contract, letter, memo, newsletter, catalog]
       template:
@@ -133,10 +133,13 @@ routes:
       created_at: "{{ result.created_at }}"
       started_at: "{{ result.started_at }}"
       completed_at: "{{ result.completed_at }}"
-      file_path: "{{ '/api/v1/export/' ~ result.task_id ~ '/download' if result.file_name else none }}"
+      file_path: "{{ prefix ~ '/export/' ~ result.task_id ~ '/download' if result.file_name else none }}"
       file_name: "{{ result.file_name }}"
       file_size: "{{ result.file_size }}"
       quality_score: "{{ result.result.quality_score if result.result else none }}"
+      quality_measures: >-
+        {{ {'es': 'Estructura, extensión, repetición, accesibilidad y metadatos, de 0 a 1; no los hechos. `/validate` los detalla.',
+        'en': 'Structure, length, repetition, accessibility and metadata, from 0 to 1; not facts. `/validate` has the details.'}[language] }}
       processing_time: "{{ result.processing_time }}"
       error: "{{ result.error }}"
       warnings: "{{ result.warnings }}"
@@ -174,6 +177,8 @@ routes:
         - {name: txt, extension: txt, media_type: text/plain}
         - {name: json, extension: json, media_type: application/json}
         - {name: xml, extension: xml, media_type: application/xml}
+        - {name: pptx, extension: pptx, media_type: application/vnd.openxmlformats-officedocument.presentationml.presentation}
+        - {name: xlsx, extension: xlsx, media_type: application/vnd.openxmlformats-officedocument.spreadsheetml.sheet}
 
   - route: GET /templates/{document_type}
     summary: {en: The sections that a type of document usually has., es: Las secciones que suele tener un tipo de documento.}

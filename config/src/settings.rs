@@ -14,6 +14,7 @@ use crate::value::Rate;
 mod backup;
 mod cluster;
 mod database;
+mod embedding;
 mod encoding;
 mod listeners;
 mod options;
@@ -24,6 +25,7 @@ mod service;
 pub use backup::BackupSettings;
 pub use cluster::ClusterSettings;
 pub use database::{DatabaseSettings, DatabaseUrl};
+pub use embedding::EmbeddingSettings;
 pub use encoding::{
     BlockEncoding, CodecLevel, ERROR_PPM_DEFAULT, EncodingSettings, ServiceStorage,
 };

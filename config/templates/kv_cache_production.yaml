@@ -28,13 +28,18 @@ kv_cache:
   enable_prefetch: true
   prefetch_size: 16
 
+# The six business services, on ports 8000 to 8005.
+service_doors:
+  open: true
+
 log:
   # The last directive logs what each response took from the cache.
   level: warn,openraft=off,ultrakv=info,ultrakv_gateway::process=debug
 
 # The built-in model is a toy. Name a real one: a folder, or org/name on the Hugging Face hub.
 # model:
-#   folder: HuggingFaceTB/SmolLM2-135M-Instruct
+#   folder: HuggingFaceTB/SmolLM2-360M-Instruct
+#   embedding_folder: sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2
 
 # Services in one group share blocks.
 # services:

@@ -40,6 +40,20 @@ impl EmbeddedBackend {
         }
     }
 
+    /// The inputs of the engine's chat template.
+    fn chat(&self, messages: &[ChatMessage]) -> (Vec<model::ChatMessage>, model::ChatOptions) {
+        let messages = messages.iter().map(|message| model::ChatMessage {
+            role: message.role.name().to_owned(),
+            content: message.content.clone(),
+            name: message.name.clone(),
+        });
+        let options = model::ChatOptions {
+            now_unix_s: i64::try_from(self.clock.unix().seconds()).ok(),
+            ..model::ChatOptions::default()
+        };
+        (messages.collect(), options)
+    }
+
     /// Returns the request's seed, or an unpredictable one. Greedy sampling needs none.
     fn seed(&self, sampling: &Sampling) -> Result<u64, ProcessError> {
         match sampling.seed {
@@ -69,19 +83,19 @@ impl Backend for EmbeddedBackend {
     }
 
     fn render_chat(&self, messages: &[ChatMessage]) -> Result<String, ProcessError> {
-        let messages: Vec<_> = messages
-            .iter()
-            .map(|message| model::ChatMessage {
-                role: message.role.name().to_owned(),
-                content: message.content.clone(),
-                name: message.name.clone(),
-            })
-            .collect();
-        let options = model::ChatOptions {
-            now_unix_s: i64::try_from(self.clock.unix().seconds()).ok(),
-            ..model::ChatOptions::default()
-        };
+        let (messages, options) = self.chat(messages);
         let rendered = self.engine.render_chat(&messages, &options);
+        rendered.map_err(|error| unsuitable(Fault::Prompt, &error))
+    }
+
+    fn render_chat_without_thinking(
+        &self,
+        messages: &[ChatMessage],
+    ) -> Result<String, ProcessError> {
+        let (messages, options) = self.chat(messages);
+        let rendered = self
+            .engine
+            .render_chat_without_thinking(&messages, &options);
         rendered.map_err(|error| unsuitable(Fault::Prompt, &error))
     }
 

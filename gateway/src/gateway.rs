@@ -3,6 +3,7 @@
 //! Addresses are bound first, so that a port conflict is found before anything runs. The main listener opens last and closes
 //! first, so that health checks work for as long as any request is served.
 
+mod encoder;
 mod resp;
 
 use std::collections::BTreeMap;

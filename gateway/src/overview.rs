@@ -24,6 +24,8 @@ pub struct Overview {
     pub services: Vec<ServiceUsage>,
     /// Each model server, with the requests and tokens of all nodes with data.
     pub servers: Vec<ServerReport>,
+    /// Each business service's traffic on the nodes with data, and its tasks.
+    pub activity: Vec<ServiceActivity>,
     /// The jobs that move slots, newest first.
     pub jobs: Vec<JobReport>,
     /// The diagnosis, problems first.
@@ -68,6 +70,9 @@ pub struct NodeStats {
     /// The model servers, as the reporting node sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<ServerReport>,
+    /// Each business service's traffic on this node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub activity: Vec<ServiceActivity>,
     /// The usage of each of the node's storage tiers: GPU, host memory and disk.
     pub tiers: Vec<TierUsage>,
     /// The node's GPUs.
@@ -159,6 +164,38 @@ pub struct ServiceUsage {
     pub quota_bytes: Option<u64>,
     /// The number of the service's blocks.
     pub blocks: u64,
+}
+
+/// What a business service has done since its nodes started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceActivity {
+    /// The service's name.
+    pub name: String,
+    /// The requests to its routes.
+    pub requests: u64,
+    /// Those with a status of 400 or above.
+    pub errors: u64,
+    /// The duration of all requests together.
+    pub request_us: u64,
+    /// The prompt tokens that the cache saved it from computing.
+    pub tokens_saved: u64,
+    /// Its tasks in the whole cluster; none in a node's statistics, or if they could not be read.
+    pub tasks: Option<TaskCounts>,
+}
+
+/// The number of a service's tasks in each state.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct TaskCounts {
+    /// Queued, running or paused tasks.
+    pub open: usize,
+    /// Tasks that succeeded.
+    pub completed: u64,
+    /// Tasks that failed.
+    pub failed: u64,
 }
 
 /// One result of the diagnosis.

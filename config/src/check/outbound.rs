@@ -31,6 +31,12 @@ pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
         let (reason, hint) = unknown(loaded, name);
         refuse("model.servers", reason, &hint);
     }
+    let embedding = loaded.settings.embedding();
+    if embedding.name.is_some() && (model.servers.is_empty() || embedding.folder.is_some()) {
+        let reason = "needs model.servers, and conflicts with model.embedding_folder";
+        let hint = "list the model's server in model.servers, or set only model.embedding_folder";
+        refuse("model.embedding_name", reason.to_owned(), hint);
+    }
     if model.servers.is_empty() {
         return;
     }

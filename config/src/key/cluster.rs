@@ -68,7 +68,7 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.zone",
         Kind::Name,
         cluster.zone,
-        "Failure zone, such as a rack; copies are spread across zones."
+        "Failure zone, such as a rack; copies and voters are spread across zones."
     ),
     setting!(
         "cluster.copies",

@@ -335,6 +335,18 @@ pub(super) const KEYS: &[Key] = &[
         "Send those servers a `cache_salt` per service; disable if they reject it."
     ),
     setting!(
+        "model.embedding_folder",
+        Kind::Path,
+        persistence.embedding.folder,
+        "BERT sentence model for the Detector's semantic route: a directory, or org/name on the hub."
+    ),
+    setting!(
+        "model.embedding_name",
+        Kind::Text,
+        persistence.embedding.name,
+        "An embedding model of model.servers, to use instead of model.embedding_folder."
+    ),
+    setting!(
         "process.generations_concurrent_max",
         count(1 << 20),
         process.generations_concurrent_max,

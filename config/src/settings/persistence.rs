@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::Settings;
+use super::{EmbeddingSettings, Settings};
 
 /// The disk tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub struct PersistenceSettings {
     pub bytes_max: Option<u64>,
     /// `cluster.forget_after`. It is here because programs build [`super::ClusterSettings`] field by field, so that cannot gain one.
     pub forget_members_after: Duration,
+    /// Here for the same reason, instead of in [`super::ModelSettings`]; see [`Settings::embedding`].
+    pub(crate) embedding: EmbeddingSettings,
 }
 
 impl Default for PersistenceSettings {
@@ -26,6 +28,7 @@ impl Default for PersistenceSettings {
             path: None,
             bytes_max: None,
             forget_members_after: Duration::from_hours(24),
+            embedding: EmbeddingSettings::default(),
         }
     }
 }

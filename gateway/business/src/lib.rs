@@ -1,9 +1,12 @@
 //! The business services: routes built from profiles, and the tasks, workflows, webhooks and HTTP cache behind them.
 
+mod corpus;
+mod draft;
 pub mod forward;
-mod placeholder;
+mod references;
 pub mod service;
 pub mod task;
+mod warning;
 pub mod webhook;
 pub mod workflow;
 

@@ -14,11 +14,15 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use ultrakv_cluster::transport::mesh::StatsReporter;
 use ultrakv_cluster::{ClusterHandle, ClusterStatus, NodeId};
+use ultrakv_gateway_business::task::Tasks;
 use ultrakv_gateway_core::auth::Caller;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::overview::{Finding, NodeOverview, NodeStats, Overview, ServiceUsage, TierUsage};
+use crate::overview::{
+    Finding, NodeOverview, NodeStats, Overview, ServiceActivity, ServiceUsage, TaskCounts,
+    TierUsage,
+};
 use crate::state::AppState;
 
 /// The timeout for collecting this node's own statistics.
@@ -27,21 +31,29 @@ const SAMPLE_TIME: Duration = Duration::from_millis(2_500);
 /// The timeout for fetching another node's statistics.
 const GATHER_TIME: Duration = Duration::from_secs(3);
 
+/// The timeout for counting the services' tasks.
+const COUNT_TIME: Duration = Duration::from_millis(500);
+
 /// The state of the overview route. It owns the reporter, so other nodes get statistics for as long as the admin listener is open.
 #[derive(Clone)]
 struct Sources {
     cluster: ClusterHandle,
+    tasks: Tasks,
     reporter: Arc<StatsReporter>,
 }
 
 /// Returns the overview route. From this call on, the node also reports its statistics to other nodes.
 pub(crate) fn router(state: &AppState) -> OpenApiRouter<AppState> {
-    let (cluster, state) = (state.cluster.clone(), state.clone());
+    let (cluster, tasks, state) = (state.cluster.clone(), state.tasks.clone(), state.clone());
     let reporter: Arc<StatsReporter> = Arc::new(move || report(state.clone()).boxed());
     cluster.serve_stats(Arc::downgrade(&reporter));
     OpenApiRouter::<Sources>::new()
         .routes(routes!(overview))
-        .with_state(Sources { cluster, reporter })
+        .with_state(Sources {
+            cluster,
+            tasks,
+            reporter,
+        })
 }
 
 /// This node's statistics as JSON; empty if its shards do not respond.
@@ -79,6 +91,16 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
             add(&mut overview, &node.label, stats);
         }
     }
+    let (tasks, deadline) = (&sources.tasks, sources.cluster.clock().deadline(COUNT_TIME));
+    join_all(overview.activity.iter_mut().map(|service| async move {
+        let totals = tasks.totals(&service.name, deadline).await.ok();
+        service.tasks = totals.map(|(open, ended)| TaskCounts {
+            open,
+            completed: ended.completed,
+            failed: ended.failed,
+        });
+    }))
+    .await;
     overview.findings.sort_by_key(|finding| !finding.is_problem);
     Json(Overview { nodes, ..overview })
 }
@@ -146,6 +168,16 @@ fn add(overview: &mut Overview, label: &str, stats: &NodeStats) {
             None => overview.services.push(service.clone()),
         }
     }
+    for service in &stats.activity {
+        match overview
+            .activity
+            .iter_mut()
+            .find(|sum| sum.name == service.name)
+        {
+            Some(sum) => sum.add(service),
+            None => overview.activity.push(service.clone()),
+        }
+    }
     for server in &stats.servers {
         match overview
             .servers
@@ -179,5 +211,14 @@ impl ServiceUsage {
     const fn add(&mut self, other: &Self) {
         self.used_bytes = self.used_bytes.saturating_add(other.used_bytes);
         self.blocks = self.blocks.saturating_add(other.blocks);
+    }
+}
+
+impl ServiceActivity {
+    const fn add(&mut self, other: &Self) {
+        self.requests = self.requests.saturating_add(other.requests);
+        self.errors = self.errors.saturating_add(other.errors);
+        self.request_us = self.request_us.saturating_add(other.request_us);
+        self.tokens_saved = self.tokens_saved.saturating_add(other.tokens_saved);
     }
 }

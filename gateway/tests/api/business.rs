@@ -397,7 +397,7 @@ async fn a_sentiment_is_the_likeliest_label_and_is_cached_with_its_scores() {
 }
 
 #[tokio::test]
-async fn only_a_real_model_gets_a_quality_score_and_no_warning() {
+async fn only_the_built_in_model_gets_a_warning_that_names_the_remedy() {
     for is_real in [false, true] {
         let mut settings = settings_with_services(None);
         settings.process.max_length_max = 8;
@@ -408,7 +408,8 @@ async fn only_a_real_model_gets_a_quality_score_and_no_warning() {
         let fixture = Fixture::open(settings).await;
         let wanted = json!({"content_type": "email", "topic": "Holidays"});
         let (_, content) = post(&fixture, "gamma_app", "/content/generate", wanted).await;
-        assert_eq!(content["quality_score"].is_number(), is_real, "{content}");
+        let is_whole = is_real && content["metadata"]["finish_reason"] == "stop";
+        assert_eq!(content["quality_score"].is_number(), is_whole, "{content}");
         let id = content["content_id"].as_str().expect("an id");
         let suggestions = get(&fixture, "gamma_app", &format!("/content/suggestions/{id}")).await;
         let mut responses = vec![content, suggestions.1];
@@ -439,7 +440,8 @@ async fn only_a_real_model_gets_a_quality_score_and_no_warning() {
         }
         for response in responses {
             let warnings = response["warnings"].as_array().expect("a list");
-            assert_eq!(warnings.is_empty(), is_real, "{response}");
+            let is_named = warnings.iter().any(|it| it.to_string().contains("--model"));
+            assert_eq!(is_named, !is_real, "{response}");
         }
     }
 }

@@ -238,7 +238,7 @@ async fn export_ia_produces_every_format_and_reports_unsupported_ones() {
         assert!(bytes.starts_with(begins), "{format}");
         assert_eq!(json!(bytes.len()), done["file_size"]);
     }
-    let order = json!({"content": content, "format": "pptx"});
+    let order = json!({"content": content, "format": "png"});
     assert_eq!(
         post(&fixture, "export_ia", "/api/v1/export", &order)
             .await
@@ -471,12 +471,12 @@ async fn tasks_and_workflows_of_the_built_in_model_are_marked_as_placeholders() 
 async fn an_export_warns_of_its_losses_before_and_after() {
     let fixture = fixture().await;
     let section =
-        json!({"heading": "Estado", "content": "El pedido ya está en camino ★ ![mapa](mapa.png)"});
+        json!({"heading": "Estado", "content": "El pedido ya está en camino 🦀 ![mapa](mapa.png)"});
     let content = json!({"title": "Envío", "sections": [section]});
     let order = json!({"content": content, "format": "pdf", "quality_level": "basic"});
     let (_, scores) = post(&fixture, "export_ia", "/validate", &order).await;
     assert!(
-        scores["warnings"].to_string().contains("U+2605"),
+        scores["warnings"].to_string().contains("U+1F980"),
         "{scores}"
     );
     let (_, queued) = post(&fixture, "export_ia", "/export", &order).await;

@@ -187,7 +187,11 @@ impl Checker {
 
     fn text(&self, location: &str, field: &Field, text: &str) -> Result<(), Problem> {
         if !field.choices.is_empty() && !field.choices.iter().any(|choice| choice == text) {
-            let choices = field.choices.join(", ");
+            let built = field
+                .choices
+                .iter()
+                .filter(|it| !field.not_built.contains(it));
+            let choices = Vec::from_iter(built.map(String::as_str)).join(", ");
             let message = self.localize(
                 &format!("must be one of: {choices}"),
                 &format!("debe ser uno de: {choices}"),
@@ -205,19 +209,20 @@ impl Checker {
             );
         }
         let characters = u32::try_from(text.chars().count()).unwrap_or(u32::MAX);
-        let units = ("characters", "caracteres");
+        let units = ["characters", "caracteres"];
         self.size(
             location,
             characters,
-            (field.min_length, field.max_length),
+            field.min_length,
+            field.max_length,
             units,
         )
     }
 
     fn list(&self, location: &str, field: &Field, items: Vec<Value>) -> Result<Value, Problem> {
         let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
-        let units = ("items", "elementos");
-        self.size(location, count, (field.min_items, field.max_items), units)?;
+        let units = ["items", "elementos"];
+        self.size(location, count, field.min_items, field.max_items, units)?;
         let Some(item) = &field.items else {
             return Ok(Value::Array(items));
         };
@@ -250,8 +255,9 @@ impl Checker {
         &self,
         location: &str,
         size: u32,
-        (min, max): (Option<u32>, Option<u32>),
-        (english, spanish): (&str, &str),
+        min: Option<u32>,
+        max: Option<u32>,
+        [english, spanish]: [&str; 2],
     ) -> Result<(), Problem> {
         let message = match (min.filter(|min| size < *min), max.filter(|max| size > *max)) {
             (Some(min), _) => self.localize(

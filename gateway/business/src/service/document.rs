@@ -6,7 +6,7 @@ use ultrakv_gateway_core::openapi::TIMEOUT_PARAMETER;
 use ultrakv_gateway_core::problem::PROBLEM_JSON;
 use ultrakv_gateway_inference::api::request_head::EVENT_STREAM;
 use ultrakv_services::analysis::{OutputLanguage, TEXT_CHARACTERS_MIN};
-use ultrakv_services::export::Format;
+use ultrakv_services::export::FileFormat;
 
 use super::action::ReplyKind;
 use super::check::PARAMETER_CHARS_MAX;
@@ -265,7 +265,7 @@ fn content(served: &Endpoint, form: ReplyKind, language: OutputLanguage) -> Valu
             let schema = response_schema(&served.route.route.answer);
             content.insert("application/json".to_owned(), json!({"schema": schema}));
         }
-        ReplyKind::File => content.extend(Format::ALL.map(|format| {
+        ReplyKind::File => content.extend(FileFormat::all().map(|format| {
             let media_type = format.media_type().split(';').next();
             (media_type.unwrap_or_default().to_owned(), json!({}))
         })),

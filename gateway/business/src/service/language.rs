@@ -1,6 +1,6 @@
 //! Chooses the response language from `Accept-Language`.
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, header};
 use ultrakv_config::LocalizedText;
 use ultrakv_gateway_core::language::{self, Language};
 use ultrakv_services::analysis::OutputLanguage;
@@ -11,6 +11,28 @@ pub(crate) fn preferred_language(headers: &HeaderMap) -> OutputLanguage {
         Language::Spanish => OutputLanguage::Spanish,
         Language::English => OutputLanguage::English,
     }
+}
+
+/// As [`preferred_language`], but `None` unless English or Spanish is the request's first choice.
+pub(crate) fn named_language(headers: &HeaderMap) -> Option<OutputLanguage> {
+    let preferred = preferred_language(headers);
+    let ranges = headers
+        .get(header::ACCEPT_LANGUAGE)?
+        .to_str()
+        .ok()?
+        .split(',');
+    let weight = |range: &str| {
+        range
+            .split_once("q=")
+            .map_or(1.0, |(_, it)| it.trim().parse().unwrap_or(0.0_f32))
+    };
+    let first = ranges.min_by(|a, b| weight(b).total_cmp(&weight(a)))?;
+    first
+        .trim()
+        .split(['-', ';'])
+        .next()?
+        .eq_ignore_ascii_case(tag(preferred))
+        .then_some(preferred)
 }
 
 /// Converts a text language into the language type of errors.

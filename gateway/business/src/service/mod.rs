@@ -14,6 +14,7 @@ mod check;
 mod document;
 mod journal;
 pub(crate) mod language;
+mod order_page;
 mod pass;
 mod prepare;
 mod request;
@@ -31,6 +32,7 @@ use ultrakv_config::{Method, Profile, Settings};
 use ultrakv_gateway_core::auth::Verb;
 
 use self::action::Action;
+pub use self::action::SentenceModel;
 use self::journal::Journal;
 pub use self::prepare::ProfileError;
 pub(crate) use self::request::not_found;
@@ -44,6 +46,7 @@ const WARNING: &str = "x-warning";
 pub struct Catalogue {
     services: Arc<BTreeMap<String, Arc<Service>>>,
     journal: Arc<Journal>,
+    sentence_model: Option<Arc<dyn SentenceModel>>,
 }
 
 /// A service with a validated profile, ready to serve requests.
@@ -69,6 +72,8 @@ pub(crate) struct RouteMatch<'a> {
 pub(crate) struct Endpoint {
     /// The whole path, with its parameters in braces.
     pub(crate) path: String,
+    /// The path that links to the owner's routes begin with on this listener.
+    pub(crate) prefix: String,
     /// The service that owns the route; for a mounted route, this differs from the service that serves it.
     pub(crate) service: Arc<Profile>,
     /// The route that handles the endpoint's requests.
@@ -102,8 +107,15 @@ impl Catalogue {
     pub fn new(settings: &Settings) -> Result<Self, ProfileError> {
         prepare::all(settings).map(|services| Self {
             services: Arc::new(services),
-            journal: Arc::default(),
+            ..Self::default()
         })
+    }
+
+    /// Has the services compare the meaning of texts with this model.
+    #[must_use]
+    pub fn with_sentence_model(mut self, model: Arc<dyn SentenceModel>) -> Self {
+        self.sentence_model = Some(model);
+        self
     }
 
     /// Iterates over all services, in order of name.

@@ -13,6 +13,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::action::{Call, Events};
 use super::check::RawRequest;
 use super::request::{ServiceRequest, ServiceResponse};
+use super::routes::forwarded_prefix;
 use super::{RouteMatch, Service, WARNING};
 
 /// The size limit of a file that one service returns to another inside JSON.
@@ -59,7 +60,14 @@ async fn dispatch(
         query.extend(data.into_iter().map(|(name, value)| (name, plain(&value))));
         Value::Null
     };
+    let owner = &matched.served.service.name;
+    let prefix = match call.service.mounts.iter().find(|it| it.service == *owner) {
+        Some(mount) => format!("{}{}", forwarded_prefix(&call.headers), mount.prefix),
+        None if *owner == call.service.name => call.prefix.clone(),
+        None => matched.served.prefix.clone(),
+    };
     let request = ServiceRequest {
+        prefix,
         caller: call.caller.clone(),
         sent: RawRequest {
             path: matched.parameters,

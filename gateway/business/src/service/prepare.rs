@@ -34,7 +34,14 @@ const WEBHOOKS: [&str; 4] = [
 ];
 
 /// The variables that a profile's template expressions may use, besides the request and the result.
-const NAMES: [&str; 4] = ["id", "now", "language", "service"];
+const NAMES: [&str; 6] = [
+    "id",
+    "now",
+    "language",
+    "preferred_language",
+    "prefix",
+    "service",
+];
 
 /// An error in a profile.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,6 +78,11 @@ pub(super) fn all(settings: &Settings) -> Result<BTreeMap<String, Arc<Service>>,
         for prefix in &profile.prefixes {
             serve(prefix, profile, routes, &mut served);
         }
+        // Links have the first prefix, whichever the request had.
+        let first = profile.prefixes.first().cloned().unwrap_or_default();
+        served
+            .iter_mut()
+            .for_each(|it| it.prefix.clone_from(&first));
         for mount in &profile.mounts {
             let Some((mounted, routes)) = prepared_profiles.get(mount.service.as_str()) else {
                 let reason = format!("mounts `{}`, which has no profile", mount.service);
@@ -108,6 +120,7 @@ fn serve(
         for path in &route.route.paths {
             served.push(Endpoint {
                 path: format!("{prefix}{path}"),
+                prefix: prefix.to_owned(),
                 service: Arc::clone(profile),
                 route: Arc::clone(route),
             });

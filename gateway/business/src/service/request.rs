@@ -37,6 +37,8 @@ pub(super) struct ServiceRequest {
     pub(super) cache: CacheControl,
     pub(super) events: Events,
     pub(super) headers: HeaderMap,
+    /// The path below which the caller reaches the service's routes.
+    pub(super) prefix: String,
 }
 
 /// A complete response of a business service.
@@ -124,6 +126,7 @@ impl Endpoint {
             cache,
             events,
             headers,
+            prefix,
         } = service_request;
         // A service always works in its own domain, whichever listener received the request.
         caller.service.clone_from(&self.service.name);
@@ -147,12 +150,15 @@ impl Endpoint {
             cache,
             events,
             headers,
+            prefix,
         };
         let values = json!({
             "request": call.request,
             "id": call.id,
             "now": call.now,
             "language": tag(language),
+            "preferred_language": call.preferred_language().map(tag),
+            "prefix": call.prefix,
             "service": {"name": self.service.name, "title": localized(&self.service.title, language)},
         });
         for _ in 0..ATTEMPTS_MAX {

@@ -24,7 +24,7 @@ use super::check::RawRequest;
 use super::language::{localized, preferred_language, tag};
 use super::prepare::HEALTH;
 use super::request::{ServiceRequest, ServiceResponse};
-use super::{Endpoint, Service, document};
+use super::{Endpoint, Service, document, order_page};
 use crate::BusinessState;
 use crate::webhook::routes;
 
@@ -77,6 +77,7 @@ pub fn routes(
                     request_id: request_id.as_str().to_owned(),
                     cache: cache_control(&headers),
                     events: Events::of(&headers),
+                    prefix: format!("{}{}", forwarded_prefix(&headers), own.prefix),
                     headers,
                 };
                 respond(&own, &state, request).await
@@ -136,20 +137,44 @@ async fn respond(
     Ok(response)
 }
 
-/// Describes the service at `/`, for a visitor with a browser.
-fn about(service: &Service, headers: &HeaderMap) -> Json<Value> {
-    let language = preferred_language(headers);
+/// The path below which a proxy serves this listener, from `X-Forwarded-Prefix`. Anything but a plain path is ignored, so that no
+/// link leads to another host.
+pub(super) fn forwarded_prefix(headers: &HeaderMap) -> &str {
+    let given = headers
+        .get("x-forwarded-prefix")
+        .and_then(|it| it.to_str().ok());
+    let is_plain = |path: &&str| {
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "/-._~".contains(letter);
+        path.len() <= 255
+            && path.starts_with('/')
+            && !path.contains("//")
+            && path.chars().all(is_allowed)
+    };
+    given
+        .filter(is_plain)
+        .unwrap_or_default()
+        .trim_end_matches('/')
+}
+
+/// Describes the service at `/`. A browser gets the page for ordering a document, if the listener has one.
+fn about(service: &Service, headers: &HeaderMap) -> Response {
+    let vary = [(header::VARY, "accept")];
+    if let Some(page) = order_page::of(service, headers) {
+        return (vary, page).into_response();
+    }
+    let (language, prefix) = (preferred_language(headers), forwarded_prefix(headers));
     let profile = &service.profile;
-    Json(json!({
+    let about = json!({
         "service": profile.name,
         "name": localized(&profile.title, language),
         "description": localized(&profile.summary, language),
         "version": env!("CARGO_PKG_VERSION"),
         "status": "running",
-        "docs": "/docs",
-        "openapi": "/openapi.json",
-        "health": "/health",
-    }))
+        "docs": if prefix.is_empty() { "/docs".to_owned() } else { format!("{prefix}/docs/") },
+        "openapi": format!("{prefix}/openapi.json"),
+        "health": format!("{prefix}/health"),
+    });
+    (vary, Json(about)).into_response()
 }
 
 /// Reports the service's health, which is its node's readiness.

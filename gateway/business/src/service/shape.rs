@@ -13,6 +13,7 @@ use minijinja::value::{Serde, Value as Jinja};
 use minijinja::{Environment, Expression, UndefinedBehavior};
 use serde_json::{Map, Value};
 use ultrakv_services::analysis::{Options, OutputLanguage, Text, quality};
+use ultrakv_services::draft;
 
 /// The template environment, with the functions that expressions may call.
 static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(environment);
@@ -21,6 +22,13 @@ fn environment<'source>() -> Environment<'source> {
     let mut environment = Environment::new();
     environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
     environment.add_function("quality", quality_of);
+    environment.add_function("tag_of", |name: String| {
+        draft::tag_of(&name).map(str::to_owned)
+    });
+    environment.add_function("title_of", |order: String| draft::working_title(&order));
+    environment.add_function("language_of", |text: String, preferred: Option<String>| {
+        draft::language_name(&text, preferred.as_deref().map(language))
+    });
     environment
 }
 
@@ -155,12 +163,16 @@ fn cut(text: &str) -> String {
     cut
 }
 
-/// `quality(text, language)`: a text's readability scores and suggestions. Returns none for a text that is too short to analyze.
-fn quality_of(text: String, language: String) -> Jinja {
-    let text_language = match language.as_str() {
+fn language(tag: &str) -> OutputLanguage {
+    match tag {
         "es" => OutputLanguage::Spanish,
         _ => OutputLanguage::English,
-    };
+    }
+}
+
+/// `quality(text, language)`: a text's readability scores and suggestions. Returns none for a text that is too short to analyze.
+fn quality_of(text: String, tag: String) -> Jinja {
+    let text_language = language(&tag);
     let report = Text::new(&text).and_then(|text| quality(&text, &Options::default()));
     let Ok(report) = report else {
         return Jinja::from(());

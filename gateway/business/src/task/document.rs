@@ -1,4 +1,4 @@
-//! Document generation by the model. The generated text is stored unchanged, together with a file in the requested format.
+//! Document generation by the model. The text is stored as Markdown, together with a file in the requested format.
 //!
 //! The service's own text comes first in the prompt, so that all its prompts share a prefix. Identical requests produce identical
 //! prompts, so a repeated document is a cache hit on any node.
@@ -13,19 +13,21 @@ use serde_json::{Value, json};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_config::Settings;
 use ultrakv_gateway_core::auth::{Caller, Payer};
-use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
 use ultrakv_gateway_inference::process::{
-    CacheControl, CacheUse, InferenceApi, KeepHints, Priority, ProcessError, ProcessEvent,
-    ProcessOutcome, ProcessRequest, Processor, Sampling,
+    CacheControl, CacheUse, Priority, ProcessError, ProcessRequest, Processor, Sampling,
 };
 use ultrakv_services::analysis::OutputLanguage;
+use ultrakv_services::draft;
 use ultrakv_services::export::{
-    Document, DocumentType, ExportError, Format, SectionSource, Source, file_name, render, warnings,
+    DocumentType, ExportError, FileFormat, Format, SectionSource, Source, file_name,
 };
 
+use super::error::TaskError;
 use super::task_record::Fault;
 use super::work::{Job, OutputFile, Stop, TaskOutput, Work};
-use crate::placeholder;
+use crate::draft::{Draft, DraftError, Drafter};
+use crate::references::References;
+use crate::warning;
 
 /// The task kind of document generation.
 pub const DOCUMENT: &str = "document";
@@ -39,6 +41,9 @@ const BUSY_WAIT_MAX: Duration = Duration::from_secs(15);
 const EXCERPT_CHARACTERS: usize = 200;
 /// The share of a document's progress that is generation; the rest is rendering its file.
 const WRITING_PART: f64 = 0.95;
+
+/// The words that a document's default limit has space for.
+const DOCUMENT_WORDS: u32 = 1_000;
 
 /// The request for a document.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -77,6 +82,35 @@ const fn markdown() -> Format {
     Format::Markdown
 }
 
+/// An [`Order`] with the options that it has no field for. A stored order is read as one.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FullOrder {
+    pub(crate) system: Option<String>,
+    pub(crate) prompt: String,
+    pub(crate) title: String,
+    /// Whether the title that the text gives itself replaces `title`.
+    pub(crate) prefers_heading: bool,
+    /// Markdown by default.
+    pub(crate) format: Option<FileFormat>,
+    pub(crate) document_type: Option<DocumentType>,
+    pub(crate) language: Option<String>,
+    pub(crate) max_length: Option<u32>,
+    pub(crate) temperature: Option<f64>,
+    pub(crate) priority: Option<u8>,
+    pub(crate) payer: Option<Payer>,
+    #[serde(with = "StoredCacheControl")]
+    pub(crate) cache: CacheControl,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "CacheControl", rename_all = "kebab-case")]
+pub(crate) enum StoredCacheControl {
+    Normal,
+    NoCache,
+    NoStore,
+}
+
 /// A document that the model generated.
 #[derive(Clone, Debug)]
 pub struct Written {
@@ -91,41 +125,43 @@ pub struct Written {
 /// Generates documents with the model.
 #[derive(Clone)]
 pub struct Writer {
-    processor: Processor,
-    clock: Clock,
-    /// Whether an interactive client is waiting for the result.
-    is_interactive: bool,
+    drafter: Drafter,
     /// Whether a used-up quota is returned as an error, so that the caller can defer the task, instead of waited out.
     defers_on_quota: bool,
-    /// The warning that the model's text is a placeholder; `None` for a real model.
-    placeholder: Option<&'static str>,
 }
 
 impl Writer {
     /// Creates a writer for background tasks, whose requests wait for a generation slot until their deadline.
     #[must_use]
     pub const fn new(processor: Processor, clock: Clock) -> Self {
-        Self {
+        let drafter = Drafter {
             processor,
             clock,
-            is_interactive: false,
+            is_placeholder: false,
+            is_background: true,
+        };
+        Self {
+            drafter,
             defers_on_quota: false,
-            placeholder: None,
         }
     }
 
     /// Marks each document as a placeholder in its `warnings` if these settings name no real model.
     #[must_use]
     pub fn with_settings(mut self, settings: &Settings) -> Self {
-        self.placeholder = placeholder::warning(settings, OutputLanguage::English);
+        self.drafter.is_placeholder = warning::is_placeholder(settings);
         self
     }
 
     /// Configures the document writer for interactive requests, which fail at once if the wait would be too long.
     #[must_use]
     pub fn awaited(mut self) -> Self {
-        self.is_interactive = true;
+        self.drafter.is_background = false;
         self
+    }
+
+    pub(crate) const fn drafter(&self) -> &Drafter {
+        &self.drafter
     }
 
     /// Writes a document for a service. `progressed` receives the progress, 0..1.
@@ -140,81 +176,97 @@ impl Writer {
         deadline: Deadline,
         progressed: impl Fn(f64) + Send + Sync,
     ) -> Result<Written, Fault> {
-        let request = self.request(order).map_err(|error| fault(&error))?;
-        let caller = Caller::paid_by(service, order.payer.as_ref());
-        let mut wait = BUSY_WAIT;
-        let outcome = loop {
-            match self
-                .generate(&caller, request.clone(), deadline, &progressed)
-                .await
-            {
-                Ok(outcome) => break outcome,
-                Err(error) if self.is_interactive && error.is_sent_away() => {
-                    return Err(fault(&error));
-                }
-                Err(error @ ProcessError::QuotaUsedUp { .. }) if self.defers_on_quota => {
-                    return Err(fault(&error));
-                }
-                Err(error) if error.retry_after_s().is_some() => {
-                    let pause = match &error {
-                        // A retry before then would fail too.
-                        ProcessError::QuotaUsedUp {
-                            room_in: retry_after,
-                        } => wait.max(*retry_after),
-                        _ => wait,
-                    };
-                    if self.clock.remaining(deadline) <= pause {
-                        return Err(fault(&error));
-                    }
-                    tokio::time::sleep(pause).await;
-                    wait = (wait * 2).min(BUSY_WAIT_MAX);
-                }
-                Err(error) => return Err(fault(&error)),
-            }
+        let order = order.clone();
+        let full = FullOrder {
+            system: order.system,
+            prompt: order.prompt,
+            title: order.title,
+            format: Some(order.format.into()),
+            document_type: order.document_type,
+            language: order.language,
+            max_length: order.max_length,
+            temperature: order.temperature,
+            priority: order.priority,
+            payer: order.payer,
+            ..FullOrder::default()
         };
-        let text = outcome.text().to_owned();
-        let mut metadata = self.metadata(order, &outcome);
-        let (files, losses) = files(order, &text, self.clock.unix().seconds()).await?;
+        self.write_full(service, full, deadline, progressed).await
+    }
+
+    /// As [`Self::write`].
+    pub(crate) async fn write_full(
+        &self,
+        service: &str,
+        mut order: FullOrder,
+        deadline: Deadline,
+        progressed: impl Fn(f64) + Send + Sync,
+    ) -> Result<Written, Fault> {
+        let request = self.request(&order).map_err(DraftError::Process)?;
+        let caller = Caller::paid_by(service, order.payer.as_ref());
+        let draft = self.draft(&caller, request, deadline, progressed).await?;
+        if let Some(title) = draft::title(&draft.text).filter(|_| order.prefers_heading) {
+            order.title = title;
+        }
+        let format = order.format.unwrap_or(Format::Markdown.into());
+        let mut files = vec![OutputFile {
+            name: file_name(&order.title, Format::Markdown),
+            media_type: Format::Markdown.media_type().to_owned(),
+            bytes: Bytes::copy_from_slice(draft.text.as_bytes()),
+        }];
+        let mut metadata = self.metadata(&order, format, &draft);
+        let mut warnings = Vec::from_iter(draft.warning.map(|[english, _]| english.to_owned()));
+        if format != Format::Markdown.into() {
+            let source = source(
+                &metadata,
+                draft.text.clone(),
+                self.drafter.clock.unix().seconds(),
+            );
+            let (file, losses) = export(source, format, OutputLanguage::English).await?;
+            files.push(file);
+            warnings.extend(losses);
+        }
         if let (Some(metadata), Some(file)) = (metadata.as_object_mut(), files.last()) {
             metadata.insert("file_name".to_owned(), json!(file.name));
             metadata.insert("size_bytes".to_owned(), json!(file.bytes.len()));
-            let warnings = self
-                .placeholder
-                .map(str::to_owned)
-                .into_iter()
-                .chain(losses);
-            metadata.insert("warnings".to_owned(), warnings.collect());
+            metadata.insert("warnings".to_owned(), warnings.into());
         }
         Ok(Written {
-            text,
+            text: draft.text,
             facts: metadata,
             files,
         })
     }
 
-    async fn generate(
+    /// Generates the text, and waits out a full queue.
+    async fn draft(
         &self,
         caller: &Caller,
         request: ProcessRequest,
         deadline: Deadline,
-        progressed: &(impl Fn(f64) + Send + Sync),
-    ) -> Result<ProcessOutcome, ProcessError> {
-        let most = request.sampling.tokens_max.unwrap_or(u32::MAX).max(1);
-        let mut stream = if self.is_interactive {
-            self.processor.open(caller, request, deadline).await?
-        } else {
-            let processor = &self.processor;
-            processor.open_unhurried(caller, request, deadline).await?
-        };
-        let mut pieces = 0_u32;
+        progressed: impl Fn(f64) + Send + Sync,
+    ) -> Result<Draft, DraftError> {
+        let mut wait = BUSY_WAIT;
         loop {
-            match stream.next().await? {
-                ProcessEvent::Delta(_) => {
-                    pieces = pieces.saturating_add(1);
-                    progressed(WRITING_PART * f64::from(pieces) / f64::from(most));
+            let drafting = self.drafter.begin(caller, request.clone(), deadline);
+            let error = match drafting.whole(|part| progressed(WRITING_PART * part)).await {
+                Err(DraftError::Process(error)) => error,
+                ended => return ended,
+            };
+            let (pause, is_final) = match &error {
+                // A retry before then would fail too.
+                ProcessError::QuotaUsedUp { room_in: after } => {
+                    (wait.max(*after), self.defers_on_quota)
                 }
-                ProcessEvent::Done(outcome) => return Ok(outcome),
+                _ => (wait, error.retry_after_s().is_none()),
+            };
+            if is_final
+                || !self.drafter.is_background && error.is_sent_away()
+                || self.drafter.clock.remaining(deadline) <= pause
+            {
+                return Err(DraftError::Process(error));
             }
+            tokio::time::sleep(pause).await;
+            wait = (wait * 2).min(BUSY_WAIT_MAX);
         }
     }
 
@@ -225,7 +277,7 @@ impl Writer {
             Some(seconds) if fault.code == "quota_used_up" => Duration::from_secs(seconds.into()),
             _ => return fault.into(),
         };
-        let now_ms = self.clock.unix().0;
+        let now_ms = self.drafter.clock.unix().0;
         let began_ms = job.card.began_ms.unwrap_or(now_ms);
         let deferred_for = Duration::from_millis(now_ms.saturating_sub(began_ms));
         if deferred_for.saturating_add(pause) < WRITE_TIMEOUT {
@@ -235,48 +287,35 @@ impl Writer {
         }
     }
 
-    fn request(&self, order: &Order) -> Result<ProcessRequest, ProcessError> {
-        let message = |role, content: &String| ChatMessage {
-            role,
-            content: content.clone(),
-            name: None,
+    fn request(&self, order: &FullOrder) -> Result<ProcessRequest, ProcessError> {
+        let words = Some(DOCUMENT_WORDS).filter(|_| !self.drafter.is_placeholder);
+        let sampling = Sampling {
+            tokens_max: Some(self.drafter.tokens_max(order.max_length, words)),
+            temperature: order.temperature.unwrap_or(0.7),
+            top_p: 1.0,
+            seed: None,
+            stop: Vec::new(),
         };
-        let system = order.system.iter();
-        let mut messages: Vec<ChatMessage> = system
-            .map(|system| message(ChatRole::System, system))
-            .collect();
-        messages.push(message(ChatRole::User, &order.prompt));
-        let limits = self.processor.limits();
-        let most = order.max_length.unwrap_or(limits.max_length_default);
         let priority = order.priority.map(u64::from);
         Ok(ProcessRequest {
-            door: InferenceApi::Process,
-            prompt: self.processor.conversation(messages)?,
-            sampling: Sampling {
-                tokens_max: Some(most.clamp(1, limits.max_length_max)),
-                temperature: order.temperature.unwrap_or(0.7),
-                top_p: 1.0,
-                seed: None,
-                stop: Vec::new(),
-            },
-            session_id: None,
             priority: priority.and_then(Priority::from_number).unwrap_or_default(),
-            cache_salt: None,
-            cache: CacheControl::Normal,
-            hints: KeepHints::default(),
+            cache: order.cache,
+            ..self
+                .drafter
+                .request(order.system.clone(), order.prompt.clone(), sampling)?
         })
     }
 
-    fn metadata(&self, order: &Order, outcome: &ProcessOutcome) -> Value {
-        let output = outcome.output();
+    fn metadata(&self, order: &FullOrder, format: FileFormat, draft: &Draft) -> Value {
+        let (outcome, output) = (&draft.outcome, draft.outcome.output());
         json!({
             "title": order.title,
-            "format": order.format,
+            "format": format,
             "document_type": order.document_type,
             "language": order.language,
-            "word_count": output.text.split_whitespace().count(),
-            "excerpt": output.text.chars().take(EXCERPT_CHARACTERS).collect::<String>(),
-            "model": self.processor.model().name,
+            "word_count": draft.text.split_whitespace().count(),
+            "excerpt": draft.text.chars().take(EXCERPT_CHARACTERS).collect::<String>(),
+            "model": self.drafter.processor.model().name,
             "cache_hit": outcome.cache == CacheUse::Response,
             "cache": outcome.cache.name(),
             "prompt_tokens": output.prompt_tokens,
@@ -298,10 +337,22 @@ impl Work for Writer {
             ..self.clone()
         };
         async move {
-            let order: Order = job.order()?;
-            let deadline = writer.clock.deadline(WRITE_TIMEOUT);
+            let mut order: FullOrder = job.order()?;
+            let deadline = writer.drafter.clock.deadline(WRITE_TIMEOUT);
+            let references = References {
+                tasks: &job.tasks,
+                service: &job.service,
+                deadline,
+            };
+            order.system = references
+                .before(order.system)
+                .await
+                .map_err(|error| match error {
+                    TaskError::Entry(_) => Stop::Later(BUSY_WAIT_MAX),
+                    error => Fault::new(error.code(), error.to_string(), error.hint()).into(),
+                })?;
             let progressed = |part| job.progressed(part);
-            let written = writer.write(&job.service, &order, deadline, progressed);
+            let written = writer.write_full(&job.service, order, deadline, progressed);
             let written = written.await.map_err(|fault| writer.stop(&job, fault))?;
             Ok(TaskOutput {
                 result: written.facts,
@@ -312,47 +363,50 @@ impl Work for Writer {
     }
 }
 
-/// Returns the Markdown file and, if another format was requested, that file too, with the warnings of its export.
-async fn files(
-    order: &Order,
-    text: &str,
-    created_s: u64,
-) -> Result<(Vec<OutputFile>, Vec<String>), Fault> {
-    let mut losses = Vec::new();
-    let mut files = vec![OutputFile {
-        name: file_name(&order.title, Format::Markdown),
-        media_type: Format::Markdown.media_type().to_owned(),
-        bytes: Bytes::copy_from_slice(text.as_bytes()),
-    }];
-    if order.format != Format::Markdown {
-        let source = Source {
-            title: order.title.clone(),
-            sections: vec![SectionSource {
-                heading: String::new(),
-                content: text.to_owned(),
-            }],
-            document_type: order.document_type,
-            language: order.language.clone(),
-            created_s: Some(created_s),
-            ..Source::default()
-        };
-        let format = order.format;
-        let export = move || {
-            let document = Document::read(&source)?;
-            Ok((
-                render(&document, format)?,
-                warnings(&document, format, OutputLanguage::English),
-            ))
-        };
-        let (file, warnings) = off_thread(export).await?;
-        files.push(OutputFile {
+/// The source of a written document's files, from its metadata and its text.
+pub(crate) fn source(metadata: &Value, content: String, created_s: u64) -> Source {
+    let text = |name: &str| metadata.get(name)?.as_str().map(str::to_owned);
+    let heading = String::new();
+    Source {
+        title: text("title").unwrap_or_default(),
+        sections: vec![SectionSource { heading, content }],
+        document_type: text("document_type").and_then(|name| document_type(&name)),
+        language: text("language"),
+        created_s: Some(created_s),
+        ..Source::default()
+    }
+}
+
+/// The document type with this name, if there is one.
+pub(crate) fn document_type(name: &str) -> Option<DocumentType> {
+    let name = name.to_lowercase().replace("presentación", "presentation");
+    serde_json::from_value(name.into()).ok()
+}
+
+/// Returns a document as a file, with the warnings of its export.
+pub(crate) async fn export(
+    source: Source,
+    format: FileFormat,
+    language: OutputLanguage,
+) -> Result<(OutputFile, Vec<String>), Fault> {
+    off_thread(move || {
+        let document = format.read(source)?;
+        Ok((
+            format.render(&document)?.into(),
+            format.warnings(&document, language),
+        ))
+    })
+    .await
+}
+
+impl From<ultrakv_services::export::File> for OutputFile {
+    fn from(file: ultrakv_services::export::File) -> Self {
+        Self {
             name: file.name,
             media_type: file.media_type.to_owned(),
             bytes: file.bytes.into(),
-        });
-        losses = warnings;
+        }
     }
-    Ok((files, losses))
 }
 
 /// Runs document parsing or rendering on a blocking thread, and converts its error or panic into a [`Fault`].
@@ -372,15 +426,5 @@ pub(crate) async fn off_thread<T: Send + 'static>(
                 hint,
             ))
         }
-    }
-}
-
-fn fault(error: &ProcessError) -> Fault {
-    if let ProcessError::Model { reason } = error {
-        tracing::error!(%reason, "the model failed to generate a document");
-    }
-    Fault {
-        retry_after_s: error.retry_after_s(),
-        ..Fault::new(error.code(), error.to_string(), error.hint())
     }
 }

@@ -1,16 +1,14 @@
-//! Export tasks: score a caller's document and convert it to one of eight formats, on a blocking thread.
-
-use std::sync::Arc;
+//! Export tasks: score a caller's document and convert it to a file, on a blocking thread.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_services::agents::OutputLanguage;
-use ultrakv_services::export::{Document, Format, Scores, Source, render, validate, warnings};
+use ultrakv_services::export::{FileFormat, Format, Scores, Source, validate};
 
 use super::document::off_thread;
-use super::work::{Job, OutputFile, Stop, TaskOutput, Work};
+use super::work::{Job, Stop, TaskOutput, Work};
 
 /// The task kind of exports.
 pub const EXPORT: &str = "export";
@@ -48,11 +46,11 @@ impl Quality {
 
 /// The request for an export.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct Order<F = Format> {
     /// The document to export.
     pub source: Source,
     /// The output format.
-    pub format: Format,
+    pub format: F,
     /// The minimum quality of the exported document.
     #[serde(default)]
     pub quality_level: Quality,
@@ -71,41 +69,38 @@ impl Work for Exporter {
 
     fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
         async move {
-            let order: Arc<Order> = Arc::new(job.order()?);
-            let read = Arc::clone(&order);
+            let mut order: Order<FileFormat> = job.order()?;
+            let (title, source) = (
+                order.source.title.clone(),
+                std::mem::take(&mut order.source),
+            );
+            let (format, language) = (order.format, language(order.in_spanish));
             let (document, scores) = off_thread(move || {
-                let document = Document::read(&read.source)?;
-                let scores = validate(&document, language(read.in_spanish));
+                let document = format.read(source)?;
+                let scores = validate(&document, language);
                 Ok((document, scores))
             })
             .await?;
             job.progressed(0.3);
-            let format = order.format;
-            let language = language(order.in_spanish);
             let export = move || {
                 Ok((
-                    render(&document, format)?,
-                    warnings(&document, format, language),
+                    format.render(&document)?,
+                    format.warnings(&document, language),
                 ))
             };
             let (file, mut warnings) = off_thread(export).await?;
             warnings.extend(shortcomings(&order, &scores));
             let result = json!({
-                "title": order.source.title,
+                "title": title,
                 "format": format,
                 "quality_score": scores.overall,
                 "file_name": file.name,
                 "file_size": file.bytes.len(),
                 "warnings": warnings,
             });
-            let file = OutputFile {
-                name: file.name,
-                media_type: file.media_type.to_owned(),
-                bytes: file.bytes.into(),
-            };
             Ok(TaskOutput {
                 result,
-                files: vec![file],
+                files: vec![file.into()],
             })
         }
         .boxed()
@@ -121,7 +116,7 @@ const fn language(in_spanish: bool) -> OutputLanguage {
 }
 
 /// Returns warnings about a score below the requested quality; none if it is reached.
-fn shortcomings(order: &Order, scores: &Scores) -> Vec<String> {
+fn shortcomings(order: &Order<FileFormat>, scores: &Scores) -> Vec<String> {
     let wanted = order.quality_level.score_min();
     if scores.overall >= wanted {
         return Vec::new();

@@ -3,11 +3,10 @@
 use serde_json::{Map, Value};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Payer;
-use ultrakv_services::agents::{AGENTS, Agent, Capability, OutputLanguage, agent, prompt};
-use ultrakv_services::export::Format;
+use ultrakv_services::agents::{AGENTS, Agent, Capability, OutputLanguage, agent, prompt_in};
 
 use crate::task::Fault;
-use crate::task::document::{Order, Writer, Written};
+use crate::task::document::{FullOrder, Writer, Written};
 
 #[doc(hidden)]
 #[deprecated = "earlier names; use the current ones"]
@@ -70,23 +69,30 @@ pub async fn run_capability(
     request: AgentRequest<'_>,
     deadline: Deadline,
 ) -> Result<Written, Fault> {
-    let rendered = prompt(request.capability, request.inputs, request.tongue)
+    let order = FullOrder {
+        max_length: request.max_length,
+        payer: request.payer,
+        ..order(request.capability, request.inputs, Some(request.tongue))?
+    };
+    writer.write_full(service, order, deadline, |_| {}).await
+}
+
+/// The order that runs a capability, in the preferred language or else in that of the inputs.
+pub(crate) fn order(
+    capability: &Capability,
+    inputs: &Map<String, Value>,
+    language: Option<OutputLanguage>,
+) -> Result<FullOrder, Fault> {
+    let rendered = prompt_in(capability, inputs, language)
         .map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
     // The part that all requests of the capability share comes first, as the system text.
     let (system, about) = rendered.text.split_at(rendered.capability_prefix_bytes);
-    let order = Order {
+    Ok(FullOrder {
         system: Some(system.trim_end().to_owned()),
         prompt: about.trim_end().to_owned(),
-        title: request.capability.name.to_owned(),
-        format: Format::Markdown,
-        document_type: None,
-        language: None,
-        max_length: request.max_length,
-        temperature: None,
-        priority: None,
-        payer: request.payer,
-    };
-    writer.write(service, &order, deadline, |_| {}).await
+        title: capability.name.to_owned(),
+        ..FullOrder::default()
+    })
 }
 
 /// Truncates a name for an error message.

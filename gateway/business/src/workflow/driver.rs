@@ -16,10 +16,13 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinError, JoinSet, spawn_blocking};
 use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_gateway_core::auth::Payer;
+use ultrakv_gateway_inference::process::CacheControl;
+use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
 use super::outbound::StepFailure;
 use super::step::{StepContext, Steps, may_repeat};
+use crate::task::document::StoredCacheControl;
 use crate::task::{Fault, Job, Stop, TaskError, TaskOutput, Work};
 
 /// The task kind of workflow runs.
@@ -44,6 +47,25 @@ pub struct Order {
     /// The caller whose quotas are charged for the computed tokens.
     #[serde(default)]
     pub payer: Option<Payer>,
+}
+
+/// The options that an [`Order`] has no field for. They are stored in the same object.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RunOptions {
+    /// Whether the caller prefers English. Without a preference, each step writes in the language of its inputs.
+    pub(crate) in_english: bool,
+    #[serde(with = "StoredCacheControl")]
+    pub(crate) cache: CacheControl,
+}
+
+/// A workflow's task input.
+#[derive(Serialize)]
+pub(crate) struct StoredOrder {
+    #[serde(flatten)]
+    pub(crate) order: Order,
+    #[serde(flatten)]
+    pub(crate) options: RunOptions,
 }
 
 /// Runs workflows.
@@ -118,7 +140,8 @@ impl Driver {
             clock,
             thread,
         } = workflows;
-        let order: Order = job.order()?;
+        let (order, options): (Order, RunOptions) = (job.order()?, job.order()?);
+        let english = options.in_english.then_some(OutputLanguage::English);
         let (run, first) = match &job.saved {
             None => {
                 let run = Run::new(order.workflow, order.inputs);
@@ -140,7 +163,11 @@ impl Driver {
                 task: job.card.id,
                 runs: 0,
                 system: order.system,
-                in_spanish: order.in_spanish,
+                language: order
+                    .in_spanish
+                    .then_some(OutputLanguage::Spanish)
+                    .or(english),
+                cache: options.cache,
                 payer: order.payer,
                 area: job.card.area.clone(),
                 tasks: job.tasks.clone(),

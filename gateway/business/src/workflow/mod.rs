@@ -29,6 +29,7 @@ pub use self::driver::{Order, WORKFLOW, Workflows, run_of};
 pub use self::step::{Steps, check};
 pub use self::store::{StoredWorkflow, WORKFLOWS_MAX, WorkflowStore};
 
+pub(crate) use self::driver::{RunOptions, StoredOrder};
 #[doc(hidden)]
 #[deprecated = "earlier names; use the current ones"]
 pub use self::{StoredWorkflow as Kept, WorkflowStore as Shelf, outbound as outside};

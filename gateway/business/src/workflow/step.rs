@@ -7,14 +7,17 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_gateway_core::auth::Payer;
+use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_services::agents::OutputLanguage;
-use ultrakv_services::export::{DocumentType, Format};
+use ultrakv_services::draft::language_name;
+use ultrakv_services::export::{DocumentType, FileFormat, Format};
 use ultrakv_services::workflow::{Definition, Start, StepSource, StepType};
 
 use super::agent;
 use super::outbound::{OutboundStep, StepClient, StepFailure};
-use crate::task::document::{DOCUMENT, Order, Writer};
-use crate::task::{Fault, NewTask, TaskId, TaskOutput, Tasks};
+use crate::references::References;
+use crate::task::document::{DOCUMENT, FullOrder, Writer, Written};
+use crate::task::{Fault, NewTask, TaskError, TaskId, TaskOutput, Tasks};
 
 /// The maximum characters of text in a step's output. Longer text is truncated there; the document has all of it.
 const OUTPUT_CHARACTERS_MAX: usize = 12_000;
@@ -35,7 +38,8 @@ pub(super) struct StepContext {
     /// How often the step began, retries not counted.
     pub(super) runs: u32,
     pub(super) system: Option<String>,
-    pub(super) in_spanish: bool,
+    pub(super) language: Option<OutputLanguage>,
+    pub(super) cache: CacheControl,
     pub(super) payer: Option<Payer>,
     pub(super) area: String,
     pub(super) tasks: Tasks,
@@ -61,7 +65,7 @@ struct DocumentParameters {
     document_type: Option<DocumentType>,
     #[serde(default)]
     variables: Map<String, Value>,
-    format: Option<Format>,
+    format: Option<FileFormat>,
     language: Option<String>,
     max_length: Option<u32>,
 }
@@ -104,6 +108,33 @@ impl Steps {
         }
     }
 
+    /// Writes a step's text. Every step has the same system text, so that all share its keys and values.
+    async fn write(
+        &self,
+        context: &StepContext,
+        order: FullOrder,
+        deadline: Deadline,
+    ) -> Result<Written, StepFailure> {
+        let references = References {
+            tasks: &context.tasks,
+            service: &context.service,
+            deadline,
+        };
+        let order = FullOrder {
+            system: references
+                .before(context.system.clone())
+                .await
+                .map_err(transient)?,
+            payer: context.payer.clone(),
+            cache: context.cache,
+            ..order
+        };
+        let written = self
+            .writer
+            .write_full(&context.service, order, deadline, |_| {});
+        written.await.map_err(refused)
+    }
+
     async fn task(
         &self,
         context: &StepContext,
@@ -114,25 +145,24 @@ impl Steps {
         let agent_name = start.agent_type.as_deref().unwrap_or_default();
         let capability =
             agent::capability(agent_name, &parameters.capability).map_err(permanent)?;
-        let request = agent::AgentRequest {
-            capability,
-            inputs: &parameters.inputs,
-            tongue: if context.in_spanish {
-                OutputLanguage::Spanish
-            } else {
-                OutputLanguage::English
-            },
+        let order =
+            agent::order(capability, &parameters.inputs, context.language).map_err(permanent)?;
+        let order = FullOrder {
+            prompt: format!("{}\n\n{}", order.system.unwrap_or_default(), order.prompt),
+            title: order.title,
             max_length: parameters.max_length,
-            payer: context.payer.clone(),
+            ..FullOrder::default()
         };
-        let written = agent::run_capability(&self.writer, &context.service, request, deadline);
-        let written = written.await.map_err(refused)?;
+        let written = self.write(context, order, deadline).await?;
+        let metadata = &written.facts;
         Ok(json!({
             "agent": capability.agent,
             "capability": capability.name,
             "text": shortened(&written.text),
-            "cache_hit": written.facts.get("cache_hit"),
-            "warnings": written.facts.get("warnings"),
+            "cache_hit": metadata.get("cache_hit"),
+            "reused_tokens": metadata.get("reused_tokens"),
+            "finish_reason": metadata.get("finish_reason"),
+            "warnings": metadata.get("warnings"),
         }))
     }
 
@@ -144,22 +174,18 @@ impl Steps {
     ) -> Result<Value, StepFailure> {
         let parameters: DocumentParameters = read(&start.parameters)?;
         let began_ms = self.clock.unix().0;
-        let order = Order {
-            system: context.system.clone(),
-            prompt: prompt(&parameters),
+        let format = parameters.format.unwrap_or(Format::Markdown.into());
+        let order = FullOrder {
+            prompt: prompt(&parameters, context.language),
             title: parameters.title.clone(),
-            format: parameters.format.unwrap_or(Format::Markdown),
+            format: Some(format),
             document_type: parameters.document_type,
             language: parameters.language,
             max_length: parameters.max_length,
-            temperature: None,
-            priority: None,
-            payer: context.payer.clone(),
+            ..FullOrder::default()
         };
-        let written = self
-            .writer
-            .write(&context.service, &order, deadline, |_| {});
-        let written = written.await.map_err(refused)?;
+        let written = self.write(context, order, deadline).await?;
+        let metadata = &written.facts;
         let new = NewTask {
             kind: DOCUMENT,
             input: bytes::Bytes::new(),
@@ -171,22 +197,21 @@ impl Steps {
             is_once: false,
         };
         let done = TaskOutput {
-            result: written.facts.clone(),
+            result: metadata.clone(),
             files: written.files,
         };
         let recorded = context
             .tasks
             .record(&context.service, new, (done, began_ms), deadline);
-        let record = recorded.await.map_err(|error| StepFailure {
-            fault: Fault::new(error.code(), error.to_string(), error.hint()),
-            may_retry: true,
-        })?;
+        let record = recorded.await.map_err(transient)?;
         Ok(json!({
             "document_id": record.id,
             "title": parameters.title,
-            "format": order.format,
-            "word_count": written.facts.get("word_count"),
-            "warnings": written.facts.get("warnings"),
+            "format": format,
+            "word_count": metadata.get("word_count"),
+            "reused_tokens": metadata.get("reused_tokens"),
+            "finish_reason": metadata.get("finish_reason"),
+            "warnings": metadata.get("warnings"),
             "text": shortened(&written.text),
         }))
     }
@@ -248,14 +273,19 @@ fn read<T: DeserializeOwned>(parameters: &Map<String, Value>) -> Result<T, StepF
 }
 
 /// Builds the document's prompt, which follows the service's system text.
-fn prompt(parameters: &DocumentParameters) -> String {
+fn prompt(parameters: &DocumentParameters, preferred: Option<OutputLanguage>) -> String {
     let mut lines = vec![format!("Write this document: {}", parameters.title)];
     if let Some(kind) = parameters.document_type {
         lines.push(format!("Type: {}", kind.label("en")));
     }
-    if let Some(language) = &parameters.language {
-        lines.push(format!("Language: {language}"));
-    }
+    let guessed = language_name(
+        &format!("{} {}", parameters.title, parameters.description),
+        preferred,
+    );
+    lines.push(format!(
+        "Language: {}",
+        parameters.language.as_deref().unwrap_or(guessed)
+    ));
     if !parameters.description.is_empty() {
         lines.push(format!("About: {}", parameters.description));
     }
@@ -268,6 +298,13 @@ fn prompt(parameters: &DocumentParameters) -> String {
     lines.join("\n")
 }
 
+fn transient(error: TaskError) -> StepFailure {
+    StepFailure {
+        fault: Fault::new(error.code(), error.to_string(), error.hint()),
+        may_retry: true,
+    }
+}
+
 const fn permanent(fault: Fault) -> StepFailure {
     StepFailure {
         fault,
@@ -278,7 +315,8 @@ const fn permanent(fault: Fault) -> StepFailure {
 /// Converts a fault into a step failure. Input that the model or a format rejects is permanent; overload and interruptions may be
 /// retried.
 fn refused(fault: Fault) -> StepFailure {
-    const TRANSIENT: [&str; 9] = [
+    const TRANSIENT: [&str; 10] = [
+        "text_empty",
         "busy",
         "quota_used_up",
         "deadline",

@@ -192,6 +192,17 @@ pub trait Backend: Send + Sync + 'static {
     /// [`ProcessError::Unsuitable`] when the template refuses the conversation.
     fn render_chat(&self, messages: &[ChatMessage]) -> Result<String, ProcessError>;
 
+    /// As [`Self::render_chat`], for a response without a reasoning phase, if the model's template has such a switch.
+    ///
+    /// # Errors
+    /// As [`Self::render_chat`].
+    fn render_chat_without_thinking(
+        &self,
+        messages: &[ChatMessage],
+    ) -> Result<String, ProcessError> {
+        self.render_chat(messages)
+    }
+
     /// Tokenizes a prompt.
     ///
     /// # Errors

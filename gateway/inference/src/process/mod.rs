@@ -18,6 +18,7 @@ mod chain;
 mod classify;
 mod compute;
 mod conversation;
+mod embed;
 mod error;
 mod extension;
 mod flight;
@@ -58,7 +59,7 @@ use ultrakv_gateway_core::limits::quota::{Bucket, buckets};
 use ultrakv_gateway_core::problem::Problem;
 
 use crate::admission::{Admission, AdmissionPlan};
-use crate::backend::{ChatMessage, Model, ModelCard, Servers};
+use crate::backend::{ChatMessage, Model, ModelCard, RawRequest, Servers};
 use crate::gateway_actor;
 use crate::process::canonical::RequestKey;
 use crate::process::compute::RequestContext;
@@ -282,6 +283,26 @@ impl Processor {
             .await
     }
 
+    /// Like [`Processor::open`] or, for background work, [`Processor::open_unhurried`], and has model servers skip the model's
+    /// reasoning phase. A server that lacks the switch may refuse the request.
+    ///
+    /// # Errors
+    /// As [`Processor::open`].
+    pub async fn open_without_thinking(
+        &self,
+        caller: &Caller,
+        request: ProcessRequest,
+        deadline: Deadline,
+        is_background: bool,
+    ) -> Result<ProcessStream, ProcessError> {
+        let extension = self.servers().map_or(Extension::None, |servers| {
+            let raw = RawRequest::of(&servers.card().name, &request.prompt, &request.sampling);
+            Extension::Request(Box::new(raw.without_thinking()))
+        });
+        self.begin(caller, request, extension, deadline, is_background)
+            .await
+    }
+
     async fn begin(
         &self,
         caller: &Caller,
@@ -367,6 +388,22 @@ impl Processor {
     pub fn conversation(&self, messages: Vec<ChatMessage>) -> Result<Prompt, ProcessError> {
         match &self.inner.model {
             Model::Own(backend) => backend.render_chat(&messages).map(Prompt::Rendered),
+            Model::Servers(_) => Ok(Prompt::Chat(messages)),
+        }
+    }
+
+    /// As [`Processor::conversation`], for a response without a reasoning phase.
+    ///
+    /// # Errors
+    /// As [`Processor::conversation`].
+    pub fn conversation_without_thinking(
+        &self,
+        messages: Vec<ChatMessage>,
+    ) -> Result<Prompt, ProcessError> {
+        match &self.inner.model {
+            Model::Own(backend) => backend
+                .render_chat_without_thinking(&messages)
+                .map(Prompt::Rendered),
             Model::Servers(_) => Ok(Prompt::Chat(messages)),
         }
     }

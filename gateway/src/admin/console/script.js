@@ -71,35 +71,79 @@ function rates(nodes) {
   };
 }
 
-// A card with the latest value and a chart of all; `top` is the end of its scale, by default the highest value.
-function chart(title, tone, values, format, { top, caption } = {}) {
+// What each business service did since the last sample. One that is new or has restarted is measured from its node's start.
+function serviceRates(nodes, activity) {
+  return new Map(activity.map(({ name, tasks }) => {
+    const sum = { requests: 0, errors: 0, request_us: 0, tokens_saved: 0 };
+    for (const { stats } of nodes.filter((node) => node.stats)) {
+      const before = earlier.get(stats.boot_id), seconds = Math.max(1, stats.uptime_ms - (before?.uptime_ms ?? 0)) / 1000;
+      const [now, then] = [stats, before].map((of) => of?.activity?.find((service) => service.name === name) ?? {});
+      for (const field in sum) sum[field] += Math.max(0, (now[field] ?? 0) - (then[field] ?? 0)) / seconds;
+    }
+    return [name, { ...sum, latency: sum.requests ? sum.request_us / sum.requests / 1000 : null, open: tasks?.open }];
+  }));
+}
+
+// The next of 1, 2, 4, 10, 20, 40 and so on, so that half of it is round too.
+function scaleFor(peak) {
+  const power = 10 ** Math.floor(Math.log10(peak || 1));
+  return power * [1, 2, 4, 10].find((factor) => factor * power >= peak);
+}
+
+// A card with a line for each tone in `lines`. `top` is the end of its scale, by default just above the highest value.
+function chart(title, lines, format, { top, latest, caption = "" } = {}) {
   const svg = (tag, attributes) => {
     const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
     for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
     return made;
   };
-  const peak = Math.max(...values), step = 100 / Math.max(1, values.length - 1);
-  let line = "", area = "";
-  values.forEach((value, at) => {
-    if (value == null) return;
-    const x = at * step, point = `${x},${100 - (100 * value) / (top ?? (peak * 1.1 || 1))}`;
-    const begins = values[at - 1] == null;
-    line += `${begins ? `M${point}` : ""}L${point}`;
-    area += `${begins ? `M${x},100` : ""}L${point}${values[at + 1] == null ? "V100Z" : ""}`;
-  });
-  const picture = svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", class: tone, "aria-hidden": true });
-  picture.append(svg("path", { d: area }), svg("path", { d: line }));
-  const latest = element("strong", "", shown(values.at(-1), format));
-  return element("section", "card", element("h2", "", title), latest, element("small", "", caption ?? `peak ${format(peak)}`), picture);
+  const end = top ?? scaleFor(Math.max(0, ...lines.flatMap(([, values]) => values.map((value) => value ?? 0))));
+  const now = samples.at(-1).at, span = Math.max(REFRESH_MS, now - samples[0].at);
+  const picture = svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true });
+  picture.append(svg("path", { class: "grid", d: "M0,0H100M0,50H100" }));
+  for (const [tone, values] of lines) {
+    const steps = values.map((value, at) => {
+      const point = `${100 - (100 * (now - samples[at].at)) / span},${100 - (100 * value) / end}`;
+      return value == null ? "" : `${values[at - 1] == null ? `M${point}` : ""}L${point}`;
+    });
+    picture.append(svg("path", { class: tone, d: steps.join("") }));
+  }
+  const axis = (name, labels) => element("div", `axis ${name}`, ...labels.map((label) => element("span", "", label)));
+  const ago = (share) => `${Math.round((share * span) / 1000)} s ago`;
+  const plot = element("div", "plot", axis("y", [end, end / 2, 0].map(format)), picture, axis("x", [ago(1), ago(0.5), "now"]));
+  const figure = latest === undefined ? [] : [element("strong", "", shown(latest, format)), element("small", "", caption)];
+  return element("section", "card", element("h2", "", title), ...figure, plot);
 }
 
 function charts(kind, hits, throughput, latency) {
-  const series = (name) => samples.map((sample) => sample[kind][name]);
+  const last = samples.at(-1)[kind];
+  const of = (title, tone, name, format, options) =>
+    chart(title, [[tone, samples.map((sample) => sample[kind][name])]], format, { latest: last[name], ...options });
   return [
-    chart(hits, "good", series("hitRate"), percent, { top: 1 }),
-    chart(throughput, "info", series("perSecond"), rate),
-    chart(latency, "warn", series("p99"), time, { caption: `median ${shown(series("p50").at(-1), time)}` }),
+    of(hits, "good", "hitRate", percent, { top: 1 }),
+    of(throughput, "info", "perSecond", rate),
+    of(latency, "warn", "p99", time, { caption: `median ${shown(last.p50, time)}` }),
   ];
+}
+
+const toneOf = (index) => `series-${index % 6}`;
+
+// A line for each service, in the colour that its name has in the table.
+function serviceCharts(activity) {
+  const lines = (field) => activity.map(({ name }, index) => [toneOf(index), samples.map((sample) => sample.services.get(name)?.[field])]);
+  return activity.length ? [
+    chart("Requests by service", lines("requests"), rate),
+    chart("Errors by service", lines("errors"), rate),
+    chart("Mean latency by service", lines("latency"), time),
+    chart("Open tasks by service", lines("open"), (value) => value.toLocaleString("en")),
+    chart("Tokens saved by service", lines("tokens_saved"), rate),
+  ] : [];
+}
+
+function activityRow({ name, requests, errors, request_us, tokens_saved, tasks }, index) {
+  const counts = ["open", "completed", "failed"].map((state) => shown(tasks?.[state], count));
+  const latency = requests ? time(request_us / requests / 1000) : "–";
+  return [element("b", toneOf(index), name), count(requests), count(errors), latency, ...counts, count(tokens_saved)];
 }
 
 // Fills a table, and hides its card if there are no rows.
@@ -133,8 +177,8 @@ function finding({ code, is_problem, node, detail, advice }) {
   return element("li", "", label, node ? `${node}: ${detail}` : detail, element("small", "", advice));
 }
 
-function draw({ cluster, nodes, tiers, services, servers, jobs, findings }) {
-  samples.push(rates(nodes));
+function draw({ cluster, nodes, tiers, services, activity, servers, jobs, findings }) {
+  samples.push({ at: performance.now(), ...rates(nodes), services: serviceRates(nodes, activity) });
   if (samples.length > HISTORY_MAX) samples.shift();
   byId("cluster").textContent = cluster == null ? "standalone node" : `cluster ${cluster}`;
   const models = modelRows(nodes);
@@ -144,9 +188,12 @@ function draw({ cluster, nodes, tiers, services, servers, jobs, findings }) {
     server.name + (server.prefill ? " (prefill)" : ""), badge(server.state), count(server.active), count(server.pending_tokens),
     count(server.requests), bar(server.cached_tokens, server.prompt_tokens, percent(server.cached_tokens / (server.prompt_tokens || 1))),
   ]));
+  const columns = ["Service", "Requests", "Errors", "Mean latency", "Open tasks", "Completed", "Failed", "Tokens saved"];
+  table("activity", columns, activity.map(activityRow));
   byId("charts").replaceChildren(
     ...(hasOnlyEngines ? [] : charts("requests", "Request hit rate", "Inference requests", "Request latency, p99")),
     ...charts("blocks", "Block hit rate", "Cache operations", "Cache latency, p99"),
+    ...serviceCharts(activity),
   );
   byId("findings").replaceChildren(...findings.map(finding));
   byId("findings").parentElement.hidden = !findings.length;

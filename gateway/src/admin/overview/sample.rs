@@ -7,7 +7,9 @@ use ultrakv_gateway_inference::process::LATENCY_BOUNDS_US;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 
 use super::{SAMPLE_TIME, node_checks};
-use crate::overview::{Counters, GpuUsage, Histogram, NodeStats, ServiceUsage, TierUsage};
+use crate::overview::{
+    Counters, GpuUsage, Histogram, NodeStats, ServiceActivity, ServiceUsage, TierUsage,
+};
 use crate::state::AppState;
 
 /// The upper bound of the last, catch-all latency bucket: an hour.
@@ -44,11 +46,31 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
             .servers()
             .map(|it| it.reports())
             .unwrap_or_default(),
+        activity: activity(state).await,
         tiers: tiers(state, &stats, &gpus.devices),
         gpus: devices.collect(),
         services: services.collect(),
         findings: node_checks::findings(state, &stats, &gpus),
     })
+}
+
+async fn activity(state: &AppState) -> Vec<ServiceActivity> {
+    let mut all = Vec::new();
+    for (name, service) in &state.settings.services {
+        if service.profile.is_some()
+            && let Some(stats) = state.processor.services().stats(name).await
+        {
+            all.push(ServiceActivity {
+                name: name.clone(),
+                requests: stats.asked,
+                errors: stats.refused + stats.failed,
+                request_us: stats.asked_us,
+                tokens_saved: stats.tokens_reused,
+                tasks: None,
+            });
+        }
+    }
+    all
 }
 
 fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> Counters {

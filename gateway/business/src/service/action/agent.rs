@@ -8,8 +8,8 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::{AGENTS, Agent, Capability, OutputLanguage};
 
 use super::{Action, ActionSignature, Call, Reply};
-use crate::placeholder::stored_warnings;
-use crate::workflow::agent::{self, AgentRequest};
+use crate::warning::stored_warnings;
+use crate::workflow::agent;
 
 /// The `agents` action: lists the built-in agents and their capabilities.
 pub(super) struct Agents;
@@ -74,6 +74,7 @@ impl Action for RunAgent {
                 "agent",
                 "capability",
                 "text",
+                "finish_reason",
                 "cache_hit",
                 "cache",
                 "prompt_tokens",
@@ -95,16 +96,15 @@ impl Action for RunAgent {
                 Problem::not_found(problem.code(), problem.detail()).hint(problem.body(None).hint)
             })?;
             let inputs = parameters.inputs.unwrap_or_default();
-            let request = AgentRequest {
-                capability,
-                inputs: &inputs,
-                tongue: call.language,
-                max_length: parameters.max_length,
-                payer: call.caller.payer(),
-            };
+            let mut order = agent::order(capability, &inputs, call.preferred_language())?;
+            order.system = call.references().before(order.system).await?;
+            (order.max_length, order.payer, order.cache) =
+                (parameters.max_length, call.caller.payer(), call.cache);
             let watch = call.state.clock.stopwatch();
             let (writer, service) = (call.state.writer(), &call.caller.service);
-            let written = agent::run_capability(&writer, service, request, call.deadline).await?;
+            let written = writer
+                .write_full(service, order, call.deadline, |_| {})
+                .await?;
             let warnings = json!(stored_warnings(&written.facts, call.language));
             let mut result = written.facts;
             if let Some(result) = result.as_object_mut() {

@@ -15,17 +15,25 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::{CacheControl, seconds};
 use ultrakv_services::analysis::{
     self, AnalysisError, Language, Options, OutputLanguage, Suggestion, THRESHOLD_DEFAULT, Text,
+    Wording,
 };
 use uuid::Uuid;
 
-use super::{Action, ActionSignature, Call, Reply};
+use super::{Action, ActionSignature, Call, Reply, semantic};
+use crate::service::response::put;
 use crate::service::store::{PutOptions, ServiceStore};
+use crate::warning::{Warning, in_language};
 
 /// The version in cache keys. Changes when an analysis of the same text would give a different result.
-const RESULT_VERSION: u32 = 2;
+const RESULT_VERSION: u32 = 3;
 
 /// The random seed of the word hash tables, so that callers cannot craft collisions. It does not affect results.
 static TABLE_SEED: LazyLock<u64> = LazyLock::new(|| Uuid::new_v4().as_u64_pair().0);
+
+const LEXICAL: Warning = [
+    "Only the wording was compared, because this node has no embedding model. Start it with `--embedding-model`.",
+    "Solo se ha comparado la redacción, porque este nodo no tiene un modelo de embeddings. Arránquelo con `--embedding-model`.",
+];
 
 /// The result fields of the redundancy analysis.
 const REDUNDANCY: [&str; 15] = [
@@ -46,6 +54,25 @@ const REDUNDANCY: [&str; 15] = [
     "cache_hit",
 ];
 
+/// The result fields of a similarity.
+const SIMILARITY: [&str; 15] = [
+    "is_similar",
+    "duplicate_score",
+    "conflicts",
+    "method",
+    "semantic_score",
+    "warnings",
+    "similarity_score",
+    "standard_error",
+    "exact",
+    "threshold",
+    "shingle_words",
+    "word_similarity",
+    "common_words",
+    "analysis_time",
+    "cache_hit",
+];
+
 /// The analysis actions, one for each `Measure`.
 pub(super) struct Analyze(pub(super) Measure);
 
@@ -60,7 +87,7 @@ pub(super) enum Measure {
 }
 
 /// The parameters of the text analysis actions, from the `with` section of a route.
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 struct Parameters {
     text: String,
     other: Option<String>,
@@ -68,6 +95,9 @@ struct Parameters {
     others: Vec<String>,
     threshold: Option<f64>,
     language: Option<Language>,
+    /// Whether a similarity compares meanings too.
+    #[serde(default)]
+    semantic: bool,
 }
 
 impl Action for Analyze {
@@ -80,25 +110,15 @@ impl Action for Analyze {
             },
             Measure::Similarity => ActionSignature {
                 required: &["text", "other"],
-                optional: &["threshold", "language"],
-                result_fields: &[
-                    "similarity_score",
-                    "standard_error",
-                    "exact",
-                    "is_similar",
-                    "threshold",
-                    "shingle_words",
-                    "word_similarity",
-                    "common_words",
-                    "analysis_time",
-                    "cache_hit",
-                ],
+                optional: &["threshold", "language", "semantic"],
+                result_fields: &SIMILARITY,
             },
             Measure::Comparison => ActionSignature {
                 required: &["text", "others"],
                 optional: &["threshold", "language"],
                 result_fields: &[
                     "similarity_score",
+                    "duplicate_score",
                     "is_similar",
                     "matches",
                     "analysis_time",
@@ -137,7 +157,8 @@ impl Action for Analyze {
 async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     let stopwatch = call.state.clock.stopwatch();
     let parameters: Parameters = call.parameters()?;
-    let name = name(measure, &parameters);
+    let model = semantic::model_name(&call).filter(|_| parameters.semantic);
+    let name = name(measure, &parameters, model);
     let store = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
     let known = match call.cache {
         CacheControl::Normal => store.find(&name).await.ok().flatten(),
@@ -147,11 +168,15 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     let mut result = match known {
         Some(found) => found.value,
         None => {
-            let language = call.language;
-            let computed = tokio::task::spawn_blocking(move || compute(measure, &parameters));
+            let (language, own) = (call.language, parameters.clone());
+            let computed = tokio::task::spawn_blocking(move || compute(measure, &own));
             let computed = computed.await;
             let computed = computed.map_err(|_panicked| Problem::internal("analysis_failed"))?;
-            let computed = computed.map_err(|error| refusal(&error, language))?;
+            let mut computed = computed.map_err(|error| refusal(&error, language))?;
+            if let (Some(other), Some(_)) = (&parameters.other, model) {
+                let score = semantic::score(&call, [&parameters.text, other]).await?;
+                add_meaning(&mut computed, score);
+            }
             if call.cache != CacheControl::NoStore {
                 let options = PutOptions {
                     class: EntryClass::Cached,
@@ -173,6 +198,12 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
             );
             result.insert("suggestion_codes".to_owned(), codes);
         }
+        if parameters.semantic && model.is_none() {
+            result.insert(
+                "warnings".to_owned(),
+                json!([in_language(LEXICAL, call.language)]),
+            );
+        }
         let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
         result.insert("analysis_time".to_owned(), json!(seconds(elapsed_us)));
         result.insert("cache_hit".to_owned(), json!(cache_hit));
@@ -193,7 +224,18 @@ fn compute(measure: Measure, parameters: &Parameters) -> Result<Value, AnalysisE
         Measure::Quality => serde_json::to_value(analysis::quality(&text, &options)?),
         Measure::Similarity => {
             let other = Text::new(parameters.other.as_deref().unwrap_or_default())?;
-            serde_json::to_value(analysis::similarity(&text, &other, &options)?)
+            let mut found = json!(analysis::similarity(&text, &other, &options)?);
+            let wording = Wording::of(text.composed()).compare(&Wording::of(other.composed()));
+            for (name, value) in [
+                ("is_similar", json!(wording.score >= options.threshold)),
+                ("duplicate_score", json!(wording.score)),
+                ("conflicts", json!(wording.conflicts)),
+                ("conflict_factor", json!(wording.factor)),
+                ("method", json!("lexical")),
+            ] {
+                put(&mut found, name, value);
+            }
+            Ok(found)
         }
         Measure::Comparison => return compare(&text, &parameters.others, &options),
     };
@@ -201,28 +243,68 @@ fn compute(measure: Measure, parameters: &Parameters) -> Result<Value, AnalysisE
     Ok(value.unwrap_or_default())
 }
 
-/// Returns, as JSON similarity scores, the fraction of `text` that occurs in all of `others` together and in each of them.
+/// Lets the closeness in meaning count in a similarity. Embeddings overlook conflicts, so these lower it too.
+fn add_meaning(found: &mut Value, semantic_score: f64) {
+    let number = |name: &str| found.get(name).and_then(Value::as_f64).unwrap_or_default();
+    let score = number("duplicate_score").max(semantic_score * number("conflict_factor"));
+    for (name, value) in [
+        ("is_similar", json!(score >= number("threshold"))),
+        ("duplicate_score", json!(score)),
+        ("semantic_score", json!(semantic_score)),
+        ("method", json!("semantic")),
+    ] {
+        put(found, name, value);
+    }
+}
+
+/// Returns the fraction of `text` that occurs in all of `others` together and in each of them: as `similarity_score` for the texts
+/// as they are, and as `duplicate_score` if that is higher once the marks of copying are removed.
 fn compare(text: &Text, others: &[String], options: &Options) -> Result<Value, AnalysisError> {
-    let others: Result<Vec<Text>, _> = others.iter().map(|other| Text::new(other)).collect();
-    let found = analysis::containment(text, &others?, options)?;
-    let matches = found.by_source.iter().enumerate().map(|(index, share)| {
-        json!({"reference": index, "similarity_score": share, "is_similar": *share >= options.threshold})
+    let others: Vec<Text> = others
+        .iter()
+        .map(|other| Text::new(other))
+        .collect::<Result<_, _>>()?;
+    let restore = |text: &Text| {
+        Text::new(&analysis::restored(text.composed())).unwrap_or_else(|_| text.clone())
+    };
+    let given = analysis::containment(text, &others, options)?;
+    let restored = analysis::containment(
+        &restore(text),
+        &Vec::from_iter(others.iter().map(restore)),
+        options,
+    )?;
+    let wording = Wording::of(text.composed());
+    let scores = |[given, restored]: [f64; 2], source: &str, name: &str, value: Value| {
+        let best = given.max(restored) * wording.factor_within(&Wording::of(source));
+        json!({"similarity_score": given, "duplicate_score": best, "is_similar": best >= options.threshold, name: value})
+    };
+    let sources = Vec::from_iter(others.iter().map(Text::composed));
+    let shares = given
+        .by_source
+        .iter()
+        .zip(&restored.by_source)
+        .zip(&sources)
+        .enumerate();
+    let matches = shares.map(|(index, ((given, restored), source))| {
+        scores([*given, *restored], source, "reference", index.into())
     });
-    Ok(json!({
-        "similarity_score": found.overall,
-        "is_similar": found.overall >= options.threshold,
-        "matches": Vec::from_iter(matches),
-    }))
+    Ok(scores(
+        [given.overall, restored.overall],
+        &sources.join("\n"),
+        "matches",
+        matches.collect(),
+    ))
 }
 
 /// Returns the cache key, which is the same for equal requests.
-fn name(measure: Measure, parameters: &Parameters) -> String {
+fn name(measure: Measure, parameters: &Parameters, model: Option<&str>) -> String {
     let Parameters {
         text,
         other,
         others,
         threshold,
         language,
+        semantic: _,
     } = parameters;
     let measure = match measure {
         Measure::Redundancy => "redundancy",
@@ -237,7 +319,8 @@ fn name(measure: Measure, parameters: &Parameters) -> String {
         other,
         others,
         threshold,
-        language
+        language,
+        model
     ])
     .to_string();
     format!("analysis/{}", blake3::hash(canonical.as_bytes()).to_hex())

@@ -1,6 +1,6 @@
 //! The `document` action: generates a document with the model, as a task or, with `wait`, synchronously.
 //!
-//! Every prompt starts with the service's `system` text. The `about` value is shown with the task in listings.
+//! Every prompt starts with the service's reference documents and `system` text. The `about` value is shown with the task in listings.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 
 use super::{Action, ActionSignature, Call, Reply, view};
-use crate::task::document::{DOCUMENT, Order};
+use crate::task::document::{DOCUMENT, FullOrder, document_type};
 use crate::task::{NewTask, TaskOutput};
 
 /// The `document` action: generates a document with the model, as a background task or synchronously.
@@ -20,6 +20,11 @@ pub(super) struct Document;
 struct Parameters {
     prompt: String,
     title: String,
+    /// Whether the title that the text gives itself replaces `title`.
+    #[serde(default)]
+    prefer_heading: bool,
+    /// A name that is not a known type has no effect.
+    document_type: Option<String>,
     format: Option<String>,
     language: Option<String>,
     max_length: Option<u32>,
@@ -39,6 +44,8 @@ impl Action for Document {
         ActionSignature {
             required: &["prompt", "title"],
             optional: &[
+                "prefer_heading",
+                "document_type",
                 "format",
                 "language",
                 "max_length",
@@ -61,12 +68,19 @@ impl Action for Document {
 async fn make(call: Call) -> Result<Reply, Problem> {
     let parameters: Parameters = call.parameters()?;
     let format = parameters.format.as_deref().unwrap_or("markdown");
-    let order = Order {
+    let kind = if format == "pptx" {
+        Some("presentation")
+    } else {
+        parameters.document_type.as_deref()
+    };
+    let mut order = FullOrder {
         system: call.service.system.clone(),
         prompt: parameters.prompt,
         title: parameters.title.clone(),
-        format: view::format(format)?,
-        document_type: None,
+        prefers_heading: parameters.prefer_heading,
+        format: Some(view::format(format)?),
+        document_type: kind.and_then(document_type),
+        cache: call.cache,
         language: parameters.language,
         max_length: parameters.max_length,
         temperature: parameters.temperature,
@@ -87,7 +101,8 @@ async fn make(call: Call) -> Result<Reply, Problem> {
     if parameters.wait {
         let began_ms = tasks.now_ms();
         let writer = call.state.writer();
-        let written = writer.write(service, &order, call.deadline, |_| {});
+        order.system = call.references().before(order.system).await?;
+        let written = writer.write_full(service, order, call.deadline, |_| {});
         let written = written.await?;
         let done = TaskOutput {
             result: written.facts,

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::OutputLanguage;
-use ultrakv_services::export::{Document, DocumentType, Source, validate, warnings};
+use ultrakv_services::export::{Document, DocumentType, Source, validate};
 
 use super::{Action, ActionSignature, Call, Reply, view};
 use crate::service::language::tag;
@@ -158,10 +158,10 @@ impl Action for Validate {
                 call.language,
             );
             let (scores, warnings) = off_thread(move || {
-                let document = Document::read(&document)?;
+                let document = format.read(document)?;
                 Ok((
                     validate(&document, language),
-                    warnings(&document, format, language),
+                    format.warnings(&document, language),
                 ))
             })
             .await?;

@@ -1,7 +1,7 @@
 //! The `generate` action: generates text with the model, through the cache.
 //!
-//! The service's `system` text precedes the route's `prompt`, so that different requests share the K/V blocks of their common
-//! prefix. As with `process`, every response is cached for the service.
+//! The service's reference documents and `system` text precede the route's `prompt`, so that different requests share their K/V
+//! blocks. As with `process`, every response is cached for the service.
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -9,16 +9,17 @@ use futures::{FutureExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_gateway_inference::api::events::keep_flowing;
-use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
 use ultrakv_gateway_inference::process::{
-    CacheUse, InferenceApi, KeepHints, Priority, ProcessEvent, ProcessOutcome, ProcessRequest,
-    ProcessStream, Processor, Sampling, ms, seconds,
+    CacheUse, Priority, ProcessRequest, Sampling, ms, seconds,
 };
+use ultrakv_services::analysis::OutputLanguage;
+use ultrakv_services::draft::title;
 
 use super::label::{Choice, Labels, classify};
 use super::{Action, ActionSignature, Call, Piece, Reply};
-use crate::placeholder;
+use crate::draft::{Draft, DraftError, DraftEvent, Drafter, Drafting};
+use crate::task::Fault;
+use crate::warning::{PLACEHOLDER, in_language};
 
 /// The parameter name that errors about the prompt report.
 pub(super) const PROMPT: &str = "prompt";
@@ -31,6 +32,10 @@ pub(super) struct Generate;
 struct Parameters {
     prompt: String,
     max_length: Option<u32>,
+    /// The words that the text should have; they set its limit if `max_length` does not.
+    target_words: Option<u32>,
+    #[serde(default)]
+    may_be_empty: bool,
     temperature: Option<f64>,
     top_p: Option<f64>,
     seed: Option<u64>,
@@ -47,7 +52,7 @@ struct Parameters {
 /// Converts the model's output into the action's result.
 struct ResultBuilder {
     model: String,
-    placeholder: Option<&'static str>,
+    language: OutputLanguage,
 }
 
 impl Action for Generate {
@@ -56,6 +61,8 @@ impl Action for Generate {
             required: &["prompt"],
             optional: &[
                 "max_length",
+                "target_words",
+                "may_be_empty",
                 "temperature",
                 "top_p",
                 "seed",
@@ -67,6 +74,7 @@ impl Action for Generate {
             ],
             result_fields: &[
                 "text",
+                "title",
                 "cache_hit",
                 "cache",
                 "coalesced",
@@ -92,116 +100,134 @@ impl Action for Generate {
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let processor = &call.state.processor;
-            let mut parameters: Parameters = call.parameters()?;
+            let (writer, mut parameters) = (call.state.writer(), call.parameters::<Parameters>()?);
+            let drafter = writer.drafter();
             let builder = ResultBuilder {
-                model: processor.model().name.clone(),
-                placeholder: placeholder::warning(&call.state.settings, call.language),
+                model: drafter.processor.model().name.clone(),
+                language: call.language,
             };
-            let is_streamed = call.events.are_sent(parameters.stream);
+            let (is_streamed, may_be_empty) = (
+                call.events.are_sent(parameters.stream),
+                parameters.may_be_empty,
+            );
             let labels = std::mem::take(&mut parameters.labels);
-            let request = request(&call, parameters, processor)?;
+            let request = request(&call, parameters, drafter).await?;
             if !labels.is_empty() {
                 let (outcome, choice) = classify(&call, request, &labels).await?;
-                let result = builder.result(&outcome, Some(&choice));
+                let (text, warning) = (
+                    choice.label.clone(),
+                    drafter.is_placeholder.then_some(PLACEHOLDER),
+                );
+                let result = builder.result(
+                    &Draft {
+                        text,
+                        outcome,
+                        warning,
+                    },
+                    Some(&choice),
+                );
                 if !is_streamed {
                     return Ok(Reply::Data(result));
                 }
                 let pieces = [Ok(Piece::Text(choice.label)), Ok(Piece::Result(result))];
                 return Ok(Reply::Pieces(futures::stream::iter(pieces).boxed()));
             }
+            let mut drafting = drafter.begin(&call.caller, request, call.deadline);
+            drafting.may_be_empty |= may_be_empty;
             if is_streamed {
-                let stream = processor.open(&call.caller, request, call.deadline).await;
-                let mut stream = stream.map_err(|error| error.problem(PROMPT))?;
-                keep_flowing(&mut stream, &call.headers);
-                return Ok(Reply::Pieces(pieces(stream, builder)));
+                drafting.streams_to = Some(call.headers);
+                return Ok(Reply::Pieces(pieces(drafting, builder)));
             }
-            let outcome = processor.run(&call.caller, request, call.deadline).await;
-            let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
-            Ok(Reply::Data(builder.result(&outcome, None)))
+            let draft = drafting.whole(|_| {}).await.map_err(problem)?;
+            Ok(Reply::Data(builder.result(&draft, None)))
         }
         .boxed()
     }
 }
 
 /// Builds the request for the inference pipeline.
-fn request(
+async fn request(
     call: &Call,
     parameters: Parameters,
-    processor: &Processor,
+    drafter: &Drafter,
 ) -> Result<ProcessRequest, Problem> {
-    let message = |role, content: &str| ChatMessage {
-        role,
-        content: content.to_owned(),
-        name: None,
+    let mut system = call.service.system.clone();
+    // A service that cannot have any does not depend on reading them.
+    if call
+        .service
+        .routes
+        .iter()
+        .any(|it| it.action == "references")
+    {
+        system = call.references().before(system).await?;
+    }
+    let sampling = Sampling {
+        tokens_max: Some(drafter.tokens_max(parameters.max_length, parameters.target_words)),
+        temperature: parameters.temperature.unwrap_or(1.0),
+        top_p: parameters.top_p.unwrap_or(1.0),
+        seed: parameters.seed,
+        stop: parameters.stop,
     };
-    let system = call.service.system.as_deref();
-    let mut messages: Vec<ChatMessage> = system
-        .map(|system| message(ChatRole::System, system))
-        .into_iter()
-        .collect();
-    messages.push(message(ChatRole::User, &parameters.prompt));
-    let prompt = processor.conversation(messages);
-    let prompt = prompt.map_err(|error| error.problem(PROMPT))?;
-    let limits = processor.limits();
+    let request = drafter.request(system, parameters.prompt, sampling);
     let service = call.state.settings.services.get(&call.service.name);
     let priority = parameters
         .priority
         .or_else(|| service.and_then(|service| service.priority.clone()));
     Ok(ProcessRequest {
-        door: InferenceApi::Process,
-        prompt,
-        sampling: Sampling {
-            tokens_max: Some(
-                parameters
-                    .max_length
-                    .unwrap_or(limits.max_length_default)
-                    .min(limits.max_length_max),
-            ),
-            temperature: parameters.temperature.unwrap_or(1.0),
-            top_p: parameters.top_p.unwrap_or(1.0),
-            seed: parameters.seed,
-            stop: parameters.stop,
-        },
         session_id: parameters.session_id,
         priority: priority
             .and_then(|name| Priority::from_name(&name))
             .unwrap_or_default(),
-        cache_salt: None,
         cache: call.cache,
-        hints: KeepHints::default(),
+        ..request.map_err(|error| error.problem(PROMPT))?
     })
+}
+
+fn problem(error: DraftError) -> Problem {
+    match error {
+        DraftError::Process(error) => error.problem(PROMPT),
+        DraftError::Empty => Fault::from(error).into(),
+    }
 }
 
 /// Streams the response. Dropping the stream ends the generation, unless another request waits for the same one.
 fn pieces(
-    stream: ProcessStream,
+    drafting: Drafting,
     builder: ResultBuilder,
 ) -> BoxStream<'static, Result<Piece, Problem>> {
-    let next = |(mut stream, builder): (ProcessStream, ResultBuilder)| async move {
-        let piece = match stream.next().await {
-            Ok(ProcessEvent::Delta(text)) => Ok(Piece::Text(text)),
-            Ok(ProcessEvent::Done(outcome)) => Ok(Piece::Result(builder.result(&outcome, None))),
-            Err(error) => Err(error.problem(PROMPT)),
+    let next = |(mut drafting, builder): (Drafting, ResultBuilder)| async move {
+        let (text, last) = match drafting.next().await {
+            Ok(DraftEvent::Text(text)) => (text, None),
+            Ok(DraftEvent::Done(rest, draft)) => {
+                (rest, Some(Ok(Piece::Result(builder.result(&draft, None)))))
+            }
+            Err(error) => (String::new(), Some(Err(problem(error)))),
         };
-        Some((piece, (stream, builder)))
+        let text = (!text.is_empty()).then_some(Ok(Piece::Text(text)));
+        Some((
+            futures::stream::iter(text.into_iter().chain(last)),
+            (drafting, builder),
+        ))
     };
     // The consumer stops at the result or the first failure.
-    futures::stream::unfold((stream, builder), next).boxed()
+    futures::stream::unfold((drafting, builder), next)
+        .flatten()
+        .boxed()
 }
 
 impl ResultBuilder {
     /// Builds the result, from which the profile shapes the response.
-    fn result(&self, outcome: &ProcessOutcome, choice: Option<&Choice>) -> Value {
-        let output = outcome.output();
+    fn result(&self, draft: &Draft, choice: Option<&Choice>) -> Value {
+        let (outcome, output) = (&draft.outcome, draft.outcome.output());
         let label = choice.map(|choice| &choice.label);
         let scores = choice.and_then(|choice| choice.scores.as_ref());
         json!({
-            "text": label.unwrap_or(&output.text),
+            "text": draft.text,
+            "title": title(&draft.text),
             "label": label,
             "confidence": scores.zip(label).and_then(|(scores, label)| scores.get(label)),
             "scores": scores,
-            "warnings": self.placeholder.as_slice(),
+            "warnings": draft.warning.map(|it| in_language(it, self.language)).as_slice(),
             "cache_hit": outcome.cache == CacheUse::Response,
             "cache": outcome.cache.name(),
             "coalesced": outcome.coalesced,

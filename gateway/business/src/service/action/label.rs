@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::{ProcessError, ProcessOutcome, ProcessRequest};
 use ultrakv_services::analysis::named_label;
+use ultrakv_services::draft::clean;
 
 use super::Call;
 use super::generate::PROMPT;
@@ -89,7 +90,7 @@ async fn classify_on_servers(
 ) -> Result<Option<(ProcessOutcome, Choice)>, ProcessError> {
     let processor = &call.state.processor;
     let named = |outcome: ProcessOutcome| {
-        let label = named_label(outcome.text(), labels)?.to_owned();
+        let label = named_label(&clean(outcome.text()), labels)?.to_owned();
         Some((
             outcome,
             Choice {

@@ -6,13 +6,16 @@
 mod agent;
 mod analyze;
 mod batch;
+mod corpus;
 mod document;
 mod export;
 mod forward;
 mod generate;
 mod label;
+mod references;
 mod render;
 mod reply;
+mod semantic;
 mod stats;
 mod systems;
 mod task;
@@ -37,8 +40,11 @@ use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_services::analysis::OutputLanguage;
 
 use self::analyze::{Analyze, Measure};
+pub use self::semantic::SentenceModel;
 use super::Prepared;
+use super::language::named_language;
 use crate::BusinessState;
+use crate::references::References;
 
 /// The handler that executes a route of a business service.
 pub(crate) trait Action: Send + Sync {
@@ -119,6 +125,8 @@ pub(crate) struct Call {
     pub(crate) events: Events,
     /// The request's headers.
     pub(crate) headers: HeaderMap,
+    /// The path below which the caller reaches this service's routes: `prefix` in expressions.
+    pub(crate) prefix: String,
 }
 
 /// Whether a caller reads server-sent events.
@@ -169,6 +177,19 @@ impl Events {
 }
 
 impl Call {
+    /// The language that the caller asks for, if it names one.
+    pub(crate) fn preferred_language(&self) -> Option<OutputLanguage> {
+        named_language(&self.headers)
+    }
+
+    pub(crate) fn references(&self) -> References<'_> {
+        References {
+            tasks: &self.state.tasks,
+            service: &self.caller.service,
+            deadline: self.deadline,
+        }
+    }
+
     /// Returns the TTL of the service's cached responses.
     pub(crate) fn ttl(&self) -> Duration {
         let services = self.state.processor.services();
@@ -209,6 +230,8 @@ const ACTIONS: &[(&str, &dyn Action)] = &[
     ("similarity", &Analyze(Measure::Similarity)),
     ("compare", &Analyze(Measure::Comparison)),
     ("quality", &Analyze(Measure::Quality)),
+    ("corpus", &corpus::Corpus),
+    ("references", &references::References),
     ("render", &render::Render),
     ("reply", &reply::Plain),
     ("systems", &systems::Systems),

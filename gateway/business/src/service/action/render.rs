@@ -8,7 +8,7 @@ use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::export::{
-    Document, DocumentType, ExportError, File, Format, SectionSource, Source, render, warnings,
+    DocumentType, ExportError, File, FileFormat, SectionSource, Source,
 };
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
@@ -80,10 +80,11 @@ fn write(
     language: OutputLanguage,
 ) -> Result<(File, Vec<String>), ExportError> {
     source.language = Some(source.language_or(tag(language)).to_owned());
-    let (document, format) = (Document::read(&source)?, Format::parse(format)?);
+    let format = FileFormat::parse(format)?;
+    let document = format.read(source)?;
     Ok((
-        render(&document, format)?,
-        warnings(&document, format, language),
+        format.render(&document)?,
+        format.warnings(&document, language),
     ))
 }
 

@@ -6,12 +6,13 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
+use ultrakv_services::export::FileFormat;
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
-use crate::placeholder::stored_warnings;
-use crate::task::document::DOCUMENT;
+use crate::task::document::{DOCUMENT, export, source};
 use crate::task::export::EXPORT;
 use crate::task::{TaskError, TaskFilter, TaskRecord, Tasks};
+use crate::warning::{stored_warnings, text_warnings};
 use crate::workflow::WORKFLOW;
 
 /// The number of newest tasks that a search scans.
@@ -52,6 +53,8 @@ struct Parameters {
     page: Option<usize>,
     limit: Option<usize>,
     search: Option<String>,
+    /// The format in which a written document is downloaded, if not the one that was ordered.
+    format: Option<FileFormat>,
     #[serde(default)]
     completed: bool,
     #[serde(default)]
@@ -71,6 +74,7 @@ impl Action for Task {
                 "page",
                 "limit",
                 "search",
+                "format",
                 "completed",
                 "content",
                 "words",
@@ -135,6 +139,11 @@ async fn perform(
         }
         Operation::Download => {
             let record = tasks.read_record(service, id()?, deadline).await?;
+            if let Some(format) = parameters.format.filter(|_| record.kind == DOCUMENT) {
+                let text = content(tasks, call, &record).await?;
+                let text = text.as_str().ok_or(TaskError::FileMissing)?;
+                return Ok(convert(call, &record, text, format).await);
+            }
             let file = record.files.last().ok_or(TaskError::FileMissing)?;
             let bytes = tasks.file(service, file, deadline).await?;
             let warnings = stored_warnings(&record.result, call.language);
@@ -149,6 +158,31 @@ async fn perform(
         }
     };
     Ok(Ok(Reply::Data(result)))
+}
+
+/// A written document as a file in any format.
+async fn convert(
+    call: &Call,
+    record: &TaskRecord,
+    text: &str,
+    format: FileFormat,
+) -> Result<Reply, Problem> {
+    let source = source(
+        &record.result,
+        text.to_owned(),
+        record.ended_ms.unwrap_or_default() / 1_000,
+    );
+    let (file, losses) = export(source, format, call.language).await?;
+    let warnings = text_warnings(&record.result, call.language)
+        .map(str::to_owned)
+        .chain(losses);
+    view::attachment(
+        &file.name,
+        &file.media_type,
+        file.bytes,
+        &Vec::from_iter(warnings),
+    )
+    .map(Reply::Whole)
 }
 
 /// Reads a task's first output file as a JSON string; null if there is none or its media type is not text.

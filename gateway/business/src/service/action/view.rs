@@ -11,11 +11,11 @@ use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::OutputLanguage;
-use ultrakv_services::export::{Format, ascii_file_name};
+use ultrakv_services::export::{FileFormat, ascii_file_name};
 
-use crate::placeholder::stored_warnings;
 use crate::service::WARNING;
 use crate::task::{Fault, FileRecord, TaskError, TaskId, TaskRecord};
+use crate::warning::stored_warnings;
 
 /// What is percent-encoded in a warning header, besides all that is not ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -44,7 +44,7 @@ pub(super) fn task(
         "priority": record.priority,
         "business_area": Some(&record.area).filter(|area| !area.is_empty()),
         "about": record.about,
-        "title": record.about.get("title"),
+        "title": record.result.get("title").or(record.about.get("title")),
         "created_at": instant(record.created_ms),
         "started_at": record.began_ms.map(instant),
         "completed_at": record.ended_ms.map(instant),
@@ -70,7 +70,7 @@ fn document(record: &TaskRecord, file: &FileRecord) -> Value {
     let ending = file.name.rsplit('.').next().unwrap_or_default();
     json!({
         "id": record.id,
-        "type": Format::parse(ending).map_or(ending, |format| format.name()),
+        "type": FileFormat::parse(ending).map_or(ending, |format| format.name()),
         "name": file.name,
         "size": file.bytes(),
         "media_type": file.media_type,
@@ -125,17 +125,17 @@ pub(super) fn attachment(
 /// Parses the name of an export format.
 ///
 /// # Errors
-/// 501 for image and slide formats, which are not implemented; 400 for an unknown name.
-pub(super) fn format(name: &str) -> Result<Format, Problem> {
-    if ["png", "jpg", "jpeg", "pptx"].contains(&name.to_ascii_lowercase().as_str()) {
+/// 501 for image formats, which are not implemented; 400 for an unknown name.
+pub(super) fn format(name: &str) -> Result<FileFormat, Problem> {
+    if ["png", "jpg", "jpeg"].contains(&name.to_ascii_lowercase().as_str()) {
         let detail = format!("documents cannot be exported as {name}");
         return Err(
             Problem::new(StatusCode::NOT_IMPLEMENTED, "format_not_written", detail)
-                .hint("choose pdf, docx, html, markdown, rtf, txt, json or xml")
+                .hint("choose pdf, docx, pptx, xlsx, html, markdown, rtf, txt, json or xml")
                 .param("format"),
         );
     }
-    Format::parse(name).map_err(|error| {
+    FileFormat::parse(name).map_err(|error| {
         Problem::bad_request(error.code(), error.to_string())
             .hint(error.hint())
             .param("format")
@@ -164,13 +164,13 @@ mod tests {
     #[test]
     fn image_formats_are_unimplemented_and_unknown_formats_are_invalid() {
         assert_eq!(
-            format("PPTX").map_err(|problem| problem.status().as_u16()),
+            format("PNG").map_err(|problem| problem.status().as_u16()),
             Err(501)
         );
         assert_eq!(
             format("exe").map_err(|problem| problem.status().as_u16()),
             Err(400)
         );
-        assert_eq!(format("md").ok(), Some(Format::Markdown));
+        assert_eq!(format("md").map(FileFormat::name).ok(), Some("markdown"));
     }
 }

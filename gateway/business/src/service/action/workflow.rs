@@ -8,12 +8,13 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::OutputLanguage;
+use ultrakv_services::draft::language_name;
 use ultrakv_services::workflow::{Definition, StepType, Workflow as Checked};
 
 use super::{Action, ActionSignature, Call, Reply, view};
-use crate::placeholder::stored_warnings;
 use crate::task::{Fault, NewTask, TaskError, TaskId, TaskRecord};
-use crate::workflow::{Order, StoredWorkflow, WORKFLOW, check, run_of};
+use crate::warning::stored_warnings;
+use crate::workflow::{Order, RunOptions, StoredOrder, StoredWorkflow, WORKFLOW, check, run_of};
 
 /// The maximum number of a definition's problems that one error reports.
 const PROBLEMS_REPORTED_MAX: usize = 8;
@@ -212,14 +213,22 @@ async fn execute(
 ) -> Result<Value, TaskError> {
     let (tasks, service, deadline) = (&call.state.tasks, &call.caller.service, call.deadline);
     let workflow = Checked::new(stored.definition.clone()).map_err(|_| TaskError::Unreadable)?;
+    // A step's own text may be the English of a template, so Spanish inputs decide for the whole run.
+    let given = Vec::from_iter(inputs.values().filter_map(Value::as_str)).join("\n");
+    let in_spanish = language_name(&given, call.preferred_language()) == "Spanish";
     let order = Order {
         workflow,
         inputs,
         system: call.service.system.clone(),
-        in_spanish: call.language == OutputLanguage::Spanish,
+        in_spanish,
         payer: call.caller.payer(),
     };
-    let input = serde_json::to_vec(&order).map_err(|_| TaskError::Unreadable)?;
+    let options = RunOptions {
+        in_english: call.preferred_language() == Some(OutputLanguage::English),
+        cache: call.cache,
+    };
+    let input =
+        serde_json::to_vec(&StoredOrder { order, options }).map_err(|_| TaskError::Unreadable)?;
     let new = NewTask {
         kind: WORKFLOW,
         input: input.into(),

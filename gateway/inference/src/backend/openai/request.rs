@@ -107,16 +107,7 @@ impl RawRequest {
             Prompt::Chat(_) => Api::Chat,
             _ => Api::Completions,
         };
-        let mut request = Self::new(
-            api,
-            model,
-            Object::parse_prefix(json_text(fields).unwrap_or_default()),
-        );
-        request.headers.insert(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/json"),
-        );
-        request
+        Self::of_json(api, model, json_text(fields))
     }
 
     /// The request for a prompt whose response must be `{"label": …}` with one of `labels`. It is not streamed.
@@ -135,6 +126,26 @@ impl RawRequest {
         request
             .body
             .edit(&[("stream", None), ("response_format", json_text(format))]);
+        request
+    }
+
+    /// The request with the switch that vLLM, SGLang and llama.cpp have for skipping a model's reasoning phase.
+    pub(crate) fn without_thinking(mut self) -> Self {
+        let options = json_text(json!({"enable_thinking": false}));
+        self.body.edit(&[("chat_template_kwargs", options)]);
+        self
+    }
+
+    /// The request for the embeddings of texts.
+    pub(crate) fn for_embeddings(model: &str, texts: &[String]) -> Self {
+        let body = json_text(json!({"model": model, "input": texts}));
+        Self::of_json(Api::Embeddings, model, body)
+    }
+
+    fn of_json(api: Api, model: &str, body: Option<Bytes>) -> Self {
+        let mut request = Self::new(api, model, Object::parse_prefix(body.unwrap_or_default()));
+        let json = HeaderValue::from_static("application/json");
+        request.headers.insert(header::CONTENT_TYPE, json);
         request
     }
 
