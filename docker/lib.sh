@@ -7,6 +7,15 @@ else
     compose() { docker-compose "$@"; }
 fi
 
+# Prints what keeps Compose from running here, if anything.
+docker_problem() {
+    if ! docker info >/dev/null 2>&1; then
+        echo "no Docker engine is running"
+    elif ! compose version >/dev/null 2>&1; then
+        echo "Docker has no Compose"
+    fi
+}
+
 token() { od -An -N24 -tx1 /dev/urandom | tr -d ' \n'; }
 
 # Waits up to five minutes until every container is healthy, or runs if it has no health check.

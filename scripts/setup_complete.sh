@@ -1,6 +1,7 @@
 #!/bin/sh
 # Builds the image, starts docker-compose.yml and waits until it is healthy. Creates the credentials on the first run.
 # Arguments go to `docker compose up`, such as `--scale node=5`.
+# Without Docker, starts one node in the background instead. Arguments then go to `ultrakv start`, such as `--model NAME`.
 set -eu
 cd "$(dirname "$0")/.."
 export COMPOSE_FILE="${COMPOSE_FILE:-docker-compose.yml}"
@@ -12,6 +13,21 @@ need() { # need FILE TEMPLATE
 }
 need .env production.env.template
 need config/kv_cache.yaml kv_cache_production.yaml
+
+problem=$(docker_problem)
+if [ -n "$problem" ]; then
+    command -v ultrakv >/dev/null || { echo "$problem, and ultrakv is not installed; run: pip install ." >&2 && exit 2; }
+    run=$(mktemp -d)
+    nohup ultrakv start --services --config config/kv_cache.yaml --env-file .env --announce "$run/ready" "$@" >"$run/log" 2>&1 &
+    # It may have a model to download.
+    echo "$problem, so one node starts on this machine; its log is $run/log"
+    until [ -e "$run/ready" ]; do
+        kill -0 $! 2>/dev/null || { tail -n 5 "$run/log" >&2 && exit 1; }
+        sleep 1
+    done
+    echo "the services are healthy; stop them with: kill $!"
+    exit
+fi
 
 secrets=docker/secrets
 if [ ! -e $secrets/tokens ]; then

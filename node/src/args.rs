@@ -170,9 +170,13 @@ pub(crate) struct SettingsArguments {
     /// Also serve the business services, on ports 8000 to 8005 [setting service_doors.open].
     #[arg(long)]
     pub(crate) services: bool,
-    /// A Hugging Face model directory, or org/name or org/name@revision on the hub [setting model.folder].
+    /// A Hugging Face model directory, org/name or org/name@revision on the hub [setting model.folder], or the URL of an
+    /// OpenAI-compatible server.
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<String>,
+    /// A sentence model for comparing meanings: a directory, or org/name on the hub [setting model.embedding_folder].
+    #[arg(long, value_name = "MODEL")]
+    pub(crate) embedding_model: Option<String>,
     /// Directory from `ultrakv certs node`; enables clustering [setting cluster.certs].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) certs: Option<String>,
@@ -211,6 +215,7 @@ Examples:
   ultrakv start --http 127.0.0.1:0 --admin 127.0.0.1:0 --announce /run/ultrakv.json
   ultrakv start --nodes 3     a temporary cluster on this machine
   ultrakv start --services    with the six business services on 8000 to 8005
+  ultrakv start --nodes 3 --services --model http://127.0.0.1:8080    the same as a cluster, on a model server
 
 The first node of a cluster, and each further one:
   ultrakv start --certs node-1 --data data --address 10.0.0.1:7802 --found
@@ -232,7 +237,7 @@ pub(crate) struct StartArguments {
         long,
         value_name = "N",
         value_parser = clap::value_parser!(u16).range(1..=9),
-        conflicts_with_all = ["certs", "data", "address", "join", "found", "services", "announce"]
+        conflicts_with_all = ["certs", "data", "address", "join", "found", "announce"]
     )]
     pub(crate) nodes: Option<u16>,
     /// Stop when stdin closes, so that the node cannot outlive whoever started it.

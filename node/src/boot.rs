@@ -14,11 +14,12 @@ use ultrakv_cluster::{ClusterHandle, ClusterPlan, ClusterStartError};
 use ultrakv_config::{
     KvDtype, Loaded, ModelSource as Source, Origin, PlanRequest, Settings, Shape, Warning,
 };
-use ultrakv_gateway::{Gateway, GatewayParts, StartError};
-use ultrakv_model::{Engine, EngineOptions, ModelSource};
+use ultrakv_gateway::{Gateway, GatewayParts, ReservedListeners, StartError};
+use ultrakv_model::{Encoder, Engine, EngineOptions, ModelSource};
 
 use crate::exit::{Failure, Status};
-use crate::{hub, memory};
+use crate::hub::{self, Part};
+use crate::memory;
 
 /// The version of this binary.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -50,6 +51,7 @@ pub(crate) async fn boot(
     let disk = disk(&loaded.settings, &clock)?;
     let gpus = gpus(&mut loaded).await;
     let engine = model(&loaded.settings).await?;
+    let held = with_encoder(held, &loaded.settings).await?;
     let budgets = engine
         .as_ref()
         .map(|engine| budget_warnings(&loaded, engine));
@@ -212,12 +214,32 @@ async fn model(settings: &Settings) -> Result<Option<Engine>, Failure> {
     Ok(None)
 }
 
+/// Loads the sentence model, if the settings name one, and gives it to the services.
+async fn with_encoder(
+    held: ReservedListeners,
+    settings: &Settings,
+) -> Result<ReservedListeners, Failure> {
+    const STEP: &str = "loading the embedding model";
+    let Some(given) = &settings.embedding().folder else {
+        return Ok(held);
+    };
+    let folder = hub::folder_for_node(given, Part::Encoder).await?;
+    let encoder = tokio::task::spawn_blocking(move || Encoder::load(&folder))
+        .await
+        .map_err(|error| Failure::caused(STEP, &error))?
+        .map_err(|error| Failure::caused(STEP, &error).hint(error.hint()))?;
+    tracing::info!(name = encoder.name(), "the embedding model is loaded");
+    Ok(held.with_encoder(encoder))
+}
+
 /// Loads the model on a blocking thread.
 async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
     let source = match &settings.model.source {
         Source::BuiltIn => ModelSource::BuiltIn,
         Source::Reference { seed } => ModelSource::Reference { seed: *seed },
-        Source::Folder(given) => ModelSource::Folder(hub::folder_for_node(given).await?),
+        Source::Folder(given) => {
+            ModelSource::Folder(hub::folder_for_node(given, Part::Whole).await?)
+        }
     };
     let wide = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
     let options = EngineOptions {

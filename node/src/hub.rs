@@ -15,7 +15,7 @@ mod remote;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use ultrakv_model::files;
+use ultrakv_model::{Encoder, files};
 
 use self::cache::ModelCache;
 use self::environment::HubEnvironment;
@@ -34,6 +34,8 @@ pub(crate) enum Part {
     Config,
     /// All files that an engine reads.
     Whole,
+    /// The same files of a sentence model.
+    Encoder,
 }
 
 /// A model's files at one commit, in the local Hugging Face cache.
@@ -52,9 +54,9 @@ pub(crate) async fn folder(given: &Path, part: Part) -> Result<PathBuf, Failure>
     resolve(given, part, &mut StderrProgress::new()).await
 }
 
-/// Like [`folder`] for a whole model, but logs the progress. Used by a node.
-pub(crate) async fn folder_for_node(given: &Path) -> Result<PathBuf, Failure> {
-    resolve(given, Part::Whole, &mut LogProgress::default()).await
+/// Like [`folder`], but logs the progress. Used by a node.
+pub(crate) async fn folder_for_node(given: &Path, part: Part) -> Result<PathBuf, Failure> {
+    resolve(given, part, &mut LogProgress::default()).await
 }
 
 /// Fetches a model's current revision, even if an older one is cached.
@@ -172,11 +174,13 @@ impl Hub {
             .download(&[fetch.require(files::CONFIG).await?], progress)
             .await?;
         let snapshot = self.snapshot(fetch.commit.clone());
-        if part == Part::Whole {
-            files::check_config(&snapshot.folder.join(files::CONFIG))?;
-            self.fetch_rest(&fetch, progress).await?;
-            self.cache.remember(revision, &snapshot.commit);
+        match part {
+            Part::Config => return Ok(snapshot),
+            Part::Whole => files::check_config(&snapshot.folder.join(files::CONFIG))?,
+            Part::Encoder => Encoder::check_config(&snapshot.folder.join(files::CONFIG))?,
         }
+        self.fetch_rest(&fetch, progress).await?;
+        self.cache.remember(revision, &snapshot.commit);
         Ok(snapshot)
     }
 

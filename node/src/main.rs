@@ -13,6 +13,7 @@ mod format;
 mod heap;
 mod hub;
 mod memory;
+mod model_server;
 mod output;
 mod progress;
 mod settings;

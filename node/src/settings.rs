@@ -10,7 +10,7 @@ use ultrakv_config::{ConfigError, FlagValue, Loaded, Origin, Sources, Warning};
 
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
-use crate::output;
+use crate::{model_server, output};
 
 /// Loads the settings of this process.
 ///
@@ -86,13 +86,29 @@ pub(crate) fn refuse(error: &ConfigError) -> Failure {
 /// Collects the settings sources from the command line and the environment.
 pub(crate) fn sources(arguments: &SettingsArguments) -> Result<Sources, Failure> {
     let env = variables(std::env::vars_os())?;
-    Ok(Sources {
+    let mut sources = Sources {
         files: arguments.files.clone(),
         env_files: arguments.env_files.clone(),
         env,
         flags: flags(arguments)?,
         policies: PolicyKind::names().collect(),
-    })
+    };
+    // The settings do not load while they lack the model's name.
+    if let Some(url) = server_url(arguments)
+        && ultrakv_config::load(&sources).is_err()
+    {
+        let name = model_server::first_model(url)?;
+        sources
+            .flags
+            .insert(0, flag("model.name", &name, "--model"));
+    }
+    Ok(sources)
+}
+
+/// The value of `--model`, if it names a server.
+fn server_url(arguments: &SettingsArguments) -> Option<&str> {
+    let is_url = |model: &&str| model.starts_with("http://") || model.starts_with("https://");
+    arguments.model.as_deref().filter(is_url)
 }
 
 /// Returns the environment variables that are valid UTF-8. Others are ignored, unless their name has our prefix.
@@ -129,12 +145,22 @@ fn flags(arguments: &SettingsArguments) -> Result<Vec<FlagValue>, Failure> {
     let join = (!arguments.join.is_empty()).then(|| arguments.join.join(","));
     let found = arguments.found.then(|| "true".to_owned());
     let services = arguments.services.then(|| "true".to_owned());
+    let url = server_url(arguments).map(str::to_owned);
+    let folder = arguments.model.clone().filter(|_| url.is_none());
+    let servers = url.as_ref().map(|_| "model".to_owned());
     // The named flags come last, so that they override a `--set` of the same setting.
     let named = [
         ("http.bind", &arguments.http, "--http"),
         ("admin.bind", &arguments.admin, "--admin"),
         ("service_doors.open", &services, "--services"),
-        ("model.folder", &arguments.model, "--model"),
+        ("model.folder", &folder, "--model"),
+        ("model.servers", &servers, "--model"),
+        ("outbound.targets.model.url", &url, "--model"),
+        (
+            "model.embedding_folder",
+            &arguments.embedding_model,
+            "--embedding-model",
+        ),
         ("cluster.certs", &arguments.certs, "--certs"),
         ("node.data", &arguments.data, "--data"),
         ("cluster.address", &arguments.address, "--address"),

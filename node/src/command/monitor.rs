@@ -1,5 +1,6 @@
 //! `ultrakv monitor`: polls the cluster's overview, and prints lines or shows the dashboard.
 
+mod chart;
 mod dashboard;
 mod rates;
 mod screen;
@@ -112,6 +113,9 @@ fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments)
         for cells in server_cells(overview) {
             lines.push(format!("  server {}", cells.join(" | ")));
         }
+        for cells in service_cells(overview) {
+            lines.push(format!("  service {}", cells.join(" | ")));
+        }
         for node in &overview.nodes {
             lines.push(format!("  {}", node_cells(earlier, node).join(" | ")));
         }
@@ -166,6 +170,32 @@ fn server_cells(overview: &Overview) -> Vec<[String; 5]> {
                 format::share(share),
                 format::count(server.requests)
             ),
+        ]
+    });
+    cells.collect()
+}
+
+/// Each business service's requests, errors, latency, tasks and saved tokens.
+fn service_cells(overview: &Overview) -> Vec<[String; 5]> {
+    let cells = overview.activity.iter().map(|service| {
+        let mean_ms =
+            rates::float(service.request_us) / rates::float(service.requests.max(1)) / 1_000.0;
+        let tasks = service.tasks.map(|it| {
+            format!(
+                "tasks {} open, {} done, {} failed",
+                it.open, it.completed, it.failed
+            )
+        });
+        [
+            service.name.clone(),
+            format!(
+                "{} requests, {} errors",
+                format::count(service.requests),
+                format::count(service.errors)
+            ),
+            format!("mean {}", format::milliseconds(mean_ms)),
+            format!("{} tokens saved", format::count(service.tokens_saved)),
+            tasks.unwrap_or_default(),
         ]
     });
     cells.collect()

@@ -4,12 +4,13 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 
 use ultrakv_actors::clock::Clock;
-use ultrakv_config::{Loaded, Origin};
+use ultrakv_config::{Loaded, ModelSource, Origin, Sources};
 
 use super::child::DEFAULTS;
 use super::cluster::{DemoCluster, LONG_TIMEOUTS};
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
+use crate::hub::{self, Part};
 use crate::shutdown::Interrupts;
 use crate::{output, settings};
 
@@ -17,13 +18,12 @@ use crate::{output, settings};
 const PORT_STEP: u16 = 10;
 
 /// Settings that name a file or an address of one node.
-const SINGLE_NODE_KEYS: [&str; 11] = [
+const SINGLE_NODE_KEYS: [&str; 10] = [
     "persistence.path",
     "audit.file",
     "binary.socket",
     "binary.advertise",
     "resp.advertise",
-    "service_doors.open",
     "cluster.address",
     "cluster.bind",
     "cluster.bulk_bind",
@@ -38,7 +38,8 @@ fn is_set(loaded: &Loaded, key: &str) -> bool {
 
 /// Runs the nodes until SIGTERM or Ctrl-C.
 pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failure> {
-    let loaded = settings::load(arguments)?;
+    let sources = settings::sources(arguments)?;
+    let loaded = settings::resolve(&sources).map_err(|error| settings::refuse(&error))?;
     if let Some(key) = SINGLE_NODE_KEYS.iter().find(|key| is_set(&loaded, key)) {
         let message = format!("{key}: cannot be shared by the nodes of --nodes");
         return Err(
@@ -49,7 +50,7 @@ pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failu
         let mut interrupts = Interrupts::listen()?;
         let mut cluster = DemoCluster::new(&Clock::machine(), None)?;
         tokio::select! {
-            started = start(&mut cluster, arguments, &loaded, count) => started?,
+            started = start(&mut cluster, &sources, &loaded, count) => started?,
             _ = interrupts.next() => return Ok(()),
         }
         let folder = cluster.folder().display();
@@ -64,12 +65,18 @@ pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failu
 
 async fn start(
     cluster: &mut DemoCluster,
-    arguments: &SettingsArguments,
+    sources: &Sources,
     loaded: &Loaded,
     count: u16,
 ) -> Result<(), Failure> {
     let settings = &loaded.settings;
-    let sources = settings::sources(arguments)?;
+    // Downloaded here, where the progress is visible and no node's start times out.
+    if let ModelSource::Folder(given) = &settings.model.source {
+        hub::folder(given, Part::Whole).await?;
+    }
+    if let Some(given) = &settings.embedding().folder {
+        hub::folder(given, Part::Encoder).await?;
+    }
     let mut files: Vec<OsString> = Vec::new();
     for (flag, paths) in [
         ("--config", &sources.files),
@@ -104,6 +111,13 @@ async fn start(
             if let Some(address) = address {
                 own.push(format!("{key}={}", shifted(address, index)?));
             }
+        }
+        for (name, service) in settings.services.iter().filter(|it| it.1.profile.is_some()) {
+            let address = SocketAddr::new(settings.service_doors.host, service.port.unwrap_or(0));
+            own.push(format!(
+                "services.{name}.port={}",
+                shifted(address, index)?.port()
+            ));
         }
         cluster.add(own, &files).await?;
     }

@@ -51,7 +51,8 @@ pub(super) struct Outcome {
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct NodeTally {
     /// Prompts sent with the cache on.
-    pub(super) asked: u64,
+    #[serde(rename = "asked")]
+    pub(super) prompts: u64,
     /// Prompts that reused tokens.
     pub(super) hits: u64,
 }
@@ -136,7 +137,7 @@ impl Outcome {
             self.nodes.resize(at + 1, NodeTally::default());
         }
         if let Some(tally) = self.nodes.get_mut(at) {
-            tally.asked += 1;
+            tally.prompts += 1;
             tally.hits += u64::from(hit);
         }
     }
@@ -219,7 +220,13 @@ mod tests {
         Outcome {
             warm: vec![Duration::ZERO; 2],
             stored: vec![Duration::ZERO; 2],
-            nodes: vec![NodeTally { asked: 4, hits: 2 }; 4],
+            nodes: vec![
+                NodeTally {
+                    prompts: 4,
+                    hits: 2
+                };
+                4
+            ],
             kill: Kill {
                 before: window,
                 after: window,

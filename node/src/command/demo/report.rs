@@ -69,7 +69,7 @@ struct NodeLine {
     /// Memory of blocks and entries.
     memory_used_bytes: Option<u64>,
     #[serde(flatten)]
-    door: NodeTally,
+    tally: NodeTally,
     /// The URL of the main HTTP listener.
     http: String,
     /// The URL of the admin listener.
@@ -237,8 +237,8 @@ impl NodeLine {
             self.state.to_owned(),
             slots(self.slots_before),
             slots(self.slots),
-            format::count(self.door.asked),
-            format::count(self.door.hits),
+            format::count(self.tally.prompts),
+            format::count(self.tally.hits),
             self.memory_used_bytes
                 .map_or_else(|| "-".to_owned(), format::bytes),
         ]
@@ -268,7 +268,7 @@ async fn lines(
             slots_before: slots(&layouts.before),
             slots: slots(&layouts.after),
             memory_used_bytes,
-            door: outcome.nodes.get(at).copied().unwrap_or_default(),
+            tally: outcome.nodes.get(at).copied().unwrap_or_default(),
             http: format!("http://{}", announced.http),
             admin: format!("http://{}", announced.admin),
             pid: announced.pid,
@@ -295,7 +295,7 @@ mod tests {
             slots_before: 5_461,
             slots: 0,
             memory_used_bytes: None,
-            door: NodeTally::default(),
+            tally: NodeTally::default(),
             http: "http://127.0.0.1:1".to_owned(),
             admin: "http://127.0.0.1:2".to_owned(),
             pid: 7,

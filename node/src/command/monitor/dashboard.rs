@@ -8,6 +8,7 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use ultrakv_actors::Clock;
 use ultrakv_gateway::overview::Overview;
 
 use super::screen::Screen;
@@ -40,8 +41,8 @@ async fn show(
     arguments: &MonitorArguments,
     mut signals: impl Stream<Item = ()> + Unpin,
 ) -> io::Result<()> {
-    let mut screen = Screen::default();
-    screen.update(first);
+    let (mut screen, open) = (Screen::default(), Clock::machine().stopwatch());
+    screen.update(first, open.elapsed());
     let mut events = events();
     let mut sample = Box::pin(fetch_after(client, arguments.refresh));
     let mut count = 1;
@@ -58,7 +59,7 @@ async fn show(
             },
             outcome = &mut sample => {
                 match outcome {
-                    Ok(overview) => screen.update(overview),
+                    Ok(overview) => screen.update(overview, open.elapsed()),
                     Err(failure) => screen.error = Some(no_data(&failure)),
                 }
                 count += 1;

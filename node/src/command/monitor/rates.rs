@@ -3,7 +3,9 @@
 use std::fmt;
 
 use serde::Serialize;
-use ultrakv_gateway::overview::{Counters, Histogram, NodeOverview, Overview};
+use ultrakv_gateway::overview::{
+    Counters, Histogram, NodeOverview, NodeStats, Overview, ServiceActivity,
+};
 
 use crate::format;
 
@@ -57,6 +59,59 @@ impl Rates {
                 operations,
                 &sum.operation_latency,
             ),
+        }
+    }
+}
+
+/// The traffic of a business service in one period. All but the open tasks are for each second.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ServiceRates {
+    pub(super) requests: f64,
+    pub(super) errors: f64,
+    pub(super) request_ms: f64,
+    pub(super) tokens_saved: f64,
+    pub(super) open_tasks: Option<f64>,
+}
+
+impl ServiceRates {
+    /// As [`Rates::between`].
+    pub(super) fn between(
+        earlier: &Overview,
+        latest: &Overview,
+        service: &ServiceActivity,
+    ) -> Self {
+        let rate = |field: fn(&ServiceActivity) -> u64| {
+            let count = |stats: &NodeStats| {
+                stats
+                    .activity
+                    .iter()
+                    .find(|it| it.name == service.name)
+                    .map_or(0, field)
+            };
+            let rates = latest
+                .nodes
+                .iter()
+                .filter_map(|node| node.stats.as_ref())
+                .map(|now| {
+                    let mut known = earlier.nodes.iter().filter_map(|node| node.stats.as_ref());
+                    let then = known.find(|it| it.boot_id == now.boot_id);
+                    let ms = now
+                        .uptime_ms
+                        .saturating_sub(then.map_or(0, |it| it.uptime_ms));
+                    float(count(now).saturating_sub(then.map_or(0, count))) * 1_000.0
+                        / float(ms.max(1))
+                });
+            rates.sum::<f64>()
+        };
+        Self {
+            requests: rate(|it| it.requests),
+            errors: rate(|it| it.errors),
+            request_ms: rate(|it| it.request_us) / 1_000.0,
+            tokens_saved: rate(|it| it.tokens_saved),
+            open_tasks: service
+                .tasks
+                .and_then(|it| u32::try_from(it.open).ok())
+                .map(f64::from),
         }
     }
 }

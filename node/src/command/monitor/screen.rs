@@ -1,6 +1,6 @@
-//! Draws the dashboard: models, charts of hits, throughput and latency, then tiers, nodes, GPUs and findings.
+//! Draws the dashboard: models, services, charts of hits, throughput and latency, then tiers, nodes, GPUs and findings.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use ratatui::Frame;
@@ -8,33 +8,65 @@ use ratatui::layout::Constraint::{Fill, Length, Max};
 use ratatui::layout::{Layout, Rect};
 use ratatui::style::{Color, Style};
 use ratatui::text::Line;
-use ratatui::widgets::{Block, LineGauge, Paragraph, RenderDirection, Row, Sparkline, Table};
+use ratatui::widgets::{Block, LineGauge, Paragraph, Row, Table};
 use ultrakv_gateway::overview::Overview;
 
-use super::rates::{Rates, Traffic, float};
+use super::chart::{self, Series};
+use super::rates::{Rates, ServiceRates, Traffic, float};
 use super::{
-    describe, gpu_cells, model_cells, node_cells, printable, server_cells, summary, usage,
+    describe, gpu_cells, model_cells, node_cells, printable, server_cells, service_cells, summary,
+    usage,
 };
 
-/// The most traffic samples that the dashboard keeps: more than a chart has columns.
-const HISTORY_MAX: usize = 256;
+/// The most traffic samples that the dashboard keeps.
+const HISTORY_MAX: usize = 120;
 const MODELS_MAX: usize = 8;
 const SERVERS_MAX: usize = 16;
+/// The colours of the business services, in their table and in their charts.
+const COLOURS: [Color; 6] = [
+    Color::Blue,
+    Color::Green,
+    Color::Yellow,
+    Color::Red,
+    Color::Magenta,
+    Color::Cyan,
+];
 
 #[derive(Default)]
 pub(super) struct Screen {
     earlier: Overview,
     latest: Overview,
     /// The recent traffic samples that the charts show, newest first.
-    history: VecDeque<Rates>,
+    history: VecDeque<Sample>,
     /// Why the last request failed, if it did.
     pub(super) error: Option<String>,
 }
 
+struct Sample {
+    /// The time since the dashboard opened.
+    at: Duration,
+    rates: Rates,
+    services: BTreeMap<String, ServiceRates>,
+}
+
 impl Screen {
-    pub(super) fn update(&mut self, overview: Overview) {
-        self.history
-            .push_front(Rates::between(&self.latest, &overview.nodes));
+    pub(super) fn update(&mut self, overview: Overview, at: Duration) {
+        let services = overview.activity.iter();
+        let services = services.map(|it| {
+            (
+                it.name.clone(),
+                ServiceRates::between(&self.latest, &overview, it),
+            )
+        });
+        let (services, rates) = (
+            services.collect(),
+            Rates::between(&self.latest, &overview.nodes),
+        );
+        self.history.push_front(Sample {
+            at,
+            rates,
+            services,
+        });
         self.history.truncate(HISTORY_MAX);
         self.earlier = std::mem::replace(&mut self.latest, overview);
         self.error = None;
@@ -53,13 +85,13 @@ impl Screen {
             0 => 0,
             _ => u16::try_from(lines + 2).unwrap_or(u16::MAX),
         };
-        let chart = (frame.area().height / 6).clamp(4, 10);
+        let services = service_cells(overview);
         let [
             title,
             model_area,
             server_area,
-            requests,
-            blocks,
+            charts,
+            service_area,
             tiers,
             node_area,
             gpu_area,
@@ -68,8 +100,8 @@ impl Screen {
             Length(1),
             Length(height(models.len().min(MODELS_MAX))),
             Length(height(servers.len().min(SERVERS_MAX))),
-            Length(chart),
-            Length(chart),
+            Fill(1),
+            Length(height(services.len())),
             Length(height(overview.tiers.len())),
             Length(height(nodes.len())),
             Length(height(gpus.len())),
@@ -83,15 +115,13 @@ impl Screen {
         };
         let text = printable(&format!(" UltraKV {name} | q quits | {status}"));
         frame.render_widget(Line::styled(text, colour), title);
-        frame.render_widget(table("Models", &models), model_area);
-        frame.render_widget(table("Model servers", &servers), server_area);
-        self.charts(frame, requests, "request", "requests/s", |rates| {
-            rates.requests
-        });
-        self.charts(frame, blocks, "block", "cache ops/s", |rates| rates.blocks);
+        frame.render_widget(table("Models", &models, &[]), model_area);
+        frame.render_widget(table("Model servers", &servers, &[]), server_area);
+        frame.render_widget(table("Services", &services, &COLOURS), service_area);
+        self.charts(frame, charts);
         self.tiers(frame, tiers);
-        frame.render_widget(table("Nodes", &nodes), node_area);
-        frame.render_widget(table("GPUs", &gpus), gpu_area);
+        frame.render_widget(table("Nodes", &nodes, &[]), node_area);
+        frame.render_widget(table("GPUs", &gpus, &[]), gpu_area);
         let lines = overview.findings.iter().map(|finding| {
             let colour = if finding.is_problem {
                 Color::Red
@@ -107,37 +137,96 @@ impl Screen {
         );
     }
 
+    /// The rows of charts: requests, blocks and, if there are any, business services.
+    fn charts(&self, frame: &mut Frame<'_>, area: Rect) {
+        let of_services = Fill((!self.latest.activity.is_empty()).into());
+        let [requests, blocks, services] =
+            Layout::vertical([Fill(1), Fill(1), of_services]).areas(area);
+        self.traffic_charts(frame, requests, "request", "requests/s", |it| {
+            it.rates.requests
+        });
+        self.traffic_charts(frame, blocks, "block", "cache ops/s", |it| it.rates.blocks);
+        let titles = [
+            "requests/s",
+            "errors/s",
+            "mean ms",
+            "open tasks",
+            "tokens saved/s",
+        ];
+        let values: [fn(&ServiceRates) -> Option<f64>; 5] = [
+            |it| Some(it.requests),
+            |it| Some(it.errors),
+            |it| (it.requests > 0.0).then(|| it.request_ms / it.requests),
+            |it| it.open_tasks,
+            |it| Some(it.tokens_saved),
+        ];
+        let areas: [Rect; 5] = Layout::horizontal([Fill(1); 5]).areas(services);
+        for ((title, value), area) in titles.into_iter().zip(values).zip(areas) {
+            let lines = self.latest.activity.iter().zip(COLOURS.iter().cycle());
+            let lines = lines.map(|(service, colour)| {
+                self.series(*colour, |it| value(it.services.get(&service.name)?))
+            });
+            chart::draw(
+                frame,
+                area,
+                panel(title),
+                &Vec::from_iter(lines),
+                self.span(),
+                None,
+            );
+        }
+    }
+
     /// One row of charts: hit rate, throughput and latency.
-    fn charts(
+    fn traffic_charts(
         &self,
         frame: &mut Frame<'_>,
         area: Rect,
         name: &str,
         unit: &str,
-        pick: fn(&Rates) -> Traffic,
+        pick: fn(&Sample) -> Traffic,
     ) {
         let [hits, throughput, latency] =
             Layout::horizontal([Fill(3), Fill(3), Fill(4)]).areas(area);
         let now = self.history.front().map(pick).unwrap_or_default();
-        let chart = |title: String, colour: Color, value: fn(Traffic) -> Option<f64>| {
-            let values = self.history.iter().map(pick).map(value);
-            Sparkline::default()
-                .block(panel(&title))
-                .style(colour)
-                .direction(RenderDirection::RightToLeft)
-                .data(values.map(|value| thousandths(value.unwrap_or(0.0))))
+        let mut draw = |area, title: String, series, top| {
+            chart::draw(frame, area, panel(&title), &[series], self.span(), top)
         };
-        let title = format!("{name} {}", now.hits());
-        frame.render_widget(
-            chart(title, Color::Green, |of| of.hit_rate).max(1_000),
-            hits,
-        );
-        let title = format!("{:.1} {unit}", now.per_second);
-        frame.render_widget(
-            chart(title, Color::Cyan, |of| Some(of.per_second)),
+        let series = self.series(Color::Green, |it| Some(100.0 * pick(it).hit_rate?));
+        draw(hits, format!("{name} {}", now.hits()), series, Some(100.0));
+        let series = self.series(Color::Cyan, |it| Some(pick(it).per_second));
+        draw(
             throughput,
+            format!("{:.1} {unit}", now.per_second),
+            series,
+            None,
         );
-        frame.render_widget(chart(now.latency(), Color::Yellow, |of| of.p99_ms), latency);
+        draw(
+            latency,
+            now.latency(),
+            self.series(Color::Yellow, |it| pick(it).p99_ms),
+            None,
+        );
+    }
+
+    fn series(&self, colour: Color, value: impl Fn(&Sample) -> Option<f64>) -> Series {
+        let samples = self
+            .history
+            .iter()
+            .filter_map(|it| Some((self.age(it), value(it)?)));
+        (colour, samples.collect())
+    }
+
+    fn age(&self, sample: &Sample) -> Duration {
+        let newest = self.history.front().map(|it| it.at);
+        newest.unwrap_or_default().saturating_sub(sample.at)
+    }
+
+    fn span(&self) -> Duration {
+        self.history
+            .back()
+            .map(|it| self.age(it))
+            .unwrap_or_default()
     }
 
     fn tiers(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -167,8 +256,8 @@ fn panel(title: &str) -> Block<'static> {
         .title(format!(" {title} "))
 }
 
-/// A table whose columns are as wide as their text.
-fn table(title: &str, rows: &[[String; 5]]) -> Table<'static> {
+/// A table whose columns are as wide as their text, and whose rows have these colours in turn.
+fn table(title: &str, rows: &[[String; 5]], colours: &[Color]) -> Table<'static> {
     let mut widths = [0_u16; 5];
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
@@ -183,16 +272,14 @@ fn table(title: &str, rows: &[[String; 5]]) -> Table<'static> {
         Length(fourth),
         Fill(1),
     ];
-    let rows = rows
+    let colours = colours
         .iter()
-        .map(|row| Row::new(row.iter().map(|cell| printable(cell))));
+        .cycle()
+        .chain(std::iter::repeat(&Color::Reset));
+    let rows = rows.iter().zip(colours);
+    let rows =
+        rows.map(|(row, colour)| Row::new(row.iter().map(|cell| printable(cell))).style(*colour));
     Table::new(rows, widths)
         .column_spacing(2)
         .block(panel(title))
-}
-
-/// Scales a value to whole thousandths, because a sparkline takes only integers.
-fn thousandths(value: f64) -> u64 {
-    let scaled = Duration::try_from_secs_f64(value).unwrap_or_default();
-    u64::try_from(scaled.as_millis()).unwrap_or(0)
 }
