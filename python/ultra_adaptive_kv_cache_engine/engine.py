@@ -8,6 +8,7 @@ import json
 import os
 import pathlib
 import ssl
+import threading
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -15,7 +16,7 @@ import warnings as _warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict
 
-from . import _backup, _settings
+from . import _backup, _private, _settings
 from .config import KVCacheConfig
 from .errors import EngineError, EngineUnreachableError
 
@@ -96,6 +97,9 @@ class UltraAdaptiveKVCacheEngine:
             until it restarts, and the strategy with its options to the service on every node, permanently. Without it and ``url``,
             backups use ``ULTRAKV_ADMIN_URL``, or else the default node's listener, and nothing is applied.
         admin_token: The token for ``admin_url``.
+        private: Whether the engine starts a node of its own with ``config``, at its first request, until :meth:`close` or the
+            program's end. By default it does if ``config`` has settings for a node, no address is given, and none runs at the
+            default address.
 
     Raises:
         ValueError: When ``url`` is not an HTTP address.
@@ -113,7 +117,10 @@ class UltraAdaptiveKVCacheEngine:
         context: ssl.SSLContext | None = None,
         admin_url: str | None = None,
         admin_token: str | None = None,
+        private: bool | None = None,
     ) -> None:
+        if private and (url or admin_url):
+            raise ValueError("a private node has its own addresses: leave out url and admin_url")
         self.config = config or KVCacheConfig()
         self.url = (url or os.environ.get("ULTRAKV_URL") or "http://127.0.0.1:7800").rstrip("/")
         address = urllib.parse.urlsplit(self.url)
@@ -133,11 +140,29 @@ class UltraAdaptiveKVCacheEngine:
         self._service = service
         self._admin_url = admin_url if url or admin_url is not None else _default_admin_url()
         self._admin_options = {"token": admin_token, "timeout": timeout, "context": context}
+        is_named = url or admin_url or token or os.environ.get("ULTRAKV_URL") or os.environ.get("ULTRAKV_ADMIN_URL")
+        self._wants_private = False if private is None and (is_named or len(self.config.settings()) == 1) else private
+        self._node: _private.PrivateNode | None = None
+        self._unmet: list[str] = []
+        self._starting = threading.Lock()
         if admin_url is not None:
             admin = self._admin()
         if self._is_applied:
             actual = _settings.in_effect(self.get_stats())
             _settings.apply(self.config.settings(), actual, lambda path, body: admin._ask("PUT", path, body))
+
+    def close(self) -> None:
+        """Stops the engine's private node, if it has one. With persistence, its blocks are on disk afterwards."""
+        with self._starting:
+            self._wants_private = False
+            if self._node:
+                self._node.stop()
+
+    def __enter__(self) -> UltraAdaptiveKVCacheEngine:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
     async def process_request(self, request: Mapping[str, Any]) -> ProcessAnswer:
         """Continues a text, reusing whatever the cache has of it. As :meth:`process_request_sync`, without blocking."""
@@ -262,7 +287,11 @@ class UltraAdaptiveKVCacheEngine:
         return dict(request) if self.config.enabled else _settings.uncached(request)
 
     def _differences(self, stats: Mapping[str, Any]) -> list[str]:
-        return _settings.differences(self.config.settings(), _settings.in_effect(stats), is_applied=self._is_applied)
+        wanted = self.config.settings()
+        if self._node:
+            # Its settings file has them, and a node does not report them as they were given.
+            wanted = {name: value for name, value in wanted.items() if name not in ("persistence_path", "compression_ratio")}
+        return self._unmet + _settings.differences(wanted, _settings.in_effect(stats), is_applied=self._is_applied)
 
     def _warn_of_differences(self) -> None:
         """Warns, once, of the fields of ``config`` that are not in effect."""
@@ -273,6 +302,8 @@ class UltraAdaptiveKVCacheEngine:
         except EngineUnreachableError:
             raise
         except EngineError as error:
+            if error.code == "node_not_started":
+                raise
             messages = [f"config could not be compared with the node's settings: {error}"]
         self._is_compared = True
         for message in messages:
@@ -285,14 +316,24 @@ class UltraAdaptiveKVCacheEngine:
 
     def _admin(self) -> UltraAdaptiveKVCacheEngine:
         """A client of the admin listener."""
+        self._start_private()
         if not self._admin_url:
             raise EngineError(
                 "admin_url_missing", "this needs the node's admin listener",
                 'create the engine with admin_url, such as "http://127.0.0.1:7801", and with admin_token if the node has tokens')
         return UltraAdaptiveKVCacheEngine(url=self._admin_url, **self._admin_options)
 
+    def _start_private(self) -> None:
+        """Starts the private node if one is wanted. That is decided once."""
+        with self._starting:
+            if self._wants_private or (self._wants_private is None and _private.find_binary() and _private.is_refused(self.url)):
+                self._node, self._unmet = _private.start(self.config, self.timeout)
+                self.url, self._admin_url = self._node.url, self._node.admin_url
+            self._wants_private = False
+
     def _ask(self, method: str, path: str, body: object = None, *, unwell: int | None = None) -> Any:
         """The parsed answer; of failures only that with the status ``unwell``."""
+        self._start_private()
         headers, data = dict(self._headers), None
         if not self.config.enabled:
             headers["cache-control"] = "no-store"

@@ -1,11 +1,12 @@
 """Every field of `KVCacheConfig` is applied, or reported as not in effect."""
 
 import asyncio
+import os
 import uuid
 import warnings
 
 import pytest
-from harness import testbed
+from harness import nodes, testbed
 from ultra_adaptive_kv_cache_engine import CacheStrategy, EngineError, KVCacheConfig, UltraAdaptiveKVCacheEngine
 
 
@@ -51,3 +52,30 @@ def test_the_admin_listener_applies_all_that_can_change_at_run_time(own_node):
     assert warning.startswith("block_size is ") and warning.endswith("set cache.block_tokens and restart the node")
     with pytest.raises(EngineError, match="strategy_option_invalid"):
         engine_of(own_node, KVCacheConfig(quantization_bits=3), admin_url=admin_url)
+
+
+def test_a_private_node_has_the_config_and_its_blocks_outlast_it(binary, monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", os.path.dirname(binary))
+    options = {"use_compression": True, "enable_persistence": True, "persistence_path": str(tmp_path)}
+    config, request = KVCacheConfig(cache_strategy=CacheStrategy.LRU, **options), new_request()
+    for has_prefix in (False, True):
+        with UltraAdaptiveKVCacheEngine(config, private=True) as engine:
+            assert engine.validate_configuration()["warnings"] == []
+            assert engine.get_stats()["settings"]["cache_strategy"] == "lru"
+            assert (engine.process_request_sync(request)["metadata"]["reused_tokens"] > 0) == has_prefix
+        with pytest.raises(EngineError, match="refused"):
+            engine.get_stats()
+    with UltraAdaptiveKVCacheEngine(KVCacheConfig(use_compression=True, compression_ratio=0.3), private=True) as engine:
+        assert ["unreachable with lossless" in warning for warning in engine.validate_configuration()["warnings"]] == [True]
+    with pytest.raises(EngineError, match="max_memory_mb"):
+        UltraAdaptiveKVCacheEngine(KVCacheConfig(max_memory_mb=1), private=True).process_request_sync(request)
+
+
+def test_a_config_starts_a_private_node_only_if_no_other_runs(binary, monkeypatch, node):
+    monkeypatch.setenv("PATH", os.path.dirname(binary))
+    absent, config = f"http://127.0.0.1:{nodes.free_ports(1)[0]}", KVCacheConfig(cache_strategy="lfu")
+    for default_url, strategy in [(testbed.url(node), "adaptive"), (absent, "lfu")]:
+        with UltraAdaptiveKVCacheEngine(config) as engine:
+            engine.url = default_url
+            assert engine.get_stats()["settings"]["cache_strategy"] == strategy
+    assert not UltraAdaptiveKVCacheEngine(config, url=absent).validate_configuration()["valid"]
