@@ -13,7 +13,8 @@ use crate::config::read_json;
 use crate::decoder::WeightSource;
 use crate::files;
 use crate::kernel::PackedMatrix;
-use crate::kernel::math::{exp, exponentials};
+use crate::kernel::isa::{Isa, Kernel, Lanes};
+use crate::kernel::math::{dot, exp, exponentials};
 use crate::load::{LoadError, Shards, name_of};
 use crate::text::{Text, TokenizeError};
 
@@ -186,48 +187,61 @@ impl Encoder {
     /// If the tokenizer fails.
     pub fn embed(&self, text: &str) -> Result<Vec<f32>, TokenizeError> {
         let (tokens, mut mean) = (self.text.encode(text, true)?, vec![0.0; self.width]);
-        for part in tokens.chunks(self.positions.len() / self.width) {
-            let mut rows = Vec::with_capacity(part.len() * self.width);
-            for token in part {
-                let index = usize::try_from(*token).unwrap_or(usize::MAX);
-                rows.extend(
-                    self.words
-                        .chunks_exact(self.width)
-                        .nth(index)
-                        .unwrap_or_default(),
-                );
-            }
-            self.norm.add_and_apply(&mut rows, &self.positions);
-            for layer in &self.layers {
-                let attended = layer.attention_out.multiply(&self.attend(layer, &rows));
-                layer.attention_norm.add_and_apply(&mut rows, &attended);
-                let mut inner = layer.up.multiply(&rows);
-                inner.iter_mut().for_each(|x| *x = gelu(*x));
-                layer
-                    .norm
-                    .add_and_apply(&mut rows, &layer.down.multiply(&inner));
-            }
-            for row in rows.chunks_exact(self.width) {
-                add(&mut mean, row, 1.0 / float(tokens.len()));
-            }
-        }
+        Isa::detect().run(Embedding {
+            encoder: self,
+            tokens: &tokens,
+            mean: &mut mean,
+        });
         Ok(mean)
     }
 
+    /// The last layer's rows, for as many tokens as the model has positions.
+    #[inline(always)]
+    fn rows<V: Lanes>(&self, tokens: &[u32]) -> Vec<f32> {
+        let mut rows = Vec::with_capacity(tokens.len() * self.width);
+        for token in tokens {
+            let index = usize::try_from(*token).unwrap_or(usize::MAX);
+            rows.extend(
+                self.words
+                    .chunks_exact(self.width)
+                    .nth(index)
+                    .unwrap_or_default(),
+            );
+        }
+        self.norm.add_and_apply(&mut rows, &self.positions);
+        for layer in &self.layers {
+            let attended = layer
+                .attention_out
+                .multiply(&self.attend::<V>(layer, &rows));
+            layer.attention_norm.add_and_apply(&mut rows, &attended);
+            let mut inner = layer.up.multiply(&rows);
+            for x in &mut inner {
+                *x = gelu(*x);
+            }
+            layer
+                .norm
+                .add_and_apply(&mut rows, &layer.down.multiply(&inner));
+        }
+        rows
+    }
+
     /// The attention of every row to every row.
-    fn attend(&self, layer: &Layer, rows: &[f32]) -> Vec<f32> {
+    #[inline(always)]
+    fn attend<V: Lanes>(&self, layer: &Layer, rows: &[f32]) -> Vec<f32> {
         let [queries, keys, values] =
             [&layer.query, &layer.key, &layer.value].map(|matrix| matrix.multiply(rows));
         let (size, scale) = (self.head_size, float(self.head_size).sqrt());
         let (heads, mut out) = (self.width / size, vec![0.0; rows.len()]);
+        let mut weights = vec![0.0; rows.len() / self.width];
         let pairs = queries.chunks_exact(size).zip(out.chunks_exact_mut(size));
         for (head, (query, out)) in (0..heads).cycle().zip(pairs) {
             let keys = keys.chunks_exact(size).skip(head).step_by(heads);
-            let score = |key: &[f32]| key.iter().zip(query).map(|(a, b)| a * b).sum::<f32>();
-            let mut weights = Vec::from_iter(keys.map(|key| score(key) / scale));
+            for (weight, key) in weights.iter_mut().zip(keys) {
+                *weight = dot::<V>(key, query) / scale;
+            }
             let sum = exponentials(&mut weights);
             let values = values.chunks_exact(size).skip(head).step_by(heads);
-            for (value, weight) in values.zip(weights) {
+            for (value, weight) in values.zip(&weights) {
                 add(out, value, weight / sum);
             }
         }
@@ -238,6 +252,25 @@ impl Encoder {
 impl core::fmt::Debug for Encoder {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.debug_tuple("Encoder").field(&self.name).finish()
+    }
+}
+
+/// Adds the mean of a text's rows to `mean`.
+struct Embedding<'a> {
+    encoder: &'a Encoder,
+    tokens: &'a [u32],
+    mean: &'a mut [f32],
+}
+
+impl Kernel for Embedding<'_> {
+    #[inline(always)]
+    fn run<V: Lanes>(self) {
+        let width = self.encoder.width;
+        for part in self.tokens.chunks(self.encoder.positions.len() / width) {
+            for row in self.encoder.rows::<V>(part).chunks_exact(width) {
+                add(self.mean, row, 1.0 / float(self.tokens.len()));
+            }
+        }
     }
 }
 
@@ -257,6 +290,7 @@ impl Norm {
     }
 }
 
+#[inline(always)]
 fn add(sums: &mut [f32], terms: &[f32], factor: f32) {
     for (sum, term) in sums.iter_mut().zip(terms) {
         *sum += term * factor;
@@ -267,6 +301,7 @@ fn add(sums: &mut [f32], terms: &[f32], factor: f32) {
 ///
 /// # Source
 /// Abramowitz and Stegun, formula 7.1.26, for the error function; it is off by at most 1.5e-7.
+#[inline(always)]
 fn gelu(x: f32) -> f32 {
     let z = x.abs() * core::f32::consts::FRAC_1_SQRT_2;
     let t = 1.0 / (1.0 + 0.327_591_1 * z);

@@ -66,7 +66,7 @@ pub struct Prompt {
     pub text: String,
     /// The length of the prefix shared by all requests to the agent.
     pub agent_prefix_bytes: usize,
-    /// The length of the prefix shared by all requests for the capability in the same language.
+    /// The length of the prefix shared by all requests for the capability.
     pub capability_prefix_bytes: usize,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The score is the mean of the Dice coefficients of both. Changing one word in ten costs about 0.15, where it costs the Jaccard
 //! similarity of word triples 0.46. A *conflict* is a small difference that changes the meaning: a sign, a suffix as in `C++`, or a
-//! negation. Each multiplies the score by about `words / (words + 16)`, so it decides about a sentence and not about a page.
+//! negation. One divides the score by `1 + (16 / words)²`, so it decides about a sentence and not about a paragraph.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::restore::restored;
 use super::vocabulary::unaccented;
 use super::work::{real, share};
 
-const CONFLICT_WORDS: usize = 16;
+const CONFLICT_WORDS: f64 = 16.0;
 /// The most conflicts that a comparison names.
 const CONFLICTS_MAX: usize = 20;
 const NEGATIONS: &str =
@@ -96,8 +96,7 @@ impl Wording {
             .iter()
             .filter(|pair| !pair.contains(&String::new()))
             .count();
-        let length = self.words.len().max(1);
-        share(length, length + CONFLICT_WORDS * count)
+        factor(count, real(self.words.len().max(1)))
     }
 
     /// Compares two texts. The result does not depend on their order, except for that within each conflict.
@@ -121,8 +120,7 @@ impl Wording {
             ),
         };
         let mut conflicts = conflicts(&words);
-        let length = real(total.max(1)) / 2.0;
-        let factor = length / (length + real(CONFLICT_WORDS * conflicts.len()));
+        let factor = factor(conflicts.len(), real(total.max(1)) / 2.0);
         conflicts.truncate(CONFLICTS_MAX);
         Comparison {
             score: f64::midpoint(of_words, of_pairs) * factor,
@@ -130,6 +128,10 @@ impl Wording {
             conflicts,
         }
     }
+}
+
+fn factor(conflicts: usize, words: f64) -> f64 {
+    1.0 / (1.0 + real(conflicts) * (CONFLICT_WORDS / words).powi(2))
 }
 
 /// Whether a character counts as a word: those of scripts without spaces, and pictographs.
@@ -234,6 +236,8 @@ mod tests {
                 "{one}: {found:?}"
             );
         }
+        let paragraph = |word| sentence(word) + &sentence("5").repeat(4);
+        assert!(compare(&paragraph("not"), &paragraph("")).score > 0.9);
         assert_eq!(compare("👍👍👍 👍", "👎👎👎 👎").score, 0.0);
         assert_eq!(compare("!!!!", "....").score, 0.0);
     }

@@ -4,7 +4,7 @@ import pathlib
 
 import programs
 import pytest
-from harness import browser, persistence, testbed
+from harness import browser, persistence, services, testbed
 
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>"
 # Few fields can hold markup, so the browser adds it to every string of the real responses, and to a job and a finding.
@@ -53,6 +53,15 @@ def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str, conne
         assert page.evaluate("try { document.body.innerHTML = '<b>' } catch (error) { error.name }") == "TypeError"
         testbed.kill(node)
         page.await_text("No data")
+
+
+def test_the_console_shows_each_business_service(binary: str) -> None:
+    with testbed.start_node(binary, services.SETTINGS) as node, browser.visit(f"http://{node.admin}/") as page:
+        page.await_text("gamma_app\t0\t0\t\N{EN DASH}")
+        assert services.Services.of(node).send(f"{services.GAMMA}/content/generate", {}).status == 400
+        page.await_text("gamma_app\t1\t1\t")
+        assert all(label in page.text() for label in ("TOKENS SAVED BY SERVICE", "s ago", "0.0 /s"))
+        assert page.events("Log.entryAdded") + page.events("Runtime.exceptionThrown") == []
 
 
 def test_the_console_shows_nothing_without_the_admin_token(binary: str, tmp_path: pathlib.Path) -> None:

@@ -1,0 +1,94 @@
+"""A client of the business services that knows only the Integration System's listener."""
+
+import contextlib
+import http.client
+import json
+import re
+import subprocess
+import threading
+import time
+import urllib.parse
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from harness import common
+
+SETTINGS = {"service_doors": {"open": True}, "services": common.SERVICES, "limits": {"rates": False}}
+FREE_PORTS = ["--http=127.0.0.1:0", "--admin=127.0.0.1:0", *(f"--set=services.{name}.port=0" for name in common.SERVICES)]
+MOUNTS = ("business-agents", "bul", "content-redundancy", "export-ia", "gamma")
+AGENTS, BUL, DETECTOR, EXPORT, GAMMA = (f"/api/v1/{name}" for name in MOUNTS)
+
+
+class Response(NamedTuple):
+    status: int
+    body: bytes
+    warnings: list[str]
+
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+
+class Services:
+    def __init__(self, address: str, seconds: float = 120) -> None:
+        self.address, self.seconds = address, seconds
+
+    @classmethod
+    def of(cls, node: common.Node, seconds: float = 120) -> "Services":
+        return cls(node.doors["integration_system"], seconds)
+
+    def send(self, path: str, body: Any = None, method: str | None = None, **headers: str) -> Response:
+        connection = http.client.HTTPConnection(self.address, timeout=self.seconds)
+        headers = {"content-type": "application/json"} | {name.replace("_", "-"): value for name, value in headers.items()}
+        connection.request(method or ("GET" if body is None else "POST"), path, None if body is None else json.dumps(body), headers)
+        with connection.getresponse() as response:
+            warnings = [urllib.parse.unquote(text) for text in response.headers.get_all("x-warning", [])]
+            return Response(response.status, response.read(), warnings)
+
+    def json(self, path: str, body: Any = None, method: str | None = None, **headers: str) -> Any:
+        response = self.send(path, body, method, **headers)
+        assert response.status < 300, (path, response)
+        return response.json()
+
+    def ended(self, path: str) -> Any:
+        """The status of a task, once it has ended."""
+        began = time.monotonic()
+        while (status := self.json(path))["status"] not in ("completed", "failed"):
+            waited = time.monotonic() - began
+            assert waited < self.seconds, status
+            # The pauses grow, so that polling neither slows the model nor meets the rate limit.
+            time.sleep(min(1, 0.005 + waited / 5))
+        return status
+
+    def document(self, order: dict[str, Any], **headers: str) -> Any:
+        return self.ended(f"{BUL}/tasks/{self.json(f'{BUL}/documents/generate', order, **headers)['task_id']}")
+
+    def export(self, content: str, file_format: str, /, **fields: Any) -> Response:
+        order = {"content": {"title": "Plan", "sections": [{"content": content}]}, "format": file_format, "quality_level": "basic"}
+        status = self.ended(f"{EXPORT}/export/{self.json(f'{EXPORT}/export', order | fields)['task_id']}/status")
+        assert status["status"] == "completed", status
+        return self.send(status["file_path"])
+
+    def campaign(self, **inputs: str) -> Any:
+        """The last status of a run of the built-in workflow."""
+        (template,) = self.json(f"{AGENTS}/workflow-templates")["templates"]
+        path = f"{AGENTS}/workflows/{self.json(f'{AGENTS}/workflows', template)['workflow_id']}"
+        self.json(f"{path}/execute", {"inputs": inputs})
+        return self.ended(f"{path}/status")
+
+
+@contextlib.contextmanager
+def local_cluster(binary: object, count: int, *arguments: object) -> Iterator[list[Services]]:
+    """Runs `ultrakv start --nodes COUNT --services` on free ports, and yields a client of each node."""
+    command = [str(word) for word in (binary, "start", "--nodes", count, "--services", *FREE_PORTS, *arguments)]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as cluster:
+        assert cluster.stderr
+        output = ""
+        try:
+            while len(addresses := re.findall(r"integration_system +http://(\S+)", output)) < count:
+                output += (line := cluster.stderr.readline())
+                assert line, output
+            threading.Thread(target=cluster.stderr.read, daemon=True).start()
+            yield [Services(address, seconds=1800) for address in addresses]
+        finally:
+            cluster.terminate()
+            cluster.wait()
