@@ -160,7 +160,7 @@ fn pdf_tables_keep_words_whole_and_missing_characters_are_replaced() {
         let head = Vec::from_iter((0..columns).map(|at| format!("Almacén{at}")));
         let cells = Vec::from_iter((0..columns).map(|at| format!("2027-01-{at:02}")));
         let content = format!(
-            "| {} | Observaciones |\n{}|---|\n| {} | {remark} |\n\nListo ★🚀",
+            "| {} | Observaciones |\n{}|---|\n| {} | {remark} |\n\nListo 一🚀",
             head.join(" | "),
             "|---".repeat(columns),
             cells.join(" | "),

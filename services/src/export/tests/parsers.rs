@@ -93,6 +93,7 @@ const ALLOWED: &[&str] = &[
     "a",
     "main",
     "section",
+    "div",
     "footer",
     "blockquote",
     "pre",
