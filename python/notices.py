@@ -60,7 +60,7 @@ def bundled(packages: list[Package]) -> Iterator[tuple[str, str]]:
         (top,) = zipfile.Path(files).iterdir()
         for name in ("LICENSE", "NOTICE"):
             yield f"Swagger UI {top.name.removeprefix('swagger-ui-')} (Apache-2.0)", (top / name).read_bytes().decode()
-    yield "Noto Sans, with Mono, Arabic, Hebrew and Symbols 2 (OFL-1.1)", read(ROOT / "services/fonts/OFL.txt")
+    yield "Noto Sans and its Mono, Arabic, Hebrew and Symbols 2 fonts (OFL-1.1)", read(ROOT / "services/fonts/OFL.txt")
     yield "The Rust standard library (MIT OR Apache-2.0)", read(ROOT / "LICENSE-APACHE")
 
 
