@@ -10,7 +10,7 @@
 //!   │  ├─ gpu-0 .. gpu-n      GpuActor       the blocks in one GPU each
 //!   │  ├─ eviction            EvictionActor  headroom, expiry, statistics
 //!   │  ├─ prefetch            PrefetchActor  fetches remote blocks before they are requested
-//!   │  └─ persistence         PersistenceActor  writes evicted blocks to disk, if that is enabled
+//!   │  └─ persistence         PersistenceActor  writes evicted blocks to disk, if that is enabled; one for each folder
 //!   ├─ cluster ...            attached by the `cluster` crate
 //!   └─ gateway ...            attached by the `gateway` crate
 //!   CacheHandle ── permit ── deadline ── one message per shard ──► ShardActor

@@ -89,7 +89,7 @@ impl Node {
         Self::start_with(plan, None).await
     }
 
-    /// As [`Node::start`], with a disk tier and its persistence actor.
+    /// As [`Node::start`], with a disk tier and its persistence actors.
     ///
     /// # Errors
     /// As [`Node::start`].
@@ -349,9 +349,16 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
 
 /// The actors of the tiers outside the host shards.
 fn tier_actors(disk: Option<Disk>, gpus: &GpuTier) -> Vec<ChildSpec> {
-    let persistence = disk.map(|disk| {
-        ChildSpec::actor("persistence", "PersistenceActor", move |_| {
-            (PersistenceActor(disk.clone()), ())
+    let persistence = disk.iter().flat_map(|disk| {
+        (0..disk.store().count()).map(|folder| {
+            let name = match folder {
+                0 => "persistence".to_owned(),
+                _ => format!("persistence-{folder}"),
+            };
+            let disk = disk.clone();
+            ChildSpec::actor(name, "PersistenceActor", move |_| {
+                (PersistenceActor(disk.clone(), folder), ())
+            })
         })
     });
     let gpus = gpus.shards.iter().cloned().map(|shard| {
@@ -360,7 +367,7 @@ fn tier_actors(disk: Option<Disk>, gpus: &GpuTier) -> Vec<ChildSpec> {
             (GpuActor(Arc::clone(&shard)), boot_id)
         })
     });
-    persistence.into_iter().chain(gpus).collect()
+    persistence.chain(gpus).collect()
 }
 
 #[cfg(any(test, feature = "chaos"))]

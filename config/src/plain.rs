@@ -122,6 +122,18 @@ impl Plain for Vec<IpNet> {
     }
 }
 
+impl Plain for Vec<PathBuf> {
+    fn to_value(&self) -> Value {
+        Value::List(self.iter().map(|path| path.display().to_string()).collect())
+    }
+    fn from_value(value: &Value) -> Option<Self> {
+        match value {
+            Value::List(items) => Some(items.iter().map(PathBuf::from).collect()),
+            _ => None,
+        }
+    }
+}
+
 impl Plain for Devices {
     fn to_value(&self) -> Value {
         match self {

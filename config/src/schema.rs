@@ -112,10 +112,12 @@ fn kind(kind: Kind) -> Json {
             json!({"type": "string", "minLength": 1})
         }
         Kind::Url => json!({"type": "string", "pattern": "^https?://"}),
-        Kind::Endpoints | Kind::Networks | Kind::Names | Kind::Origins => json!({"anyOf": [
-            {"type": "string"},
-            {"type": "array", "items": {"type": "string", "minLength": 1}},
-        ]}),
+        Kind::Endpoints | Kind::Networks | Kind::Names | Kind::Origins | Kind::Folders => {
+            json!({"anyOf": [
+                {"type": "string"},
+                {"type": "array", "items": {"type": "string", "minLength": 1}},
+            ]})
+        }
         Kind::Name => json!({"type": "string", "pattern": "^[a-z0-9._-]{1,63}$"}),
         Kind::Choice(names) => json!({"enum": names}),
         Kind::Devices => json!({"anyOf": [{"const": "auto"}, {"type": "integer", "minimum": 1}]}),

@@ -45,6 +45,8 @@ pub(crate) enum Kind {
     Origins,
     /// A file system path; not opened during parsing.
     Path,
+    /// A list of different folders; not opened during parsing.
+    Folders,
     /// Free text that is not empty.
     Text,
     /// A short lower-case name, fit for metrics and file names.
@@ -107,7 +109,7 @@ impl Kind {
     pub(crate) const fn is_list(self) -> bool {
         matches!(
             self,
-            Self::Endpoints | Self::Networks | Self::Names | Self::Origins
+            Self::Endpoints | Self::Networks | Self::Names | Self::Origins | Self::Folders
         )
     }
 
@@ -135,6 +137,7 @@ impl Kind {
             Self::Networks => reach::parse_networks(text),
             Self::Names => reach::parse_names(text),
             Self::Origins => reach::parse_origins(text),
+            Self::Folders => reach::parse_folders(text),
             Self::Path | Self::Text if text.is_empty() => {
                 Err(wrong_type("must not be empty", None))
             }
@@ -429,6 +432,20 @@ mod tests {
         check(Kind::Devices, "0", Err("must be at least 1"));
     }
 
+    #[test]
+    fn folders_are_few_and_different() {
+        let two = Value::List(vec!["/a".to_owned(), "/b".to_owned()]);
+        check(Kind::Folders, "/a, /b", Ok(two));
+        check(Kind::Folders, "/a,/b,/a/", Err("lists `/a/` twice"));
+        check(Kind::Folders, "/a,", Err("lists an empty path"));
+        let many: Vec<_> = (0..17).map(|number| format!("/{number}")).collect();
+        check(
+            Kind::Folders,
+            &many.join(","),
+            Err("lists more than 16 folders"),
+        );
+    }
+
     proptest! {
         #[test]
         fn bytes_are_spelled_so_that_they_read_back(bytes in 1_u64..=u64::MAX / 2) {
@@ -441,7 +458,7 @@ mod tests {
             for kind in [
                 Kind::Flag, Kind::Count { min: 3, max: 9 }, Kind::Bytes { min: 3, max: 9 },
                 Kind::Ratio { min: 0.0, max: 1.0 }, Kind::Time { min_ms: 1, max_ms: 2 }, Kind::Rate, Kind::Address,
-                Kind::Host, Kind::Endpoint, Kind::Endpoints, Kind::Url, Kind::Networks, Kind::Names, Kind::Origins, Kind::Path, Kind::Text, Kind::Name, Kind::Choice(&["a"]), Kind::Devices,
+                Kind::Host, Kind::Endpoint, Kind::Endpoints, Kind::Url, Kind::Networks, Kind::Names, Kind::Origins, Kind::Path, Kind::Folders, Kind::Text, Kind::Name, Kind::Choice(&["a"]), Kind::Devices,
             ] {
                 let _ = kind.parse(&text);
             }

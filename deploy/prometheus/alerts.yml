@@ -69,7 +69,7 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "The cluster has no leader, so entries are unavailable."}
       - alert: DiskTierFailing
-        expr: ultrakv_disk_ready == 0 or ultrakv_entry_log_ready == 0
+        expr: ultrakv_disk_ready == 0 or ultrakv_disk_folders_failed > 0 or ultrakv_entry_log_ready == 0
         for: 10m
         labels: {severity: warning}
         annotations: {summary: A node cannot write to its disk.}

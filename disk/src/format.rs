@@ -1,6 +1,6 @@
 //! The names and binary layouts of the files. All numbers are little-endian.
 //!
-//! A segment is two files: its payloads back to back, and an index of fixed-size rows. Each row has its own checksum, so a damaged
+//! A segment is two files: its payloads, and an index of fixed-size rows. Each row has its own checksum, so a damaged
 //! row costs one block, and a row is erased by overwriting it with zeros. A payload is covered by the checksum in its block header.
 
 use std::ops::Range;
@@ -31,6 +31,10 @@ pub(crate) enum File {
     State,
     /// The file of the entry log.
     Entries,
+    /// The random id of a block folder other than the main one.
+    Id,
+    /// The main folder's list of the ids of the folders that have applied every deletion.
+    Folders,
 }
 
 /// The result of checking a file's header.
@@ -48,6 +52,8 @@ impl File {
             Self::Index(number) => format!("{number:010}.index"),
             Self::State => "state".to_owned(),
             Self::Entries => "entries".to_owned(),
+            Self::Id => "folder-id".to_owned(),
+            Self::Folders => "folders".to_owned(),
         }
     }
 
@@ -59,6 +65,8 @@ impl File {
             Self::Index(number),
             Self::State,
             Self::Entries,
+            Self::Id,
+            Self::Folders,
         ];
         candidates.into_iter().find(|file| file.name() == name)
     }
@@ -70,6 +78,8 @@ impl File {
             Self::Index(number) => (b"UKVINDEX", number),
             Self::State => (b"UKVSTATE", 0),
             Self::Entries => (b"UKVENTRY", 0),
+            Self::Id => (b"UKVDIRID", 0),
+            Self::Folders => (b"UKVDLIST", 0),
         };
         let mut bytes = magic.to_vec();
         bytes.put_u32_le(version);

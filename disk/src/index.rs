@@ -49,6 +49,12 @@ impl Summary {
         domain.0.starts_with(&self.domain)
     }
 
+    /// Whether both describe the same bytes with the same expiry, wherever they are stored.
+    pub fn is_same_block(&self, other: &Self) -> bool {
+        (self.key, self.checksum, self.expires_unix_ms)
+            == (other.key, other.checksum, other.expires_unix_ms)
+    }
+
     /// Whether the block's header has this checksum, judged by the stored low bytes.
     pub fn has_checksum(&self, checksum: u64) -> bool {
         checksum.to_le_bytes().starts_with(&self.checksum)
@@ -78,6 +84,8 @@ pub(crate) struct Index {
     /// One table for each value of a key byte, so that growing a table never holds the lock for long.
     tables: Vec<HashTable<Position>>,
     next_ordinal: u64,
+    /// The largest paging cursor. It exceeds the number of rows at any one time.
+    pub(crate) cursor_max: u32,
     pub(crate) blocks: u64,
     /// The total length of all segments, in bytes.
     pub(crate) bytes: u64,
@@ -89,6 +97,7 @@ impl Default for Index {
             segments: BTreeMap::new(),
             tables: vec![HashTable::new(); 256],
             next_ordinal: 1,
+            cursor_max: u32::MAX,
             blocks: 0,
             bytes: 0,
         }
@@ -198,27 +207,28 @@ impl Index {
             .collect()
     }
 
-    /// The blocks of at most `rows_max` rows from a cursor on, and the next cursor. The first cursor is 0. A cursor is the low half
-    /// of a row's ordinal, which is unambiguous because there are fewer than 2³² rows at a time.
+    /// The blocks of at most `rows_max` rows from a cursor on, and the next cursor. The first cursor is 0. The others are 1 plus a
+    /// row's ordinal modulo `cursor_max`.
     pub(crate) fn page(
         &self,
         cursor: u32,
         rows_max: u32,
     ) -> (Vec<(Position, Summary)>, Option<u32>) {
-        let low = |ordinal: u64| u32::try_from(ordinal & u64::from(u32::MAX)).unwrap_or(0);
-        let behind = low(self.next_ordinal).wrapping_sub(cursor);
+        let modulus = u64::from(self.cursor_max);
+        let low = |ordinal: u64| u32::try_from(ordinal % modulus).unwrap_or(0);
+        let behind = (self.next_ordinal + modulus + 1).saturating_sub(cursor.into()) % modulus;
         let ordinal = match cursor {
             0 => 0,
-            _ => self.next_ordinal.saturating_sub(behind.into()),
+            _ => self.next_ordinal.saturating_sub(behind),
         };
         let end = |segment: &Segment| segment.first_ordinal + wide(segment.rows.len());
         let mut segments = self.segments.iter();
         let Some((number, segment)) = segments.find(|(_, segment)| end(segment) > ordinal) else {
             return (Vec::new(), None);
         };
-        let start = low(ordinal.saturating_sub(segment.first_ordinal));
+        let start = u32::try_from(ordinal.saturating_sub(segment.first_ordinal)).unwrap_or(0);
         let rows = start..start.saturating_add(rows_max.max(1));
         let next = end(segment).min(segment.first_ordinal + u64::from(rows.end));
-        (self.blocks_in(*number, rows), Some(low(next)))
+        (self.blocks_in(*number, rows), Some(low(next) + 1))
     }
 }

@@ -9,8 +9,10 @@
 //! This crate has no threads and reads no clock. Methods of [`Store`] that do I/O say that they block; the others only take a
 //! short lock. A block that cannot be read back intact is a miss. `docs/persistence.md` specifies the files.
 //!
-//! The folder also holds the file of the entry log, a [`Journal`].
+//! A [`Store`] is one folder, and [`Stores`] spreads blocks over several. The main folder also holds the file of the entry log, a
+//! [`Journal`].
 
+mod direct;
 mod format;
 mod index;
 mod journal;
@@ -18,6 +20,7 @@ mod journal;
 pub mod simulation;
 mod storage;
 mod store;
+mod stores;
 
 #[cfg(test)]
 mod tests;
@@ -27,3 +30,4 @@ pub use index::Summary;
 pub use journal::{Damage, Journal};
 pub use storage::{Folder, Storage};
 pub use store::{Observer, OpenError, Report, Status, Store};
+pub use stores::{Member, Stores};

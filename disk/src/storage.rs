@@ -1,24 +1,29 @@
 //! File access, behind a trait so that tests can inject faults.
 //!
-//! I/O goes through the page cache: it works on every file system, needs no alignment, and lets free memory serve repeated reads.
+//! Large transfers of payloads bypass the page cache where the file system allows it; all other I/O is buffered.
 //! Only files with unsynced writes stay open, so the number of segments is not limited by the number of open files.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io;
 use std::num::NonZeroU64;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, AtFlags, Mode, OFlags, fadvise, openat, renameat, unlinkat};
+use rustix::io::Errno;
 
-use crate::format::wide;
+use crate::direct;
+use crate::format::{index, wide};
 
 /// The kernel reads at most its read-ahead window for one call, and this is the default window.
 const READ_AHEAD_STEP_BYTES: u32 = 128 << 10;
 const UNSYNCED_FILES_MAX: usize = 128;
+const CREATE: OFlags = OFlags::WRONLY.union(OFlags::CREATE);
 
 /// A flat folder of files. All methods block.
 #[expect(clippy::missing_errors_doc, reason = "each returns the system's error")]
@@ -32,7 +37,12 @@ pub trait Storage: Debug + Send + Sync {
     /// Fills `buffer`, or fails.
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
-    /// Hints that a range will be read soon.
+    /// Reads a block's payload into a new buffer.
+    fn read_payload(&self, name: &str, offset: u64, length: u32) -> io::Result<Bytes> {
+        read_buffered(self, name, offset, length)
+    }
+
+    /// Hints that a range will be read soon with [`Storage::read`].
     fn read_ahead(&self, name: &str, offset: u64, length: u32) -> io::Result<()>;
 
     /// Writes the pieces back to back, and creates the file if necessary.
@@ -52,7 +62,10 @@ pub trait Storage: Debug + Send + Sync {
 #[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
+    /// Files are named relative to it, so that the folder beneath a disk that was unmounted is not taken for that disk.
     directory: File,
+    /// Cleared when the file system refuses direct I/O.
+    is_direct: AtomicBool,
     /// The descriptor of each file's first unsynced write. NFS may report a failed write at a close, and then to no later descriptor.
     unsynced: Mutex<BTreeMap<String, File>>,
     _lock: File,
@@ -72,24 +85,65 @@ impl Folder {
             // A parent that cannot be opened was not created here.
             let _ = File::open(parent).and_then(|folder| folder.sync_all());
         }
-        let lock = create(&path.join("lock"))?;
+        let directory = File::open(path)?;
+        let lock = open_in(&directory, "lock", CREATE)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::other("another node uses the folder"),
             TryLockError::Error(error) => error,
         })?;
         Ok(Self {
             path: path.to_owned(),
-            directory: File::open(path)?,
+            directory,
+            is_direct: AtomicBool::new(true),
             unsynced: Mutex::default(),
             _lock: lock,
         })
     }
+
+    /// Transfers payloads with direct I/O; `None` if they must be buffered instead.
+    fn directly<T>(
+        &self,
+        name: &str,
+        access: OFlags,
+        bytes: u64,
+        transfer: impl FnOnce(&File) -> io::Result<T>,
+    ) -> Option<io::Result<T>> {
+        if bytes < direct::BYTES_MIN
+            || !has_payloads(name)
+            || !self.is_direct.load(Ordering::Relaxed)
+        {
+            return None;
+        }
+        let file = open_in(&self.directory, name, access | OFlags::DIRECT);
+        let outcome = file.and_then(|file| transfer(&file));
+        let errno = outcome.as_ref().err().and_then(Errno::from_io_error);
+        if let Some(error @ (Errno::INVAL | Errno::OPNOTSUPP | Errno::FAULT)) = errno {
+            tracing::info!(folder = %self.path.display(), %error, "direct I/O is refused; blocks go through the page cache");
+            self.is_direct.store(false, Ordering::Relaxed);
+            return None;
+        }
+        Some(outcome)
+    }
 }
 
-fn create(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(false);
-    options.mode(0o600).open(path)
+fn has_payloads(name: &str) -> bool {
+    name.ends_with(".blocks")
+}
+
+fn open_in(directory: &File, name: &str, flags: OFlags) -> io::Result<File> {
+    let mode = Mode::RUSR | Mode::WUSR;
+    Ok(openat(directory, name, flags | OFlags::CLOEXEC, mode)?.into())
+}
+
+fn read_buffered(
+    storage: &(impl Storage + ?Sized),
+    name: &str,
+    offset: u64,
+    length: u32,
+) -> io::Result<Bytes> {
+    let mut payload = vec![0; index(length)];
+    storage.read(name, offset, &mut payload)?;
+    Ok(payload.into())
 }
 
 impl Storage for Folder {
@@ -108,11 +162,17 @@ impl Storage for Folder {
     }
 
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        File::open(self.path.join(name))?.read_exact_at(buffer, offset)
+        open_in(&self.directory, name, OFlags::RDONLY)?.read_exact_at(buffer, offset)
+    }
+
+    fn read_payload(&self, name: &str, offset: u64, length: u32) -> io::Result<Bytes> {
+        let read = |file: &File| direct::read(file, offset, index(length));
+        self.directly(name, OFlags::RDONLY, length.into(), read)
+            .unwrap_or_else(|| read_buffered(self, name, offset, length))
     }
 
     fn read_ahead(&self, name: &str, offset: u64, length: u32) -> io::Result<()> {
-        let file = File::open(self.path.join(name))?;
+        let file = open_in(&self.directory, name, OFlags::RDONLY)?;
         for step in 0..length.div_ceil(READ_AHEAD_STEP_BYTES) {
             let done = step * READ_AHEAD_STEP_BYTES;
             let bytes = NonZeroU64::new(READ_AHEAD_STEP_BYTES.min(length - done).into());
@@ -122,24 +182,17 @@ impl Storage for Folder {
     }
 
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
-        let mut file = create(&self.path.join(name))?;
-        file.seek(SeekFrom::Start(offset))?;
-        let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
-        let (mut left, mut length) = (slices.as_mut_slice(), 0);
-        while !left.is_empty() {
-            match file.write_vectored(left) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => {
-                    IoSlice::advance_slices(&mut left, written);
-                    length += wide(written);
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+        let file = open_in(&self.directory, name, CREATE)?;
+        let length = wide(pieces.iter().map(|piece| piece.len()).sum());
+        let write = |unbuffered: &File| direct::write(&file, unbuffered, offset, pieces);
+        if let Some(outcome) = self.directly(name, OFlags::WRONLY, length, write) {
+            outcome?;
+        } else {
+            direct::write_all(&file, offset, pieces)?;
+            if length >= u64::from(READ_AHEAD_STEP_BYTES) {
+                // On dirty pages this starts the write-back, so the disk works while the next pieces are copied. It is only a hint.
+                let _ = fadvise(&file, offset, NonZeroU64::new(length), Advice::DontNeed);
             }
-        }
-        if length >= u64::from(READ_AHEAD_STEP_BYTES) {
-            // On dirty pages this starts the write-back, so the disk works while the next pieces are copied. It is only a hint.
-            let _ = fadvise(&file, offset, NonZeroU64::new(length), Advice::DontNeed);
         }
         let mut unsynced = self.unsynced.lock();
         if unsynced.len() < UNSYNCED_FILES_MAX && !unsynced.contains_key(name) {
@@ -150,9 +203,9 @@ impl Storage for Folder {
 
     fn sync(&self, name: &str) -> io::Result<()> {
         let written = self.unsynced.lock().remove(name);
-        let file = written.map_or_else(|| File::open(self.path.join(name)), Ok)?;
+        let file = written.map_or_else(|| open_in(&self.directory, name, OFlags::RDONLY), Ok)?;
         file.sync_data()?;
-        if name.ends_with(".blocks") {
+        if has_payloads(name) {
             // Evicted blocks are cold, and reusing their pages is faster than making the kernel find others. It is only a hint.
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
         }
@@ -161,8 +214,8 @@ impl Storage for Folder {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.unsynced.lock().remove(name);
-        match fs::remove_file(self.path.join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        match unlinkat(&self.directory, name, AtFlags::empty()) {
+            Err(error) if error != Errno::NOENT => Err(error.into()),
             _ => self.directory.sync_all(),
         }
     }
@@ -171,7 +224,7 @@ impl Storage for Folder {
         self.unsynced
             .lock()
             .retain(|name, _| name != from && name != to);
-        fs::rename(self.path.join(from), self.path.join(to))?;
+        renameat(&self.directory, from, &self.directory, to)?;
         self.directory.sync_all()
     }
 }

@@ -3,6 +3,7 @@
 //! A block is *queued* from [`Store::offer`] until it is written, and can be found and read all that time. One lock covers the
 //! queue and the index, and the observer is called under it, so the observer sees changes in their true order.
 
+mod health;
 mod open;
 mod read;
 mod write;
@@ -17,6 +18,8 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_cache::{BlockKey, Codec};
 
+use health::Calls;
+pub(crate) use health::Trust;
 pub use open::OpenError;
 use write::Writer;
 
@@ -48,7 +51,7 @@ pub enum Status {
     Loading,
     /// The disk tier is reading and writing blocks.
     Ready,
-    /// Writes failed repeatedly. No block is accepted until [`Store::maintain`] finds that the disk works again.
+    /// Writes failed repeatedly, or one of several disks does not respond. No block is accepted until [`Store::maintain`] finds that the disk works again.
     Failed,
 }
 
@@ -86,14 +89,19 @@ pub struct Report {
     pub damaged: u64,
     /// The number of failed disk writes, syncs and file removals.
     pub write_errors: u64,
+    /// The statistics of each block folder, by its path; empty if the main folder is the only one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub folders: BTreeMap<String, Self>,
 }
 
-/// The blocks on one node's disk.
+/// The blocks in one folder.
 #[derive(Debug)]
 pub struct Store {
+    /// Used through [`Store::io`], which records the running calls.
     storage: Arc<dyn Storage>,
+    calls: Mutex<Calls>,
     /// The disk tier's configured budget in bytes. The effective one is lower after the disk has filled up.
-    bytes_max: u64,
+    pub(crate) bytes_max: u64,
     /// Whether the store has been activated. It lets lookups return without the lock, which loading holds for a long time.
     is_active: AtomicBool,
     state: Mutex<State>,
@@ -118,6 +126,11 @@ struct State {
     erasures: BTreeMap<Position, BlockKey>,
     observer: Option<Arc<dyn Observer>>,
     report: Report,
+    trust: Trust,
+    is_stalled: bool,
+    /// Whether the blocks are misses for now, and no new ones are accepted. Only one of several folders is ever hidden.
+    is_hidden: bool,
+    hidden_since_ms: Option<u64>,
 }
 
 impl State {
@@ -125,7 +138,20 @@ impl State {
         let queued = self.queued.get(key);
         let queued = queued.map(|block| Summary::new(&block.record, 0, 0));
         let summary = queued.or_else(|| Some(self.index.find(key)?.1))?;
-        (now_unix_ms < summary.expires_unix_ms).then_some(summary)
+        (!self.is_hidden && now_unix_ms < summary.expires_unix_ms).then_some(summary)
+    }
+
+    const fn status(&self) -> Status {
+        match self.report.status {
+            Status::Ready if self.is_hidden => Status::Failed,
+            status => status,
+        }
+    }
+
+    fn drop_queue(&mut self) {
+        let keys: Vec<BlockKey> = self.queued.keys().copied().collect();
+        self.report.dropped += wide(keys.len());
+        keys.iter().for_each(|key| self.dequeue(key));
     }
 
     /// Takes a row out of the index.
@@ -178,7 +204,13 @@ impl Store {
 
     /// Whether offered blocks are accepted.
     pub fn is_writable(&self) -> bool {
-        self.is_active() && self.state.lock().report.status == Status::Ready
+        self.queue_length().is_some()
+    }
+
+    /// The number of queued blocks; `None` if no more are accepted.
+    pub(crate) fn queue_length(&self) -> Option<usize> {
+        let state = self.is_active().then(|| self.state.lock())?;
+        (state.status() == Status::Ready).then(|| state.queued.len())
     }
 
     /// The block with this key, unless it has expired.
@@ -207,7 +239,7 @@ impl Store {
         // It was encoded again, or stored again while the index was loading.
         state.forget(&key, now_unix_ms);
         let bytes_max = PAYLOAD_BYTES_MAX.min(state.report.limit_bytes / 2);
-        if state.report.status != Status::Ready || record.header.payload_bytes > bytes_max {
+        if state.status() != Status::Ready || record.header.payload_bytes > bytes_max {
             state.report.dropped += 1;
             return;
         }
@@ -250,7 +282,12 @@ impl Store {
     pub fn report(&self) -> Report {
         let state = self.state.lock();
         Report {
-            blocks: state.index.blocks,
+            status: state.status(),
+            blocks: if state.is_hidden {
+                0
+            } else {
+                state.index.blocks
+            },
             used_bytes: state.index.bytes,
             queued_blocks: wide(state.queued.len()),
             ..state.report.clone()

@@ -2,6 +2,7 @@
 
 mod faults;
 mod fuzz;
+mod several;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -124,14 +124,20 @@ fn log_warning(warning: &Warning) {
     tracing::warn!(code, key, %origin, "{message}");
 }
 
-/// Opens the disk tier. A folder that cannot be used stops the start, because it may hold entries.
+/// Opens the disk tier. A main folder that cannot be used stops the start, because it may hold entries.
 fn disk(settings: &Settings, clock: &Clock) -> Result<Option<Disk>, Failure> {
     let Some(path) = settings.persistence_path() else {
         return Ok(None);
     };
     let (bytes_max, folder) = (settings.persistence.bytes_max, path.display());
-    match Disk::open(&path, bytes_max, settings.cache.bytes_max, clock.clone()) {
+    let (block_paths, memory_bytes) = (&settings.persistence.block_paths, settings.cache.bytes_max);
+    match Disk::open_folders(&path, block_paths, bytes_max, memory_bytes, clock.clone()) {
         Ok(disk) => Ok(Some(disk)),
+        Err(error @ DiskError::SameFolder { .. }) => {
+            Err(Failure::caused("opening persistence.block_paths", &error)
+                .code("persistence_unavailable")
+                .hint("list one folder on each disk"))
+        }
         Err(error @ DiskError::Newer { .. }) => {
             Err(Failure::caused(&format!("opening {folder}"), &error)
                 .code("persistence_newer")

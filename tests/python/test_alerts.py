@@ -47,6 +47,7 @@ SYMPTOMS = [
     ("NodeNotReady", 6, "ultrakv_ready", "0x30"),
     ("NoLeader", 2, "ultrakv_raft_is_leader", "0x30"),
     ("DiskTierFailing", 11, "ultrakv_disk_ready", "0x30"),
+    ("DiskTierFailing", 11, "ultrakv_disk_folders_failed", "1x30"),
     ("DiskTierFailing", 11, "ultrakv_entry_log_ready", "0x30"),
     ("BackupFailing", 25, 'ultrakv_scheduled_backups_total{outcome="failed"}', "0x5 1x9 2x15"),
     ("DiskErrors", 10, "ultrakv_disk_write_errors_total", "0x5 1x25"),

@@ -1,17 +1,28 @@
-//! The persistence actor: writes the queue to disk, runs other writes in between, and does periodic maintenance.
+//! A folder's persistence actor: writes the queue to disk, runs other writes in between, and does periodic maintenance.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::task::{JoinHandle, spawn_blocking};
-use ultrakv_disk::Store;
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+use ultrakv_cache::BlockKey;
+use ultrakv_disk::{Record, Store, Stores};
 
 use super::{Disk, meters};
+use crate::RequestError;
+use crate::clock::{Clock, Deadline};
 
-/// Time between two rounds of the disk tier's maintenance. What was written is synced by the next round.
+/// Time between two rounds of a folder's maintenance. What was written is synced by the next round.
 const TICK: Duration = Duration::from_secs(1);
+/// The most jobs that may wait in a persistence actor's mailbox.
+const JOBS_MAX: usize = 256;
+/// The most threads that read from one folder.
+const READERS_MAX: usize = 16;
 
 pub(crate) enum PersistenceMsg {
     /// Blocks are queued for writing. At most one such message is pending.
@@ -23,7 +34,139 @@ pub(crate) enum PersistenceMsg {
 
 impl ractor::Message for PersistenceMsg {}
 
-pub(crate) struct PersistenceActor(pub(crate) Disk);
+/// Access to one folder's actor and reader threads.
+#[derive(Debug)]
+pub(super) struct FolderPort {
+    pub(super) folder: usize,
+    stores: Arc<Stores>,
+    clock: Clock,
+    actor: ArcSwapOption<ActorRef<PersistenceMsg>>,
+    /// Set while a `Write` message is pending.
+    is_woken: AtomicBool,
+    is_stalled: watch::Sender<bool>,
+    jobs: Arc<Semaphore>,
+    readers: Arc<Semaphore>,
+}
+
+impl FolderPort {
+    pub(super) fn new(folder: usize, stores: Arc<Stores>, clock: Clock) -> Self {
+        Self {
+            folder,
+            stores,
+            clock,
+            actor: ArcSwapOption::empty(),
+            is_woken: AtomicBool::new(false),
+            is_stalled: watch::Sender::new(false),
+            jobs: Arc::new(Semaphore::new(JOBS_MAX)),
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+        }
+    }
+
+    /// Runs a blocking job in the actor, between two writes. Fails with `Stopped` when the disk is stalled.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        deadline: Deadline,
+        job: impl FnOnce(&Store) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let run = async {
+            let permit = Arc::clone(&self.jobs).try_acquire_owned();
+            let (permit, (reply, response)) =
+                (permit.map_err(|_| RequestError::Busy)?, oneshot::channel());
+            self.send(PersistenceMsg::Run(Box::new(move |store| {
+                // The caller may have given up.
+                let _ = reply.send(job(store));
+                drop(permit);
+            })));
+            let response = timeout(self.clock.remaining(deadline), response).await;
+            response
+                .map_err(|_| RequestError::Deadline)?
+                .map_err(|_| RequestError::Stopped)
+        };
+        self.unless_stalled(run)
+            .await
+            .unwrap_or(Err(RequestError::Stopped))
+    }
+
+    /// Reads a block on one of the folder's threads. It is a miss when the disk is stalled.
+    pub(super) async fn fetch(&self, key: BlockKey) -> Option<(Record, Bytes)> {
+        let fetch = async {
+            let permit = Arc::clone(&self.readers).acquire_owned().await.ok()?;
+            let (stores, folder, now) =
+                (Arc::clone(&self.stores), self.folder, self.clock.unix().0);
+            let read = spawn_blocking(move || {
+                let _thread = permit;
+                stores.get(folder).fetch(&key, now)
+            });
+            read.await.ok()?
+        };
+        self.unless_stalled(fetch).await?
+    }
+
+    /// As [`Disk::flush`], for this folder. A stalled one has dropped its queue, so it is not waited for.
+    pub(super) async fn flush(&self, sync: bool, deadline: Deadline) -> Result<(), RequestError> {
+        let now = self.clock.unix().0;
+        let flush = async {
+            while self
+                .run(deadline, move |store| store.write_queued(now))
+                .await?
+            {}
+            if sync {
+                self.run(deadline, move |store| store.maintain(now)).await?;
+            }
+            Ok(())
+        };
+        self.unless_stalled(flush).await.unwrap_or(Ok(()))
+    }
+
+    /// The future's output; `None` as soon as the disk is stalled.
+    pub(super) async fn unless_stalled<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let mut is_stalled = self.is_stalled.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_stalled.wait_for(|is| *is) => None,
+            output = future => Some(output),
+        }
+    }
+
+    pub(super) fn wake(&self) {
+        if !self.is_woken.swap(true, Ordering::SeqCst) {
+            self.send(PersistenceMsg::Write);
+        }
+    }
+
+    fn send(&self, message: PersistenceMsg) {
+        if let Some(actor) = &*self.actor.load() {
+            // The caller of a dropped job gets `Stopped`, and a restarted actor checks the queue on startup.
+            let _ = actor.send_message(message);
+        }
+    }
+
+    /// Runs the actor's blocking work, and watches the disk meanwhile.
+    async fn work<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Stores) -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        let stores = Arc::clone(&self.stores);
+        let mut task = spawn_blocking(move || job(&stores));
+        loop {
+            match timeout(TICK, &mut task).await {
+                Ok(outcome) => return outcome,
+                Err(_) => self.watch(),
+            }
+        }
+    }
+
+    /// Checks the disk's health, and publishes the metrics.
+    fn watch(&self) {
+        let is_stalled = self.stores.watch(self.folder, self.clock.now().0);
+        self.is_stalled
+            .send_if_modified(|was| std::mem::replace(was, is_stalled) != is_stalled);
+        meters::publish(&self.stores.report());
+    }
+}
+
+/// The actor of a disk tier's folder, given by its number.
+pub(crate) struct PersistenceActor(pub(crate) Disk, pub(crate) usize);
 
 impl Actor for PersistenceActor {
     type Msg = PersistenceMsg;
@@ -36,8 +179,8 @@ impl Actor for PersistenceActor {
         myself: ActorRef<PersistenceMsg>,
         (): (),
     ) -> Result<Self::State, ActorProcessingErr> {
-        let inner = &self.0.inner;
-        inner.actor.store(Some(Arc::new(myself.clone())));
+        let port = self.0.port(self.1);
+        port.actor.store(Some(Arc::new(myself.clone())));
         myself.send_message(PersistenceMsg::Write)?;
         myself.send_message(PersistenceMsg::Tick)?;
         Ok(None)
@@ -49,24 +192,32 @@ impl Actor for PersistenceActor {
         message: PersistenceMsg,
         syncing: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        let disk = &self.0;
-        let (store, now) = (Arc::clone(&disk.inner.store), disk.now());
+        let (disk, folder) = (&self.0, self.1);
+        let (port, now) = (disk.port(folder), disk.now());
         match message {
             PersistenceMsg::Write => {
-                disk.inner.is_woken.store(false, Ordering::SeqCst);
+                port.is_woken.store(false, Ordering::SeqCst);
                 // One batch at a time, so that jobs are not starved.
-                if spawn_blocking(move || store.write_queued(now)).await? {
-                    disk.wake();
+                if port
+                    .work(move |stores| stores.get(folder).write_queued(now))
+                    .await?
+                {
+                    port.wake();
                 }
                 if syncing.as_ref().is_none_or(JoinHandle::is_finished) {
-                    let store = Arc::clone(&disk.inner.store);
-                    *syncing = Some(spawn_blocking(move || store.sync_full_segment()));
+                    let stores = Arc::clone(&port.stores);
+                    *syncing = Some(spawn_blocking(move || {
+                        stores.get(folder).sync_full_segment()
+                    }));
                 }
             }
-            PersistenceMsg::Run(job) => spawn_blocking(move || job(&store)).await?,
+            PersistenceMsg::Run(job) => port.work(move |stores| job(stores.get(folder))).await?,
             PersistenceMsg::Tick => {
-                spawn_blocking(move || store.maintain(now)).await?;
-                meters::publish(&disk.report());
+                let monotonic_ms = port.clock.now().0;
+                port.work(move |stores| stores.maintain(folder, now, monotonic_ms))
+                    .await?;
+                port.watch();
+                disk.expire_read_aheads();
                 myself.send_after(TICK, || PersistenceMsg::Tick);
             }
         }

@@ -46,11 +46,22 @@ const COUNTERS: [Metric; 7] = [
     ),
 ];
 
-const GAUGES: [Metric; 5] = [
+const GAUGES: [Metric; 6] = [
     (
         "ultrakv_disk_ready",
         "1 if the disk tier is loaded and can be written",
         |report| (report.status == Status::Ready).into(),
+    ),
+    (
+        "ultrakv_disk_folders_failed",
+        "Folders of persistence.block_paths that are out of use",
+        |report| {
+            report
+                .folders
+                .values()
+                .map(|it| u64::from(it.status == Status::Failed))
+                .sum()
+        },
     ),
     ("ultrakv_disk_blocks", "Blocks on disk", |report| {
         report.blocks

@@ -1,4 +1,4 @@
-//! The disk tier at run time: its handle, and the actor that writes to it.
+//! The disk tier at run time: its handle, and the actors that write to it. Each folder has its own queue, actor and reader threads.
 //!
 //! ```text
 //!   ShardActor ── evicted pages, on loan ──► queue ── PersistenceActor ──► segments
@@ -6,27 +6,27 @@
 //!        └──── promotion ◄──── reader ◄────────┴───────── reader threads ─────┘
 //! ```
 //!
-//! All state is in the [`Store`], so a restart of the actor loses nothing. Writes run one at a time, in the actor; reads do not
-//! pass through it.
+//! All state is in the [`Stores`], so a restart of an actor loses nothing. A folder's writes run one at a time, in its actor; reads do
+//! not pass through it.
 
 mod actor;
 mod meters;
+mod open;
 mod read;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use ractor::ActorRef;
-use tokio::sync::{Semaphore, oneshot, watch};
+use futures::future::join_all;
+use tokio::sync::watch;
 use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin};
-use ultrakv_disk::{Folder, Journal, Observer, OpenError, Record, Report, Storage, Store, Summary};
+use ultrakv_disk::{Journal, Observer, OpenError, Record, Report, Store, Stores, Summary};
 
+use actor::FolderPort;
 pub(crate) use actor::PersistenceActor;
-use actor::PersistenceMsg;
 pub(crate) use read::DiskBlock;
 
 use crate::clock::{Clock, Deadline};
@@ -35,8 +35,6 @@ use crate::{BlockLease, BlockPage, BlockWatcher, BootId, Domain, DomainTag, Requ
 /// The default disk budget as a multiple of the memory budget. It is capped at `AVAILABLE_PERCENT` of the available disk space.
 const MEMORY_MULTIPLE: u64 = 10;
 const AVAILABLE_PERCENT: u64 = 80;
-/// The most jobs that may wait in the persistence actor's mailbox.
-const JOBS_MAX: usize = 256;
 
 /// A handle to a node's disk tier; clones share it. The tier is empty and accepts nothing until [`Disk::load`] has finished.
 #[derive(Clone, Debug)]
@@ -46,16 +44,14 @@ pub struct Disk {
 
 #[derive(Debug)]
 struct Inner {
-    store: Arc<Store>,
+    stores: Arc<Stores>,
+    main: FolderPort,
+    others: Vec<FolderPort>,
     clock: Clock,
     /// The domain tag of each open arena. The disk stores tags, because arena numbers last only as long as the process.
     domains: ArcSwap<BTreeMap<ArenaId, DomainTag>>,
     announcer: ArcSwapOption<Announcer>,
-    actor: ArcSwapOption<ActorRef<PersistenceMsg>>,
-    /// Set while a `Write` message is pending.
-    is_woken: AtomicBool,
     is_loaded: watch::Sender<bool>,
-    jobs: Arc<Semaphore>,
     reads: read::Reads,
 }
 
@@ -102,41 +98,47 @@ impl Disk {
         memory_bytes: u64,
         clock: Clock,
     ) -> Result<Self, OpenError> {
-        // If the folder cannot be used, these values remain and show the tier as not ready.
-        meters::describe();
-        meters::publish(&Report::default());
-        Self::on(
-            Arc::new(Folder::open(path)?),
-            bytes_max,
-            memory_bytes,
-            clock,
-        )
+        Self::open_folders(path, &[], bytes_max, memory_bytes, clock)
     }
 
-    pub(crate) fn on(
-        storage: Arc<dyn Storage>,
+    /// As [`Disk::open`], but the blocks are in `block_paths`, if there are any. These may include `path`. The tier runs without one that
+    /// cannot be used.
+    ///
+    /// # Errors
+    /// If `path` cannot be used, a folder has a newer format, or two block folders are the same.
+    pub fn open_folders(
+        path: &Path,
+        block_paths: &[PathBuf],
         bytes_max: Option<u64>,
         memory_bytes: u64,
         clock: Clock,
     ) -> Result<Self, OpenError> {
-        let store = Store::open(storage, |available_bytes| {
+        // If the folder cannot be used, these values remain and show the tier as not ready.
+        meters::describe();
+        meters::publish(&Report::default());
+        let stores = open::stores(path, block_paths, |available_bytes| {
             let wanted = memory_bytes.saturating_mul(MEMORY_MULTIPLE);
             bytes_max.unwrap_or(wanted.min(available_bytes / 100 * AVAILABLE_PERCENT))
         })?;
+        Ok(Self::on(stores, clock))
+    }
+
+    pub(crate) fn on(stores: Stores, clock: Clock) -> Self {
+        let stores = Arc::new(stores);
+        let port = |folder| FolderPort::new(folder, Arc::clone(&stores), clock.clone());
         let inner = Inner {
-            store: Arc::new(store),
+            main: port(0),
+            others: (1..stores.count()).map(port).collect(),
+            stores,
             clock,
             domains: ArcSwap::default(),
             announcer: ArcSwapOption::empty(),
-            actor: ArcSwapOption::empty(),
-            is_woken: AtomicBool::new(false),
             is_loaded: watch::Sender::new(false),
-            jobs: Arc::new(Semaphore::new(JOBS_MAX)),
             reads: read::Reads::default(),
         };
-        Ok(Self {
+        Self {
             inner: Arc::new(inner),
-        })
+        }
     }
 
     /// Gives the disk tier the node's incarnation, shard count and block watcher. Called once.
@@ -162,35 +164,41 @@ impl Disk {
     /// Loads the disk tier's index, and makes the blocks visible except for those `deleted` while this node was away; `None` deletes all
     /// blocks. Returns whether it succeeded; if not, nothing is visible and the call can be repeated.
     pub async fn load(&self, deleted: Option<Vec<BlockKey>>) -> bool {
+        let (watch, deleted) = (self.inner.clock.stopwatch(), Arc::new(deleted));
         let disk = self.clone();
-        let load = move |store: &Store| {
-            let watch = disk.inner.clock.stopwatch();
-            store.load(disk.now());
-            let is_clean = match deleted {
-                Some(keys) => {
-                    keys.iter().for_each(|key| store.forget(key, disk.now()));
-                    store.erase(&keys)
-                }
-                None => store.clear(),
-            };
-            if is_clean {
+        let load =
+            move |folder, _: &Store| disk.store().load(folder, deleted.as_deref(), disk.now());
+        if self
+            .delete(Deadline::NEVER, load, Stores::abandon)
+            .await
+            .is_err()
+        {
+            return false;
+        }
+        let disk = self.clone();
+        let activate = move |_: &Store| {
+            // A folder that is absent now will miss deletions.
+            let is_saved = disk.store().save_list();
+            if is_saved {
                 disk.activate();
-                let (blocks, seconds) = (store.report().blocks, watch.elapsed().as_secs_f64());
+                let (blocks, seconds) = (disk.report().blocks, watch.elapsed().as_secs_f64());
                 tracing::info!(blocks, seconds, "the disk tier is loaded");
             }
-            is_clean
+            is_saved
         };
-        self.run(Deadline::NEVER, load).await == Ok(true)
+        self.inner.main.run(Deadline::NEVER, activate).await == Ok(true)
     }
 
     fn activate(&self) {
         self.drop_ended_domains();
-        let (store, announcer) = (&self.inner.store, self.inner.announcer.load_full());
-        store.activate(
-            announcer
-                .clone()
-                .map(|announcer| -> Arc<dyn Observer> { announcer }),
-        );
+        let announcer = self.inner.announcer.load_full();
+        let observer = announcer
+            .clone()
+            .map(|announcer| -> Arc<dyn Observer> { announcer });
+        // The main folder is last, because the tier is reported as loading until then.
+        for folder in (0..self.store().count()).rev() {
+            self.store().get(folder).activate(observer.clone());
+        }
         if let Some(announcer) = announcer
             && let Some(watcher) = &announcer.watcher
         {
@@ -201,7 +209,10 @@ impl Disk {
 
     fn drop_ended_domains(&self) -> u64 {
         let tags: Vec<DomainTag> = self.inner.domains.load().values().copied().collect();
-        self.inner.store.retain_domains(&tags)
+        self.store()
+            .iter()
+            .map(|store| store.retain_domains(&tags))
+            .sum()
     }
 
     /// Whether [`Disk::load`] has succeeded.
@@ -224,30 +235,31 @@ impl Disk {
     /// Returns the journal, the file that holds the log of entries. Only one journal may be in use.
     #[must_use]
     pub fn journal(&self) -> Journal {
-        self.inner.store.journal()
+        self.store().get(0).journal()
     }
 
     /// Returns the state that [`Disk::save_state`] saved before the node restarted. Does blocking I/O.
     #[must_use]
     pub fn saved_state(&self) -> Option<Vec<u8>> {
-        self.inner.store.saved_state()
+        self.store().get(0).saved_state()
     }
 
     /// Saves a small state for the node's next start. Returns whether that start is guaranteed not to read an older state.
     pub async fn save_state(&self, state: Vec<u8>, deadline: Deadline) -> bool {
         let save = move |store: &Store| store.save_state(&state).is_ok();
-        self.run(deadline, save).await == Ok(true)
+        self.inner.main.run(deadline, save).await == Ok(true)
     }
 
     /// Removes all blocks from the disk tier, and returns whether it succeeded.
     pub async fn clear(&self, deadline: Deadline) -> bool {
-        self.run(deadline, Store::clear).await == Ok(true)
+        let clear = |_, store: &Store| store.clear();
+        self.delete(deadline, clear, Stores::abandon).await.is_ok()
     }
 
     /// Returns the disk tier's current statistics.
     #[must_use]
     pub fn report(&self) -> Report {
-        self.inner.store.report()
+        self.store().report()
     }
 
     /// Whether this block of the domain is on disk. With `is_use`, it survives the next reclamation of its segment.
@@ -255,7 +267,7 @@ impl Disk {
     pub fn holds(&self, domain: &Domain, key: &BlockKey, is_use: bool) -> bool {
         let is_here = self.find(key).is_some_and(|found| found.is_in(&domain.tag));
         if is_here && is_use {
-            self.inner.store.touch(key);
+            self.store().touch(key);
         }
         is_here
     }
@@ -267,11 +279,19 @@ impl Disk {
     }
 
     pub(crate) fn find(&self, key: &BlockKey) -> Option<Summary> {
-        self.inner.store.find(key, self.now())
+        Some(self.store().find(key, self.now())?.1)
     }
 
-    pub(crate) fn store(&self) -> &Store {
-        &self.inner.store
+    pub(crate) fn store(&self) -> &Stores {
+        &self.inner.stores
+    }
+
+    fn port(&self, folder: usize) -> &FolderPort {
+        self.ports().nth(folder).unwrap_or(&self.inner.main)
+    }
+
+    fn ports(&self) -> impl Iterator<Item = &FolderPort> {
+        std::iter::once(&self.inner.main).chain(&self.inner.others)
     }
 
     /// Queues a shard's block for writing, and holds its lease until it is written. Never waits.
@@ -292,41 +312,81 @@ impl Disk {
             expires_unix_ms: lease.ttl_ms.map_or(u64::MAX, |ms| now.saturating_add(ms)),
             header: lease.header,
         };
-        self.inner.store.offer(record, lease.extents, now);
-        self.wake();
+        if let Some(folder) = self.store().offer(record, lease.extents, now) {
+            self.port(folder).wake();
+        }
     }
 
     /// Makes a block unreadable; [`Disk::erase`] makes the removal durable.
     pub(crate) fn forget(&self, key: &BlockKey) {
-        self.inner.store.forget(key, self.now());
+        self.store().forget(key, self.now());
     }
 
-    /// Makes the removal of these blocks survive a restart. It removes none itself.
+    /// Makes the removal of these blocks survive a restart. With one folder, it removes none itself.
     ///
     /// # Errors
     /// If one of them could still return.
     pub async fn erase(&self, keys: Vec<BlockKey>, deadline: Deadline) -> Result<(), RequestError> {
-        let is_erased = self.run(deadline, move |store| store.erase(&keys)).await?;
-        is_erased.then_some(()).ok_or(RequestError::Stopped)
+        if !self.inner.others.is_empty() {
+            // The caller did not find the blocks of a folder that is out of use.
+            keys.iter().for_each(|key| self.forget(key));
+        }
+        let keys: Arc<[BlockKey]> = keys.into();
+        let erase = move |_, store: &Store| store.erase(&keys);
+        self.delete(deadline, erase, Stores::mark_behind).await
+    }
+
+    /// Runs a deletion in every folder. It must succeed in the main one; another one where it fails is `distrust`ed instead.
+    async fn delete(
+        &self,
+        deadline: Deadline,
+        job: impl Fn(usize, &Store) -> bool + Clone + Send + 'static,
+        distrust: fn(&Stores, usize),
+    ) -> Result<(), RequestError> {
+        let mut runs = Vec::new();
+        for port in self.ports() {
+            let (job, folder) = (job.clone(), port.folder);
+            runs.push(port.run(deadline, move |store| job(folder, store)));
+        }
+        let mut failed = Vec::new();
+        for (folder, outcome) in join_all(runs).await.into_iter().enumerate() {
+            match outcome {
+                Ok(true) => {}
+                Ok(false) | Err(RequestError::Stopped) if folder > 0 => failed.push(folder),
+                Ok(false) => return Err(RequestError::Stopped),
+                Err(error) => return Err(error),
+            }
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        let stores = Arc::clone(&self.inner.stores);
+        let record = move |_: &Store| {
+            failed
+                .into_iter()
+                .for_each(|folder| distrust(&stores, folder));
+            stores.save_list()
+        };
+        let is_recorded = self.inner.main.run(deadline, record).await?;
+        is_recorded.then_some(()).ok_or(RequestError::Stopped)
     }
 
     /// Removes the blocks of domains that were purged, and returns how many there were.
     pub(crate) async fn purge(&self, deadline: Deadline) -> Result<u64, RequestError> {
         let disk = self.clone();
-        self.run(deadline, move |_| disk.drop_ended_domains()).await
+        self.inner
+            .main
+            .run(deadline, move |_| disk.drop_ended_domains())
+            .await
     }
 
     /// Waits until the queued blocks are written to disk, and with `sync` until they are durable.
     pub(crate) async fn flush(&self, sync: bool, deadline: Deadline) -> Result<(), RequestError> {
-        let now = self.now();
-        while self
-            .run(deadline, move |store| store.write_queued(now))
-            .await?
-        {}
-        if sync {
-            self.run(deadline, move |store| store.maintain(now)).await?;
+        let mut flushes = Vec::new();
+        for port in self.ports() {
+            flushes.push(port.flush(sync, deadline));
         }
-        Ok(())
+        join_all(flushes).await.into_iter().collect()
     }
 
     /// The disk's incarnation in the directory, which is the node's.
@@ -337,14 +397,13 @@ impl Disk {
 
     /// Reports one page of blocks to the watcher. The result has the next cursor but no blocks.
     pub(crate) fn announce(&self, from: u32, blocks_max: u32) -> Result<BlockPage, RequestError> {
-        let (incarnation, next) = (
-            self.incarnation()?,
-            self.inner.store.announce(from, blocks_max),
-        );
+        let (incarnation, (folder, cursor)) =
+            (self.incarnation()?, self.store().split_cursor(from));
+        let next = self.store().get(folder).announce(cursor, blocks_max);
         Ok(BlockPage {
             life: incarnation,
             blocks: Vec::new(),
-            next,
+            next: self.store().next_cursor(from, next),
         })
     }
 
@@ -356,14 +415,19 @@ impl Disk {
         deadline: Deadline,
     ) -> Result<BlockPage, RequestError> {
         self.loaded(deadline).await?;
-        let (records, next) = self
-            .run(deadline, move |store| store.list(from, blocks_max))
-            .await?;
+        let (folder, cursor) = self.store().split_cursor(from);
+        let port = self.port(folder);
+        let list = port.run(deadline, move |store| store.list(cursor, blocks_max));
+        let (records, next) = port
+            .unless_stalled(list)
+            .await
+            .transpose()?
+            .unwrap_or_default();
         let listed = records.iter().filter_map(|record| self.listed(record));
         Ok(BlockPage {
             life: self.incarnation()?,
             blocks: listed.collect(),
-            next,
+            next: self.store().next_cursor(from, next),
         })
     }
 
@@ -373,7 +437,12 @@ impl Disk {
         key: BlockKey,
         deadline: Deadline,
     ) -> Result<Option<Listed>, RequestError> {
-        let record = self.run(deadline, move |store| store.describe(&key));
+        let Some((folder, _)) = self.store().find(&key, self.now()) else {
+            return Ok(None);
+        };
+        let record = self
+            .port(folder)
+            .run(deadline, move |store| store.describe(&key));
         Ok(record.await?.and_then(|record| self.listed(&record)))
     }
 
@@ -414,37 +483,5 @@ impl Disk {
     ) -> Result<T, RequestError> {
         let outcome = tokio::time::timeout(self.inner.clock.remaining(deadline), future).await;
         outcome.map_err(|_| RequestError::Deadline)
-    }
-
-    /// Runs a blocking job in the persistence actor, between two writes.
-    async fn run<T: Send + 'static>(
-        &self,
-        deadline: Deadline,
-        job: impl FnOnce(&Store) -> T + Send + 'static,
-    ) -> Result<T, RequestError> {
-        let permit = Arc::clone(&self.inner.jobs).try_acquire_owned();
-        let (permit, (reply, response)) =
-            (permit.map_err(|_| RequestError::Busy)?, oneshot::channel());
-        self.send(PersistenceMsg::Run(Box::new(move |store| {
-            // The caller may have given up.
-            let _ = reply.send(job(store));
-            drop(permit);
-        })));
-        self.until(deadline, response)
-            .await?
-            .map_err(|_| RequestError::Stopped)
-    }
-
-    fn wake(&self) {
-        if !self.inner.is_woken.swap(true, Ordering::SeqCst) {
-            self.send(PersistenceMsg::Write);
-        }
-    }
-
-    fn send(&self, message: PersistenceMsg) {
-        if let Some(actor) = &*self.inner.actor.load() {
-            // The caller of a dropped job gets `Stopped`, and a restarted actor checks the queue on startup.
-            let _ = actor.send_message(message);
-        }
     }
 }

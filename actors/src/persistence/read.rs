@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::spawn_blocking;
+use tokio::task::JoinHandle;
 use ultrakv_cache::BlockKey;
-use ultrakv_disk::Record;
+use ultrakv_disk::{Record, Summary};
 
 use super::Disk;
 use crate::clock::Deadline;
@@ -18,10 +19,11 @@ use crate::{Domain, RequestError};
 /// Limits on the bytes of disk read buffers held by all readers, and by one call. Blocks beyond a call's limit are misses.
 const BUFFER_BYTES_MAX: usize = 1 << 30;
 const CALL_BYTES_MAX: u32 = 1 << 29;
-const THREADS_MAX: usize = 16;
-/// Limits on the bytes that one hint reads ahead, and on concurrent read-aheads.
-const READ_AHEAD_BYTES_MAX: u64 = 64 << 20;
-const READ_AHEADS_MAX: usize = 2;
+/// Limit on the bytes that were read ahead and wait for their reader, and the least that one block counts for.
+const AHEAD_BYTES_MAX: usize = 128 << 20;
+const AHEAD_BLOCK_BYTES_MIN: u32 = 32 << 10;
+/// How long a block that was read ahead waits for its reader.
+const AHEAD_KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// A verified block from disk.
 #[derive(Clone, Debug)]
@@ -32,12 +34,23 @@ pub(crate) struct DiskBlock {
 
 type Read = Shared<BoxFuture<'static, Option<DiskBlock>>>;
 
+/// A read that nobody waits for yet.
+#[derive(Debug)]
+struct Ahead {
+    task: JoinHandle<Option<(Record, Bytes)>>,
+    /// The block as it was when the read began.
+    summary: Summary,
+    until: Deadline,
+    _permit: OwnedSemaphorePermit,
+}
+
 #[derive(Debug)]
 pub(super) struct Reads {
     running: Mutex<BTreeMap<BlockKey, Read>>,
     buffer_bytes: Arc<Semaphore>,
-    threads: Semaphore,
-    read_aheads: Arc<Semaphore>,
+    /// Its lock is taken after that of `running`.
+    ahead: Mutex<BTreeMap<BlockKey, Ahead>>,
+    ahead_bytes: Arc<Semaphore>,
 }
 
 impl Default for Reads {
@@ -45,15 +58,15 @@ impl Default for Reads {
         Self {
             running: Mutex::default(),
             buffer_bytes: Arc::new(Semaphore::new(BUFFER_BYTES_MAX)),
-            threads: Semaphore::new(THREADS_MAX),
-            read_aheads: Arc::new(Semaphore::new(READ_AHEADS_MAX)),
+            ahead: Mutex::default(),
+            ahead_bytes: Arc::new(Semaphore::new(AHEAD_BYTES_MAX)),
         }
     }
 }
 
 /// A payload read from disk, which counts against `BUFFER_BYTES_MAX` until its last reader is done.
 struct Buffer {
-    bytes: Vec<u8>,
+    bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -73,14 +86,15 @@ impl Disk {
     ) -> Result<Vec<(T, DiskBlock)>, RequestError> {
         let (mut found, mut bytes) = (Vec::new(), 0);
         for (tag, key) in wanted {
-            let Some(summary) = self.find(&key).filter(|found| found.is_in(&domain.tag)) else {
+            let block = self.store().find(&key, self.now());
+            let Some((folder, summary)) = block.filter(|(_, it)| it.is_in(&domain.tag)) else {
                 continue;
             };
             if bytes > 0 && bytes + summary.length > CALL_BYTES_MAX {
                 break;
             }
             bytes += summary.length;
-            found.push((tag, key, summary));
+            found.push((tag, key, folder, summary));
         }
         if found.is_empty() {
             return Ok(Vec::new());
@@ -91,16 +105,16 @@ impl Disk {
             .until(deadline, buffers)
             .await?
             .map_err(|_| RequestError::Stopped)?;
-        let reads = found.iter().filter_map(|(_, key, summary)| {
+        let reads = found.iter().filter_map(|(_, key, folder, summary)| {
             let permit = buffers.split(usize::try_from(summary.length).ok()?)?;
-            Some(self.read_once(*key, permit))
+            Some(self.read_once(*key, *folder, summary, permit))
         });
         let reads: Vec<Read> = reads.collect();
         let blocks = self.until(deadline, join_all(reads)).await?;
         let blocks = found
             .into_iter()
             .zip(blocks)
-            .filter_map(|((tag, _, summary), block)| {
+            .filter_map(|((tag, _, _, summary), block)| {
                 // A read that was joined may be of a block that was deleted and stored again since.
                 Some((
                     tag,
@@ -110,17 +124,26 @@ impl Disk {
         Ok(blocks.collect())
     }
 
-    fn read_once(&self, key: BlockKey, permit: OwnedSemaphorePermit) -> Read {
+    fn read_once(
+        &self,
+        key: BlockKey,
+        folder: usize,
+        summary: &Summary,
+        permit: OwnedSemaphorePermit,
+    ) -> Read {
         let mut running = self.inner.reads.running.lock();
         let read = running.entry(key).or_insert_with(|| {
-            let disk = self.clone();
+            let (disk, ahead) = (self.clone(), self.inner.reads.ahead.lock().remove(&key));
+            let ahead = ahead.filter(|ahead| ahead.summary.is_same_block(summary));
             // A task, so that it ends even if its callers give up.
             let task = tokio::spawn(async move {
-                let (store, now) = (Arc::clone(&disk.inner.store), disk.now());
-                let _thread = disk.inner.reads.threads.acquire().await;
-                let block = spawn_blocking(move || store.read(&key, now)).await;
+                let block = match ahead {
+                    Some(ahead) => ahead.task.await.ok().flatten(),
+                    None => disk.port(folder).fetch(key).await,
+                };
                 disk.inner.reads.running.lock().remove(&key);
-                let (record, bytes) = block.ok()??;
+                let (record, bytes) = block?;
+                disk.store().get(folder).count_hit(&record);
                 let payload = Bytes::from_owner(Buffer {
                     bytes,
                     _permit: permit,
@@ -132,14 +155,35 @@ impl Disk {
         read.clone()
     }
 
-    /// Starts reading blocks into the operating system's cache. Does nothing if `READ_AHEADS_MAX` read-aheads are already running.
+    /// Starts reading blocks that are expected to be wanted soon, in order, as far as `AHEAD_BYTES_MAX` allows.
     pub(crate) fn read_ahead(&self, keys: Vec<BlockKey>) {
-        if let Ok(permit) = Arc::clone(&self.inner.reads.read_aheads).try_acquire_owned() {
-            let store = Arc::clone(&self.inner.store);
-            spawn_blocking(move || {
-                store.read_ahead(&keys, READ_AHEAD_BYTES_MAX);
-                drop(permit);
-            });
+        let (reads, until) = (&self.inner.reads, self.deadline(AHEAD_KEPT_FOR));
+        for key in keys {
+            let Some((folder, summary)) = self.store().find(&key, self.now()) else {
+                continue;
+            };
+            let (running, mut ahead) = (reads.running.lock(), reads.ahead.lock());
+            if running.contains_key(&key) || ahead.contains_key(&key) {
+                continue;
+            }
+            let bytes = summary.length.max(AHEAD_BLOCK_BYTES_MIN);
+            let Ok(permit) = Arc::clone(&reads.ahead_bytes).try_acquire_many_owned(bytes) else {
+                return;
+            };
+            let disk = self.clone();
+            let read = Ahead {
+                task: tokio::spawn(async move { disk.port(folder).fetch(key).await }),
+                summary,
+                until,
+                _permit: permit,
+            };
+            ahead.insert(key, read);
         }
+    }
+
+    /// Frees the blocks that were read ahead in vain.
+    pub(super) fn expire_read_aheads(&self) {
+        let (now, mut ahead) = (self.inner.clock.now(), self.inner.reads.ahead.lock());
+        ahead.retain(|_, ahead| !(ahead.until.passed(now) && ahead.task.is_finished()));
     }
 }

@@ -1,20 +1,41 @@
-//! Tests of a node with a disk tier, on simulated storage.
+//! Tests of a node with a disk tier, on simulated storage and real folders.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::join_all;
 use ultrakv_cache::PinOutcome;
 use ultrakv_disk::simulation::Simulated;
+use ultrakv_disk::{Member, Stores};
 
 use super::*;
-use crate::{ActorState, Disk};
+use crate::{ActorState, Clock, Disk, DiskError, DiskStatus};
 
 /// Memory for 32 blocks.
 const MEMORY_BYTES: u64 = 32 * BLOCK_BYTES;
 
 async fn start(storage: &Arc<Simulated>, shards: u32) -> (Rig, Disk) {
-    let (plan, storage) = (plan(MEMORY_BYTES, shards), Arc::<Simulated>::clone(storage));
-    let disk = Disk::on(storage, Some(64 << 20), MEMORY_BYTES, plan.clock.clone()).unwrap();
+    let stores = simulated(std::slice::from_ref(storage));
+    start_on(plan(MEMORY_BYTES, shards), |clock| Disk::on(stores, clock)).await
+}
+
+/// A block folder on each disk. The first is the main folder.
+fn simulated(disks: &[Arc<Simulated>]) -> Stores {
+    let mut members = (0..).zip(disks).map(|(number, disk): (u64, _)| {
+        Member::open(
+            number.to_string(),
+            number,
+            Arc::<Simulated>::clone(disk),
+            || (),
+        )
+        .unwrap()
+    });
+    let main = members.next().unwrap();
+    Stores::new(main, true, members.collect(), Vec::new(), |_| 64 << 20)
+}
+
+async fn start_on(plan: NodePlan, open: impl FnOnce(Clock) -> Disk) -> (Rig, Disk) {
+    let disk = open(plan.clock.clone());
     let rig = Rig::of(Node::start_with(plan, Some(disk.clone())).await.unwrap());
     disk.set_domains([(rig.domain.arena, rig.domain.tag)].into());
     assert!(disk.load(Some(Vec::new())).await);
@@ -145,4 +166,99 @@ async fn blocks_on_disk_are_pinned_purged_and_outlive_the_actors() {
         .unwrap();
     assert_eq!(disk.report().blocks, 0);
     assert!(rig.get(&blocks).await.iter().all(Option::is_none));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_that_was_read_ahead_is_a_hit_only_if_it_is_wanted_and_not_deleted() {
+    let storage = Arc::default();
+    let (rig, disk) = start(&storage, 1).await;
+    let chain = rig.chain(1, 2);
+    rig.put_chain(&chain).await;
+    rig.cache.persist(rig.deadline()).await.unwrap();
+    disk.read_ahead(chain.iter().map(|address| address.key).collect());
+    disk.forget(&chain[1].key);
+    let wanted = chain.iter().map(|address| (address, address.key)).collect();
+    let read = disk
+        .read(&rig.domain, wanted, rig.deadline())
+        .await
+        .unwrap();
+    assert_eq!(
+        Vec::from_iter(read.iter().map(|(address, _)| *address)),
+        [&chain[0]]
+    );
+    assert_eq!(disk.report().hits, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hung_disk_holds_up_neither_writes_reads_nor_deletions_and_brings_no_block_back() {
+    let disks: [Arc<Simulated>; 3] = Default::default();
+    let start = || {
+        start_on(plan(8 * MEMORY_BYTES, 1), |clock| {
+            Disk::on(simulated(&disks), clock)
+        })
+    };
+    let (rig, _) = start().await;
+    let (deleted, chain) = (rig.chain(1, 30), rig.chain(2, 600));
+    rig.put_chain(&deleted).await;
+    rig.cache.persist(rig.deadline()).await.unwrap();
+    rig.node.stop(rig.deadline()).await;
+
+    let (rig, disk) = start().await;
+    let (paused, on_hung) = (disks[1].pause(), disk.report().folders["1"].blocks);
+    let misses = rig.get(&deleted).await.into_iter().filter(Option::is_none);
+    assert!(on_hung > 0 && u64::try_from(misses.count()) == Ok(on_hung));
+    assert_eq!(disk.report().folders["1"].status, DiskStatus::Failed);
+    rig.put_chain(&chain).await;
+    assert_all_right(&rig, &chain).await;
+    // As a cluster deletes: it removes the blocks that it finds, and erases all.
+    let is_found = |address: &&BlockAddress| disk.holds(&rig.domain, &address.key, false);
+    let found: Vec<_> = deleted.iter().filter(is_found).copied().collect();
+    let removed = rig.cache.remove(&rig.domain, &found, rig.deadline());
+    removed.await.unwrap();
+    let keys: Vec<_> = deleted.iter().map(|address| address.key).collect();
+    disk.erase(keys.clone(), rig.deadline()).await.unwrap();
+    assert!(
+        keys.iter()
+            .all(|key| disk.store().get(1).describe(key).is_none())
+    );
+    rig.cache.persist(rig.deadline()).await.unwrap();
+    rig.node.stop(disk.deadline(Duration::ZERO)).await;
+
+    drop(paused);
+    let (rig, _) = start().await;
+    assert!(rig.get(&deleted).await.iter().all(Option::is_none));
+    assert_all_right(&rig, &chain).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn real_folders_share_a_chain_without_one_that_cannot_be_opened() {
+    let root = tempfile::tempdir().unwrap();
+    let paths = ["main", "a", "file/b"].map(|name| root.path().join(name));
+    std::fs::write(root.path().join("file"), "").unwrap();
+    let open = |clock| Disk::open_folders(&paths[0], &paths, Some(60 << 20), 0, clock).unwrap();
+    let (rig, disk) = start_on(plan(MEMORY_BYTES, 1), open).await;
+    let chain = rig.chain(1, 320);
+    rig.put_chain(&chain).await;
+    assert_all_right(&rig, &chain).await;
+    let report = disk.report();
+    assert_eq!(report.status, DiskStatus::Ready);
+    let folders = paths.map(|path| &report.folders[path.to_str().unwrap()]);
+    assert!(folders[0].blocks > 0 && folders[1].blocks > 0);
+    assert_eq!(folders[2].status, DiskStatus::Failed);
+    assert!(report.limit_bytes <= 41 << 20, "{report:?}");
+}
+
+#[test]
+fn two_paths_of_one_folder_are_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let path = |name: &str| root.path().join(name);
+    std::os::unix::fs::symlink(root.path(), path("link")).unwrap();
+    for name in ["main", "other"] {
+        let paths: [PathBuf; 2] = [path(name), path("link").join(name)];
+        let opened = Disk::open_folders(&path("main"), &paths, None, 0, Clock::machine());
+        assert!(
+            matches!(opened, Err(DiskError::SameFolder { .. })),
+            "{opened:?}"
+        );
+    }
 }

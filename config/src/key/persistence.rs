@@ -18,13 +18,19 @@ pub(super) const KEYS: &[Key] = &[
         persistence.path,
         "Folder of the disk tier, one for each node. Default: cache in node.data, or else cache_data in the working directory."
     ),
+    setting!(
+        "persistence.block_paths",
+        Kind::Folders,
+        persistence.block_paths,
+        "Folders for the blocks, one on each disk. Entries stay in persistence.path, which may be one of them. Default: persistence.path."
+    ),
     Key {
         path: "persistence.bytes_max",
         kind: Kind::Bytes {
             min: 1 << 20,
             max: BYTES_MAX,
         },
-        doc: "Budget on disk. Default: ten times cache.bytes_max, and at most 80 % of the available space.",
+        doc: "Budget on all disks together. Default: ten times cache.bytes_max, and at most 80 % of the available space.",
         meaning: Meaning::Setting {
             get: |settings| {
                 settings

@@ -13,6 +13,8 @@ pub struct PersistenceSettings {
     pub enabled: bool,
     /// The disk tier's configured folder, if any; see [`Settings::persistence_path`].
     pub path: Option<PathBuf>,
+    /// The folders for blocks; if there are none, blocks are in the disk tier's folder.
+    pub block_paths: Vec<PathBuf>,
     /// The disk tier's configured size limit, if any.
     pub bytes_max: Option<u64>,
     /// `cluster.forget_after`. It is here because programs build [`super::ClusterSettings`] field by field, so that cannot gain one.
@@ -26,6 +28,7 @@ impl Default for PersistenceSettings {
         Self {
             enabled: false,
             path: None,
+            block_paths: Vec::new(),
             bytes_max: None,
             forget_members_after: Duration::from_hours(24),
             embedding: EmbeddingSettings::default(),

@@ -1,6 +1,8 @@
-//! Parsers for URLs, networks, CORS origins and target names.
+//! Parsers for URLs, networks, CORS origins, target names and folders.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 
 use ipnet::IpNet;
 use url::Url;
@@ -10,6 +12,8 @@ use crate::source::shown;
 
 /// Most items in a list setting.
 const ITEMS_MAX: usize = 256;
+/// Most block folders. Each has its own threads.
+const FOLDERS_MAX: usize = 16;
 
 const URL_HINT: &str =
     "use a URL such as `https://models.example.com` or `http://10.0.0.7:8000/v2`";
@@ -59,6 +63,26 @@ pub(super) fn parse_names(text: &str) -> Result<Value, Refusal> {
                 let reason = format!("lists `{}`, which is not a name", shown(item));
                 Refusal { reason, ..refusal }
             })
+    })
+}
+
+/// Parses different folders, separated by commas.
+pub(super) fn parse_folders(text: &str) -> Result<Value, Refusal> {
+    let mut seen = BTreeSet::new();
+    let mut items = text.split(',').map(str::trim);
+    if let Some(item) = items.find(|item| !seen.insert(Path::new(*item))) {
+        let reason = format!("lists `{}` twice", shown(item));
+        return Err(wrong_type(reason, Some("list one folder on each disk")));
+    }
+    if seen.len() > FOLDERS_MAX {
+        return Err(out_of_range(
+            format!("lists more than {FOLDERS_MAX} folders"),
+            None,
+        ));
+    }
+    list(text, |item| match item {
+        "" => Err(wrong_type("lists an empty path", None)),
+        _ => Ok(item.to_owned()),
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -19,7 +20,6 @@ use crate::storage::Storage;
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// The number of index rows that are read at a time while loading.
 const LOAD_ROWS: usize = 4_096;
-const STATE_DRAFT: &str = "state.new";
 
 /// Why the disk tier's folder cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +32,14 @@ pub enum OpenError {
         file: String,
         /// The newer format version that was found in the file.
         found: u32,
+    },
+    /// Two block folders are the same.
+    #[error("{} and {} are the same folder", first.display(), second.display())]
+    SameFolder {
+        /// The first of the two paths.
+        first: PathBuf,
+        /// The second of the two paths.
+        second: PathBuf,
     },
     /// The folder or one of its files cannot be read.
     #[error(transparent)]
@@ -55,9 +63,20 @@ impl Store {
         storage: Arc<dyn Storage>,
         budget: impl FnOnce(u64) -> u64,
     ) -> Result<Self, OpenError> {
+        let (mut store, available_bytes) = Self::scan(storage, || ())?;
+        store.set_limits(budget(available_bytes), u32::MAX);
+        Ok(store)
+    }
+
+    /// Returns a store without a budget, and the available bytes. Calls `progress` for each file.
+    pub(crate) fn scan(
+        storage: Arc<dyn Storage>,
+        progress: impl Fn(),
+    ) -> Result<(Self, u64), OpenError> {
         let mut found = BTreeMap::<u32, Found>::new();
         let mut available_bytes = storage.free_bytes()?;
         for (name, length) in storage.list()? {
+            progress();
             let Some(file) = File::parse(&name) else {
                 continue;
             };
@@ -71,25 +90,33 @@ impl Store {
             match file {
                 File::Blocks(number) => found.entry(number).or_default().blocks_bytes = length,
                 File::Index(number) => found.entry(number).or_default().index_bytes = length,
-                File::State | File::Entries => {}
+                File::State | File::Entries | File::Id | File::Folders => {}
             }
         }
-        let bytes_max = budget(available_bytes);
         let report = Report {
             segments_found: wide(found.len()),
-            limit_bytes: bytes_max,
             ..Report::default()
         };
-        Ok(Self {
+        let store = Self {
             storage,
-            bytes_max,
+            calls: Mutex::default(),
+            bytes_max: 0,
             is_active: AtomicBool::new(false),
             state: Mutex::new(State {
                 report,
                 ..State::default()
             }),
-            writer: Mutex::new(Writer::new(found, bytes_max)),
-        })
+            writer: Mutex::new(Writer::new(found)),
+        };
+        Ok((store, available_bytes))
+    }
+
+    /// Sets the budget, and the largest paging cursor.
+    pub(crate) fn set_limits(&mut self, bytes_max: u64, cursor_max: u32) {
+        let state = self.state.get_mut();
+        (self.bytes_max, state.report.limit_bytes) = (bytes_max, bytes_max);
+        state.index.cursor_max = cursor_max;
+        self.writer.get_mut().set_budget(bytes_max);
     }
 
     /// The entry log in the same folder. Only one may be in use.
@@ -124,7 +151,7 @@ impl Store {
         let (mut rows, mut has_gaps) = (Vec::new(), false);
         for first in (0..length / ROW_BYTES).step_by(LOAD_ROWS) {
             rows.resize(LOAD_ROWS.min(length / ROW_BYTES - first), [0; ROW_BYTES]);
-            self.storage
+            self.io()
                 .read(&file.name(), next.offset(), rows.as_flattened_mut())?;
             let mut state = self.state.lock();
             for row in &rows {
@@ -134,7 +161,7 @@ impl Store {
         }
         // The last run may have ended between erasing a row and syncing it; a power cut would then restore the row.
         if has_gaps {
-            self.storage.sync(&file.name())?;
+            self.io().sync(&file.name())?;
         }
         Ok(())
     }
@@ -142,7 +169,7 @@ impl Store {
     /// The length of a file after its header, if that is valid.
     fn body_length(&self, file: File, length: u64) -> io::Result<usize> {
         let mut header = [0; HEADER_BYTES];
-        self.storage.read(&file.name(), 0, &mut header)?;
+        self.io().read(&file.name(), 0, &mut header)?;
         let is_valid = file.check(&header) == Header::Valid && length <= FILE_BYTES_MAX;
         let length = usize::try_from(length).ok().filter(|_| is_valid);
         let body = length.and_then(|length| length.checked_sub(HEADER_BYTES));
@@ -151,21 +178,35 @@ impl Store {
 
     /// Returns the bytes last passed to [`Store::save_state`], if they are intact or can be repaired. Does blocking I/O.
     pub fn saved_state(&self) -> Option<Vec<u8>> {
-        let file = self.state_file()?;
-        let sealed = file.get(HEADER_BYTES..).unwrap_or_default();
-        let state = unseal(sealed, 0).map(<[u8]>::to_vec);
-        if state.is_none() {
-            tracing::warn!("the state file of the disk tier is damaged");
-        }
-        state.or_else(|| repair(sealed, 0))
+        self.saved(File::State)
     }
 
-    fn state_file(&self) -> Option<Vec<u8>> {
-        let (name, mut files) = (File::State.name(), self.storage.list().ok()?.into_iter());
+    /// The body last passed to [`Store::save`], if it is intact or can be repaired.
+    pub(crate) fn saved(&self, file: File) -> Option<Vec<u8>> {
+        let contents = self.contents(file)?;
+        let sealed = contents.get(HEADER_BYTES..).unwrap_or_default();
+        let body = unseal(sealed, 0).map(<[u8]>::to_vec);
+        if body.is_none() {
+            tracing::warn!("the {} file of the disk tier is damaged", file.name());
+        }
+        body.or_else(|| repair(sealed, 0))
+    }
+
+    /// Replaces a small file atomically.
+    pub(crate) fn save(&self, file: File, body: &[u8]) -> io::Result<()> {
+        let (storage, draft) = (self.io(), format!("{}.new", file.name()));
+        storage.remove(&draft)?;
+        storage.write(&draft, 0, &[&file.header(VERSION), &seal(body.to_vec(), 0)])?;
+        storage.sync(&draft)?;
+        storage.rename(&draft, &file.name())
+    }
+
+    fn contents(&self, file: File) -> Option<Vec<u8>> {
+        let (name, mut files) = (file.name(), self.io().list().ok()?.into_iter());
         let (_, length) =
             files.find(|(file, length)| *file == name && *length <= FILE_BYTES_MAX)?;
         let mut bytes = vec![0; usize::try_from(length).ok()?];
-        self.storage.read(&name, 0, &mut bytes).ok()?;
+        self.io().read(&name, 0, &mut bytes).ok()?;
         Some(bytes)
     }
 
@@ -175,19 +216,13 @@ impl Store {
     /// # Errors
     /// If the old file is still in place.
     pub fn save_state(&self, state: &[u8]) -> io::Result<()> {
-        let (_writer, storage) = (self.writer.lock(), &self.storage);
+        let (_writer, storage) = (self.writer.lock(), self.io());
         let (header, body) = (File::State.header(VERSION), seal(state.to_vec(), 0));
         // A start on a full disk must not lose the secrets by saving them again.
-        if self.state_file() == Some([header.as_slice(), &body].concat()) {
+        if self.contents(File::State) == Some([header.as_slice(), &body].concat()) {
             return Ok(());
         }
-        let save = || {
-            storage.remove(STATE_DRAFT)?;
-            storage.write(STATE_DRAFT, 0, &[&header, &body])?;
-            storage.sync(STATE_DRAFT)?;
-            storage.rename(STATE_DRAFT, &File::State.name())
-        };
-        save().or_else(|error| {
+        self.save(File::State, state).or_else(|error| {
             let files = storage.list()?;
             if files.iter().any(|(name, _)| *name == File::Entries.name()) {
                 self.record_error("failed to save the state file", &error);

@@ -2,46 +2,48 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use ultrakv_cache::BlockKey;
 
 use super::Store;
-use crate::format::{File, Position, ROW_BYTES, Record, index};
+use crate::format::{File, Position, ROW_BYTES, Record};
 use crate::index::Summary;
 
 impl Store {
     /// A block with its verified payload. A damaged one is counted and removed. Does blocking I/O.
     pub fn read(&self, key: &BlockKey, now_unix_ms: u64) -> Option<(Record, Vec<u8>)> {
+        let (record, payload) = self.fetch(key, now_unix_ms)?;
+        self.count_hit(&record);
+        Some((record, payload.into()))
+    }
+
+    /// As [`Store::read`], but without a copy of the payload, and not counted as a hit. Does blocking I/O.
+    pub fn fetch(&self, key: &BlockKey, now_unix_ms: u64) -> Option<(Record, Bytes)> {
         // A second attempt finds a block that was moved out of a reclaimed segment meanwhile.
-        let block = (0..2).find_map(|_| {
+        (0..2).find_map(|_| {
             let state = self.state.lock();
             state.find(key, now_unix_ms)?;
             let (queued, indexed) = (state.queued.get(key).map(Arc::clone), state.index.find(key));
             drop(state);
             match queued {
                 // A copy, so that a slow reader does not keep the memory that is being freed.
-                Some(block) => Some((block.record, block.payload.concat())),
+                Some(block) => Some((block.record, block.payload.concat().into())),
                 None => indexed.and_then(|(position, summary)| self.read_at(position, &summary)),
             }
-        })?;
-        let report = &mut self.state.lock().report;
-        report.hits += 1;
-        report.read_bytes += block.0.header.payload_bytes;
-        Some(block)
+        })
     }
 
-    pub(super) fn read_at(
-        &self,
-        position: Position,
-        summary: &Summary,
-    ) -> Option<(Record, Vec<u8>)> {
+    /// Counts a fetched block that was used.
+    pub fn count_hit(&self, record: &Record) {
+        let report = &mut self.state.lock().report;
+        report.hits += 1;
+        report.read_bytes += record.header.payload_bytes;
+    }
+
+    pub(super) fn read_at(&self, position: Position, summary: &Summary) -> Option<(Record, Bytes)> {
         let block = self.read_row(position).and_then(|record| {
-            let (name, mut payload) = (
-                File::Blocks(position.segment).name(),
-                vec![0; index(summary.length)],
-            );
-            self.storage
-                .read(&name, summary.offset.into(), &mut payload)
-                .ok()?;
+            let (name, offset) = (File::Blocks(position.segment).name(), summary.offset.into());
+            let payload = self.io().read_payload(&name, offset, summary.length).ok()?;
             let is_intact = record.header.verify(&summary.key, &payload);
             is_intact.then_some((record, payload))
         });
@@ -71,11 +73,12 @@ impl Store {
 
     fn read_row(&self, position: Position) -> Option<Record> {
         let (name, mut row) = (File::Index(position.segment).name(), [0; ROW_BYTES]);
-        self.storage.read(&name, position.offset(), &mut row).ok()?;
+        self.io().read(&name, position.offset(), &mut row).ok()?;
         Some(Record::decode(&row, position)?.0)
     }
 
-    /// Has the operating system read these blocks into its cache, in order and up to `bytes_max`. Does brief blocking I/O.
+    /// Has the operating system read these blocks into its cache, in order and up to `bytes_max`. That does not help blocks that are
+    /// read with direct I/O. Does brief blocking I/O.
     pub fn read_ahead(&self, keys: &[BlockKey], mut bytes_max: u64) {
         for key in keys {
             let found = self.state.lock().index.find(key);
@@ -89,7 +92,7 @@ impl Store {
             let name = File::Blocks(position.segment).name();
             // The read that follows reports any error.
             let _ = self
-                .storage
+                .io()
                 .read_ahead(&name, summary.offset.into(), summary.length);
         }
     }
@@ -97,6 +100,9 @@ impl Store {
     /// The records of at most `rows_max` rows, and the next cursor; see [`Store::announce`]. Does blocking I/O.
     pub fn list(&self, cursor: u32, rows_max: u32) -> (Vec<Record>, Option<u32>) {
         let state = self.state.lock();
+        if state.is_hidden {
+            return (Vec::new(), None);
+        }
         let (rows, next) = state.index.page(cursor, rows_max);
         let queued = state.queued.values().filter(|_| next.is_none());
         let mut records: Vec<Record> = queued.map(|block| block.record).collect();

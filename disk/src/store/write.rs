@@ -12,6 +12,7 @@ use ultrakv_wire::DomainTag;
 
 use super::open::Found;
 use super::{Block, State, Status, Store};
+use crate::direct;
 use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION, wide};
 use crate::index::Summary;
 
@@ -41,20 +42,23 @@ pub(super) struct Writer {
     open: Option<(Position, u64)>,
     unsynced: BTreeSet<u32>,
     /// Segments that are out of use, but whose files could not be removed.
-    unremoved: BTreeSet<u32>,
+    pub(super) unremoved: BTreeSet<u32>,
     allowance_bytes: u64,
     errors: u32,
     probe_at_unix_ms: u64,
 }
 
 impl Writer {
-    pub(super) fn new(unloaded: BTreeMap<u32, Found>, bytes_max: u64) -> Self {
+    pub(super) fn new(unloaded: BTreeMap<u32, Found>) -> Self {
         Self {
             last_number: unloaded.last_key_value().map_or(0, |(number, _)| *number),
             unloaded,
-            segment_bytes: (bytes_max / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
             ..Self::default()
         }
+    }
+
+    pub(super) fn set_budget(&mut self, bytes_max: u64) {
+        self.segment_bytes = (bytes_max / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
     }
 
     fn is_open(&self, segment: u32) -> bool {
@@ -120,10 +124,14 @@ impl Store {
                 .filter(|_| start == 0)
                 .unwrap_or_default()
         };
-        let (blocks_header, mut rows) = (header(blocks_file), header(index_file));
+        let (mut prefix, mut rows) = (header(blocks_file), header(index_file));
+        if let Some(block) = blocks.first() {
+            let offset = start + wide(prefix.len());
+            prefix.extend(direct::padding(offset, block.record.header.payload_bytes));
+        }
         let rows_start = first.offset() - wide(rows.len());
-        let (mut next, mut end) = (first, start + wide(blocks_header.len()));
-        let (mut pieces, mut appended) = (vec![&*blocks_header], Vec::with_capacity(blocks.len()));
+        let (mut next, mut end) = (first, start + wide(prefix.len()));
+        let (mut pieces, mut appended) = (vec![&*prefix], Vec::with_capacity(blocks.len()));
         for block in blocks {
             // A segment is closed long before its offsets overflow.
             let offset = u32::try_from(end).unwrap_or(u32::MAX);
@@ -133,9 +141,9 @@ impl Store {
             end += block.record.header.payload_bytes;
             next.row += 1;
         }
-        let written = self.storage.write(&blocks_file.name(), start, &pieces);
+        let written = self.io().write(&blocks_file.name(), start, &pieces);
         let written =
-            written.and_then(|()| self.storage.write(&index_file.name(), rows_start, &[&rows]));
+            written.and_then(|()| self.io().write(&index_file.name(), rows_start, &[&rows]));
         if let Err(error) = written {
             // Some of the rows may be on disk, and the segment may be impossible to remove.
             let rows = appended
@@ -183,7 +191,8 @@ impl Store {
     /// Copies blocks to the open segment until the allowance or the spare bytes run out.
     fn keep(&self, writer: &mut Writer, blocks: &[(Position, Summary)], mut spare_bytes: u64) {
         for (position, summary) in blocks {
-            let bytes = u64::from(summary.length) + wide(ROW_BYTES + 2 * HEADER_BYTES);
+            let padding = direct::padding(1, summary.length.into()).len();
+            let bytes = u64::from(summary.length) + wide(padding + ROW_BYTES + 2 * HEADER_BYTES);
             if bytes > writer.allowance_bytes.min(spare_bytes) {
                 return;
             }
@@ -192,7 +201,7 @@ impl Store {
             };
             writer.allowance_bytes -= bytes;
             spare_bytes -= bytes;
-            let payload = vec![payload.into()];
+            let payload = vec![payload];
             let is_written = self.append(
                 writer,
                 &[Arc::new(Block { record, payload })],
@@ -222,7 +231,7 @@ impl Store {
         let files = [File::Index(segment), File::Blocks(segment)];
         match files
             .iter()
-            .try_for_each(|file| self.storage.remove(&file.name()))
+            .try_for_each(|file| self.io().remove(&file.name()))
         {
             Ok(()) => {
                 writer.unremoved.remove(&segment);
@@ -266,7 +275,7 @@ impl Store {
         let files = [File::Blocks(segment), File::Index(segment)];
         files
             .iter()
-            .try_for_each(|file| self.storage.sync(&file.name()))
+            .try_for_each(|file| self.io().sync(&file.name()))
     }
 
     fn record_sync(&self, writer: &mut Writer, segment: u32, outcome: io::Result<()>) {
@@ -292,15 +301,13 @@ impl Store {
         let is_unusable =
             writer.errors >= ERRORS_MAX || state.report.limit_bytes < 4 * writer.segment_bytes;
         if is_unusable && state.report.status == Status::Ready {
-            tracing::error!(%error, "the disk cannot be written; new blocks are cached in memory only");
+            tracing::error!(%error, "the disk cannot be written; it takes no new blocks");
             state.report.status = Status::Failed;
-            let keys: Vec<BlockKey> = state.queued.keys().copied().collect();
-            state.report.dropped += wide(keys.len());
-            keys.iter().for_each(|key| state.dequeue(key));
+            state.drop_queue();
         }
     }
 
-    pub(super) fn record_error(&self, message: &str, error: &io::Error) {
+    pub(crate) fn record_error(&self, message: &str, error: &io::Error) {
         tracing::warn!(%error, "{message}");
         let report = &mut self.state.lock().report;
         report.write_errors += 1;
@@ -318,12 +325,11 @@ impl Store {
                 continue;
             }
             let name = File::Index(segment).name();
-            let erase =
-                |row: &Position| self.storage.write(&name, row.offset(), &[&[0; ROW_BYTES]]);
+            let erase = |row: &Position| self.io().write(&name, row.offset(), &[&[0; ROW_BYTES]]);
             match rows
                 .iter()
                 .try_for_each(erase)
-                .and_then(|()| self.storage.sync(&name))
+                .and_then(|()| self.io().sync(&name))
             {
                 Ok(()) => {
                     let erasures = &mut self.state.lock().erasures;
@@ -407,13 +413,13 @@ impl Store {
     }
 
     fn probe(&self, writer: &mut Writer) {
-        let written = self.storage.write(PROBE, 0, &[&vec![0; PROBE_BYTES]]);
-        let synced = written.and_then(|()| self.storage.sync(PROBE));
+        let written = self.io().write(PROBE, 0, &[&vec![0; PROBE_BYTES]]);
+        let synced = written.and_then(|()| self.io().sync(PROBE));
         let has_space = self
-            .storage
+            .io()
             .free_bytes()
             .is_ok_and(|free| free >= 8 * writer.segment_bytes);
-        if self.storage.remove(PROBE).is_ok() && synced.is_ok() && has_space {
+        if self.io().remove(PROBE).is_ok() && synced.is_ok() && has_space {
             tracing::info!("the disk can be written again");
             writer.errors = 0;
             let report = &mut self.state.lock().report;
@@ -422,7 +428,7 @@ impl Store {
         }
     }
 
-    fn segments(&self) -> Vec<u32> {
+    pub(super) fn segments(&self) -> Vec<u32> {
         self.state.lock().index.segments.keys().copied().collect()
     }
 }
@@ -446,7 +452,7 @@ impl State {
     }
 
     /// Removes a segment's dead blocks from the index, and returns how many there were.
-    fn sweep(&mut self, number: u32, is_dead: impl Fn(&Summary) -> bool) -> u64 {
+    pub(super) fn sweep(&mut self, number: u32, is_dead: impl Fn(&Summary) -> bool) -> u64 {
         let (dead, live): (Vec<_>, Vec<_>) = self
             .index
             .blocks_of(number)

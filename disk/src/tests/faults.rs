@@ -51,7 +51,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// The blocks that the directory would list.
 #[derive(Debug, Default)]
-struct Listed(Mutex<BTreeSet<BlockKey>>);
+pub(super) struct Listed(pub(super) Mutex<BTreeSet<BlockKey>>);
 
 impl Observer for Listed {
     fn added(&self, key: &BlockKey, _: u16, _: Codec) {

@@ -7,7 +7,7 @@ import pathlib
 import random
 import struct
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from harness import common
 
@@ -73,15 +73,35 @@ class FaultyDisk:
 
 
 @contextlib.contextmanager
-def mounted() -> Iterator[FaultyDisk]:
+def mounted(device_bytes: int = DEVICE_BYTES) -> Iterator[FaultyDisk]:
     with tempfile.TemporaryDirectory(prefix="ultrakv-show-") as folder:
         disk = FaultyDisk(pathlib.Path(folder))
         disk.root.mkdir()
         disk.image.touch()
-        os.truncate(disk.image, DEVICE_BYTES)
+        os.truncate(disk.image, device_bytes)
         common.output("mkfs.ext4", "-q", disk.image)
         disk.mount()
         try:
             yield disk
         finally:
             common.output("umount", disk.root)
+
+
+@contextlib.contextmanager
+def throttle(disks: Iterable[FaultyDisk], bytes_per_second: int) -> Iterator[Callable[[int], object]]:
+    """Yields a function that limits a process's reads and writes on each disk. The process must end within the `with` block."""
+    root = pathlib.Path("/sys/fs/cgroup")
+    is_version_1 = (root / "blkio").is_dir()
+    group = pathlib.Path(tempfile.mkdtemp(prefix="ultrakv-show-", dir=root / "blkio" if is_version_1 else root))
+    try:
+        for disk in disks:
+            number = disk.root.stat().st_dev
+            device = f"{os.major(number)}:{os.minor(number)}"
+            if is_version_1:
+                for direction in ("read", "write"):
+                    (group / f"blkio.throttle.{direction}_bps_device").write_text(f"{device} {bytes_per_second}")
+            else:
+                (group / "io.max").write_text(f"{device} rbps={bytes_per_second} wbps={bytes_per_second}")
+        yield lambda pid: (group / "cgroup.procs").write_text(str(pid))
+    finally:
+        group.rmdir()

@@ -1,7 +1,7 @@
 //! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips, disk and upstream servers.
 
 use bytesize::ByteSize;
-use ultrakv_actors::GpuReport;
+use ultrakv_actors::{DiskStatus, GpuReport};
 use ultrakv_config::Warning;
 use ultrakv_gateway_core::outbound::Circuit;
 use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
@@ -232,12 +232,35 @@ fn gpu(found: &mut Vec<Finding>, gpus: &GpuReport) {
     }
 }
 
+/// The path and the error of each block folder that is out of use.
+fn failed_folders(stats: &StatsSnapshot) -> Vec<String> {
+    let mut failed = Vec::new();
+    for (path, report) in stats.disk.iter().flat_map(|disk| &disk.folders) {
+        if report.status == DiskStatus::Failed {
+            let error = report.last_error.as_deref().unwrap_or("not emptied yet");
+            failed.push(format!("{path}: {error}"));
+        }
+    }
+    failed
+}
+
 fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     let advice = "check the free space, the permissions and the device of persistence.path";
     let check = stats
         .checks
         .iter()
         .find(|check| check.name == "persistence");
+    let failed = failed_folders(stats);
+    if !failed.is_empty() {
+        let detail = format!("block folders are out of use: {}", failed.join("; "));
+        let advice = "check their free space, permissions and devices; restart the node after replacing or mounting a disk";
+        found.push(Finding::problem(
+            "disk",
+            "disk_folder_failed",
+            detail,
+            advice,
+        ));
+    }
     if let Some(check) = check.filter(|_| stats.persistence == "unhealthy") {
         found.push(Finding::problem(
             "disk",
@@ -246,6 +269,7 @@ fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
             advice,
         ));
     } else if let Some(disk) = &stats.disk
+        && failed.is_empty()
         && disk.write_errors + disk.damaged > 0
     {
         let detail = format!(

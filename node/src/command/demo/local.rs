@@ -18,8 +18,9 @@ use crate::{output, settings};
 const PORT_STEP: u16 = 10;
 
 /// Settings that name a file or an address of one node.
-const SINGLE_NODE_KEYS: [&str; 10] = [
+const SINGLE_NODE_KEYS: [&str; 11] = [
     "persistence.path",
+    "persistence.block_paths",
     "audit.file",
     "binary.socket",
     "binary.advertise",

@@ -1,0 +1,162 @@
+//! The health of one of several folders: noticing a disk that hangs, hiding its blocks, and taking it back into use.
+//!
+//! The observer is not notified of hiding. A block that may return must stay in a cluster's directory, which routes its deletion.
+
+use std::collections::BTreeSet;
+use std::ops::Deref;
+
+use super::{State, Status, Store};
+use crate::format::File;
+use crate::storage::Storage;
+
+/// A disk is stalled when one call has been running for this long.
+const STALL_MS: u64 = 5_000;
+/// A folder that has been hidden for this long is given up, so that the directory stops listing its blocks.
+const HIDDEN_MS_MAX: u64 = 60_000;
+
+/// Whether a folder's files could bring a deleted block back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Trust {
+    /// They could not.
+    #[default]
+    Current,
+    /// They could, until the pending erasures are done. The index is right.
+    Behind,
+    /// They could, and so could the index. The folder must be emptied.
+    Stale,
+}
+
+/// The running calls of the storage, numbered in the order of their start.
+#[derive(Debug, Default)]
+pub(super) struct Calls {
+    started: u64,
+    running: BTreeSet<u64>,
+    /// The oldest call at the last check, and when a check first saw it.
+    oldest: Option<(u64, u64)>,
+}
+
+impl Calls {
+    fn is_stalled(&mut self, now_ms: u64) -> bool {
+        let first = self.running.first().copied();
+        let seen = self.oldest.filter(|(call, _)| Some(*call) == first);
+        self.oldest = seen.or(first.map(|call| (call, now_ms)));
+        seen.is_some_and(|(_, since_ms)| now_ms.saturating_sub(since_ms) >= STALL_MS)
+    }
+}
+
+/// Access to the storage, which counts as a running call until it is dropped.
+pub(crate) struct Call<'a>(&'a Store, u64);
+
+impl Deref for Call<'_> {
+    type Target = dyn Storage;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0.storage
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.0.calls.lock().running.remove(&self.1);
+    }
+}
+
+impl Store {
+    pub(crate) fn io(&self) -> Call<'_> {
+        let calls = &mut *self.calls.lock();
+        calls.started += 1;
+        calls.running.insert(calls.started);
+        Call(self, calls.started)
+    }
+
+    /// Hides the blocks of a disk that has failed or stalled, and returns whether it is stalled. That lasts until [`Store::restore`].
+    pub(crate) fn watch(&self, folder: &str, now_ms: u64) -> bool {
+        let is_stuck = self.calls.lock().is_stalled(now_ms);
+        let mut state = self.state.lock();
+        if is_stuck && !state.is_stalled {
+            tracing::error!(
+                folder,
+                "the disk does not respond; its blocks are misses until it does"
+            );
+            state.is_stalled = true;
+            state.report.last_error = Some("the disk does not respond".to_owned());
+        }
+        state.update_visibility();
+        state.hidden_since_ms = state
+            .is_hidden
+            .then(|| state.hidden_since_ms.unwrap_or(now_ms));
+        state.is_stalled
+    }
+
+    pub(crate) fn is_lost(&self, now_ms: u64) -> bool {
+        let since_ms = self.state.lock().hidden_since_ms;
+        since_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= HIDDEN_MS_MAX)
+    }
+
+    /// Takes the blocks of a stale folder out of the index, without waiting for its disk.
+    pub(crate) fn drop_stale_blocks(&self) {
+        for segment in self.segments() {
+            let mut state = self.state.lock();
+            if state.trust != Trust::Stale || state.index.blocks == 0 {
+                return;
+            }
+            state.sweep(segment, |_| true);
+        }
+    }
+
+    pub(crate) fn trust(&self) -> Trust {
+        self.state.lock().trust
+    }
+
+    pub(crate) fn distrust(&self, trust: Trust) {
+        let mut state = self.state.lock();
+        state.trust = state.trust.max(trust);
+        state.update_visibility();
+    }
+
+    /// Whether a segment that is out of use could not be removed. Waits for the writer.
+    pub(crate) fn has_unremoved_segments(&self) -> bool {
+        !self.writer.lock().unremoved.is_empty()
+    }
+
+    /// Empties a stale folder and gives it this id. Does blocking I/O.
+    pub(crate) fn renew(&self, id: &[u8], now_unix_ms: u64) {
+        if self.trust() != Trust::Stale {
+            return;
+        }
+        self.load(now_unix_ms);
+        if !self.clear() {
+            return;
+        }
+        let (saved, mut state) = (self.save(File::Id, id), self.state.lock());
+        match saved {
+            Ok(()) => state.trust = Trust::Current,
+            Err(error) => state.report.last_error = Some(error.to_string()),
+        }
+        state.update_visibility();
+    }
+
+    /// Takes a disk that responds again back into use, and trusts a folder that has caught up. Waits for the writer.
+    pub(crate) fn restore(&self, now_ms: u64) {
+        // A write that is under way may be of a deleted block, whose erasure is not pending yet.
+        let _writer = self.writer.lock();
+        let is_stuck = self.calls.lock().is_stalled(now_ms);
+        let mut state = self.state.lock();
+        state.is_stalled &= is_stuck;
+        if state.trust == Trust::Behind && state.erasures.is_empty() {
+            state.trust = Trust::Current;
+        }
+        state.update_visibility();
+    }
+}
+
+impl State {
+    fn update_visibility(&mut self) {
+        let is_failed = self.report.status == Status::Failed;
+        self.is_hidden = is_failed || self.is_stalled || self.trust == Trust::Stale;
+        match self.is_hidden {
+            true => self.drop_queue(),
+            false => self.hidden_since_ms = None,
+        }
+    }
+}
