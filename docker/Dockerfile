@@ -12,6 +12,9 @@ ARG RUST_IMAGE=rust:1.95-bookworm
 # The common base: an unprivileged user without a shell, its data directory, and mount points for a certificate volume
 # and a socket volume that this user can write to.
 FROM ${BASE_IMAGE} AS runtime
+# Further Debian packages. RDMA needs "libibverbs1 ibverbs-providers".
+ARG PACKAGES=""
+RUN [ -z "$PACKAGES" ] || { apt-get update && apt-get install -y --no-install-recommends $PACKAGES && rm -rf /var/lib/apt/lists; }
 # The user id is fixed, so that files on the host (tokens, certificates) can be assigned to it.
 RUN groupadd --system --gid 10001 ultrakv \
  && useradd --system --uid 10001 --gid 10001 --home-dir /var/lib/ultrakv --shell /usr/sbin/nologin ultrakv \

@@ -7,6 +7,7 @@ pub(crate) mod operate;
 pub(crate) mod pins;
 pub(crate) mod purge;
 pub(crate) mod quota;
+mod rdma;
 pub(crate) mod report;
 pub(crate) mod slots;
 pub(crate) mod stats;

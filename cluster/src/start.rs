@@ -499,6 +499,9 @@ fn start_network(
         let _runtime_guard = listener_runtime.enter();
         BulkTransport::start(blocks, responder, Arc::new(bulk.clone()))?
     };
+    if let Some(options) = &member.rdma {
+        blocks.enable_rdma(options);
+    }
     let advertised = |given: &Option<String>, bound: std::net::SocketAddr| {
         given.clone().unwrap_or_else(|| bound.to_string())
     };

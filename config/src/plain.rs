@@ -62,17 +62,23 @@ impl Plain for u32 {
     }
 }
 
-impl Plain for u16 {
-    fn to_value(&self) -> Value {
-        Value::Count(u64::from(*self))
-    }
-    fn from_value(value: &Value) -> Option<Self> {
-        match value {
-            Value::Count(count) => Self::try_from(*count).ok(),
-            _ => None,
+macro_rules! small_count {
+    ($($kept:ty),*) => {$(
+        impl Plain for $kept {
+            fn to_value(&self) -> Value {
+                Value::Count(u64::from(*self))
+            }
+            fn from_value(value: &Value) -> Option<Self> {
+                match value {
+                    Value::Count(count) => Self::try_from(*count).ok(),
+                    _ => None,
+                }
+            }
         }
-    }
+    )*};
 }
+
+small_count!(u8, u16);
 
 impl Plain for ByteCount {
     fn to_value(&self) -> Value {

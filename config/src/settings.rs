@@ -16,6 +16,7 @@ mod cluster;
 mod database;
 mod embedding;
 mod encoding;
+mod hardware;
 mod listeners;
 mod options;
 mod outbound;
@@ -29,6 +30,7 @@ pub use embedding::EmbeddingSettings;
 pub use encoding::{
     BlockEncoding, CodecLevel, ERROR_PPM_DEFAULT, EncodingSettings, ServiceStorage,
 };
+pub use hardware::HardwareSettings;
 pub use listeners::{
     AuditSettings, AuthSettings, BinarySettings, ListenerSettings, RespSettings, TlsSettings,
 };

@@ -46,6 +46,13 @@ gpu:
   count: 0
   runtimeClassName: ""
 
+# Read blocks between nodes by RDMA, which is not encrypted; see docs/rdma.md.
+rdma:
+  # What each node requests from an RDMA device plugin, such as {rdma/hca_shared_devices_a: 1}. Any turns RDMA on.
+  resources: {}
+  # For RoCE, the Multus networks that give each node an address on those devices.
+  networks: ""
+
 # Needs the Prometheus Operator.
 serviceMonitor:
   enabled: false

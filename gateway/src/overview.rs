@@ -205,7 +205,8 @@ pub struct TaskCounts {
 pub struct Finding {
     /// The finding's stable code.
     pub code: String,
-    /// The check that made the finding: `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `disk` or `upstreams`.
+    /// The check that made the finding: `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `rdma`, `disk` or
+    /// `upstreams`.
     pub check: String,
     /// False for an informational finding, which needs no action.
     pub is_problem: bool,

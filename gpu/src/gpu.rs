@@ -1,5 +1,6 @@
 //! The handle to an open GPU.
 
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use crate::NearCores;
 use crate::driver::{Context, Failure, narrow};
 use crate::host::{Span, Target};
 use crate::pool::Taken;
@@ -55,6 +57,7 @@ impl Gpu {
     /// [`Unavailable`] says what failed.
     pub async fn open(info: GpuInfo, budget: u64, pin_memory: bool) -> Result<Self, Unavailable> {
         let thread = std::thread::Builder::new().name(format!("gpu-{}", info.ordinal));
+        let cores = NearCores::of(Path::new("/"), &[info.uuid.to_string()], &[]);
         let (commands, received) = mpsc::channel();
         let (started, outcome) = oneshot::channel();
         let shared = Arc::new(Shared::new(info, budget));
@@ -66,7 +69,11 @@ impl Gpu {
             stall_limit: Mutex::new(STALL_LIMIT),
         }));
         thread
-            .spawn(move || worker::run(&shared, pin_memory, &received, started))
+            .spawn(move || {
+                // First, so that its staging memory is near the GPU too.
+                cores.as_ref().map(NearCores::bind_thread);
+                worker::run(&shared, pin_memory, &received, started);
+            })
             .map_err(|error| Unavailable::InitFailed(error.to_string()))?;
         let Ok(Ok(outcome)) = tokio::time::timeout(START_LIMIT, outcome).await else {
             return Err(Unavailable::InitFailed("the driver did not respond".into()));

@@ -1,10 +1,12 @@
-//! Host memory that copies read and write. Arenas are pinned chunk by chunk at first use, so that a GPU reaches them directly.
+//! Host memory that copies read and write. Arenas are pinned chunk by chunk at first use, so that a GPU or a network card
+//! reaches them directly.
 //!
 //! A pinned chunk keeps its physical pages. Once its arena has returned some of those to the kernel, a GPU would go on using the
 //! old ones, so the chunk is *stale*: its copies are staged until those in flight have ended and it is unpinned.
 
 #![expect(unsafe_code, reason = "a GPU copies between addresses")]
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::mem::ManuallyDrop;
@@ -142,8 +144,42 @@ impl fmt::Debug for HostArena {
     }
 }
 
+/// A chunk of a [`HostArena`], for a device other than a GPU. Its registrations last while this value or the arena holds it.
+pub struct HostChunk(Arc<Pin>);
+
+impl HostChunk {
+    /// Returns the chunk that contains an address; `None` if it is in no arena, is stale, or may not be pinned.
+    #[must_use]
+    pub fn around(address: usize) -> Option<Self> {
+        Pin::around(address).map(Self)
+    }
+
+    /// The chunk's addresses.
+    #[must_use]
+    pub fn addresses(&self) -> Range<usize> {
+        self.0.addresses.clone()
+    }
+
+    /// Returns the chunk's first registration of type `T` that `is_wanted` accepts.
+    pub fn registration<T: Any + Send + Sync>(
+        &self,
+        is_wanted: impl Fn(&T) -> bool,
+    ) -> Option<Arc<T>> {
+        let registrations = self.0.registrations.lock();
+        let typed = registrations.iter().map(|it| Arc::clone(it).downcast());
+        typed.flatten().find(|it: &Arc<T>| is_wanted(it))
+    }
+
+    /// Keeps a device's registration until the chunk is unpinned.
+    pub fn keep(&self, registration: Arc<dyn Any + Send + Sync>) {
+        self.0.registrations.lock().push(registration);
+    }
+}
+
 /// A chunk that stays pinned while its arena or a copy holds it.
 pub(crate) struct Pin {
+    /// Declared first, so that they end before the mapping does.
+    registrations: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
     arena: Arc<Arena>,
     number: usize,
     addresses: Range<usize>,
@@ -163,6 +199,7 @@ impl Pin {
         }
         let offsets = number * PIN_BYTES..(end - start).min((number + 1) * PIN_BYTES);
         let pin = (arena.may_pin)(offsets.clone()).then(|| Self {
+            registrations: Mutex::default(),
             arena: Arc::clone(&arena),
             number,
             addresses: start + offsets.start..start + offsets.end,

@@ -14,6 +14,7 @@ mod heap;
 mod hub;
 mod memory;
 mod model_server;
+mod numa;
 mod output;
 mod progress;
 mod settings;

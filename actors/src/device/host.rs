@@ -208,6 +208,15 @@ impl Memory for HostMemory {
         )?))
     }
 
+    fn touch(&self, offset: u64, len: u64) {
+        if let Ok(range) = self.mapping.range(offset, len)
+            && !range.is_empty()
+            && self.mapping.populate(range.clone())
+        {
+            self.mark_written(range);
+        }
+    }
+
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {
         let range = self.mapping.range(offset, len)?;
         let first = range.start.next_multiple_of(self.page_bytes).min(range.end);

@@ -87,6 +87,12 @@ impl Mapping {
         advised.is_ok() && !self.is_file
     }
 
+    /// Makes a [checked](Self::range) range resident, and returns whether the kernel did so. That needs Linux 5.14.
+    pub(super) fn populate(&self, range: Range<usize>) -> bool {
+        let (offset, advice) = (self.start + range.start, Advice::PopulateWrite);
+        self.map.advise_range(advice, offset, range.len()).is_ok()
+    }
+
     /// Returns whole system pages of a [checked](Self::range) range to the kernel. The caller holds the only claim on them.
     pub(super) fn release(&self, range: Range<usize>) -> io::Result<()> {
         let advice = match self.is_file {

@@ -3,6 +3,7 @@
 //! A [`Device`] opens one sparse [`Memory`] per arena, and only stores and returns bytes. The cache core decides what each page
 //! holds, and `Region`'s claims decide who may access it.
 
+mod buffers;
 mod fake;
 mod host;
 mod mapping;
@@ -16,9 +17,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use buffers::{Buffer, BufferPool};
 pub use fake::FakeDevice;
 pub use host::HostDevice;
 pub(crate) use region::{Claim, Pages, Region};
+pub use ultrakv_gpu::HostChunk;
 
 /// A memory operation on a device failed.
 ///
@@ -129,6 +132,10 @@ pub trait Memory: Send + Sync + fmt::Debug {
             source: std::io::ErrorKind::Unsupported.into(),
         })
     }
+
+    /// Makes these bytes resident without changing them, if the device can, so that a later write does not wait for that. Unlike the
+    /// other methods, it may overlap with readers and writers.
+    fn touch(&self, _offset: u64, _len: u64) {}
 
     /// Releases the memory of these bytes; they read as zero from now on.
     ///

@@ -13,8 +13,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
+use super::mapping::HUGE_PAGE_BYTES;
 use super::{Memory, TierError};
 
 /// The reader count that marks a writer's exclusive claim.
@@ -29,6 +30,8 @@ pub(crate) struct Region {
     memory: Arc<dyn Memory>,
     page_bytes: u32,
     claims: Mutex<Claims>,
+    /// The number of discards so far. One ends the touching that began before it, which would make its pages resident again.
+    discards: RwLock<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -52,6 +55,7 @@ impl Region {
             memory,
             page_bytes,
             claims: Mutex::default(),
+            discards: RwLock::default(),
         }
     }
 
@@ -63,6 +67,21 @@ impl Region {
     /// Returns the resident size of the memory.
     pub(crate) fn resident_bytes(&self) -> Result<u64, TierError> {
         self.memory.resident_bytes()
+    }
+
+    /// Returns a job that makes these pages resident. It goes backwards, so that it meets a writer that follows only once.
+    pub(crate) fn touch(self: &Arc<Self>, pages: &Range<u32>) -> impl FnOnce() + use<> {
+        let (region, discards) = (Arc::clone(self), *self.discards.read());
+        let (start, len) = self.byte_range(pages);
+        let step = u64::try_from(HUGE_PAGE_BYTES).unwrap_or(u64::MAX);
+        move || {
+            for offset in (0..len.div_ceil(step)).rev().map(|index| index * step) {
+                let now = region.discards.read();
+                if *now == discards {
+                    region.memory.touch(start + offset, step.min(len - offset));
+                }
+            }
+        }
     }
 
     /// Releases pages that the cache has freed.
@@ -99,6 +118,7 @@ impl Region {
 
     fn discard_unchecked(&self, pages: Range<u32>) -> Result<(), TierError> {
         let (offset, len) = self.byte_range(&pages);
+        *self.discards.write() += 1;
         self.memory.discard(offset, len)
     }
 
@@ -315,6 +335,19 @@ mod tests {
         let region = region();
         let _reader = Claim::read(&region, pages(&[(0, 2)]));
         let _ = region.discard(1..2);
+    }
+
+    #[test]
+    fn touching_changes_no_byte_and_ends_at_a_discard() {
+        let region = region();
+        put(&region, &[(0, 1)], &[7; 4096]);
+        region.touch(&(0..8))();
+        let late = region.touch(&(8..16));
+        region.discard(4..16).unwrap();
+        late();
+        assert_eq!(region.resident_bytes().unwrap(), 4 * 4096);
+        let reader = Claim::read(&region, pages(&[(0, 1)]));
+        assert_eq!(reader.extents(4096).unwrap().concat(), [7; 4096]);
     }
 
     #[test]

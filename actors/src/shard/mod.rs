@@ -9,6 +9,7 @@
 //! The actor must never wait or copy a payload, and leaves all caching decisions to the state machine.
 
 mod actor;
+mod ahead;
 mod arenas;
 mod budget;
 mod capacity;

@@ -1,6 +1,6 @@
 //! A shard's side of block writes: it reserves the pages of consecutive blocks in one step, and commits them in another.
 
-use ultrakv_cache::{Demotion, Effect, Event, PutRefusal, ReserveBlock, Ticket};
+use ultrakv_cache::{Demotion, Effect, Event, PageRange, PutRefusal, ReserveBlock, Ticket};
 
 use super::actor::unexpected_effect;
 use super::budget::Excess;
@@ -140,6 +140,8 @@ pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Even
     match state.open(arena) {
         Ok(region) => {
             let claim = Claim::write(&region, pages(&extents));
+            let ends = extents.as_slice().iter().map(PageRange::end);
+            state.touch_ahead(arena, ends.max().unwrap_or(0));
             let incarnation = std::sync::Arc::clone(&state.incarnation);
             Reserved::Pages(Reservation::new(reservation, claim, incarnation))
         }

@@ -13,6 +13,7 @@ use ultrakv_cache::{
     Ticket,
 };
 
+use super::ahead::Ahead;
 use super::arenas::{Arenas, ShardQuotas};
 use super::budget::less_residue;
 use super::lease::{LentBlock, Loan};
@@ -70,6 +71,7 @@ pub(crate) struct ShardState {
     pub(super) meters: Meters,
     pub(super) timed: TimedLeases,
     pub(super) writes: Writes,
+    pub(super) ahead: Ahead,
     /// Set during an eviction step, to suppress pressure notifications. Otherwise a shard with nothing to evict would keep the
     /// eviction actor in an endless loop.
     pub(super) is_evicting: bool,
@@ -116,6 +118,7 @@ impl ShardState {
             meters,
             timed: TimedLeases::new(),
             writes: Writes::default(),
+            ahead: Ahead::default(),
             is_evicting: false,
             is_ticking: false,
             is_in_step: true,
@@ -259,7 +262,7 @@ impl ShardState {
         response
     }
 
-    fn discard(&self, arena: ArenaId, pages: PageRange) {
+    pub(super) fn discard(&self, arena: ArenaId, pages: PageRange) {
         let Some(region) = self.regions.get(&arena) else {
             return;
         };
@@ -271,6 +274,7 @@ impl ShardState {
     }
 
     fn close(&mut self, arena: ArenaId) {
+        self.ahead.remove(arena);
         if let Some(region) = self.regions.remove(&arena) {
             self.link.port.retire(&region);
         }

@@ -144,6 +144,22 @@ impl ClusterHandle {
         is_use: bool,
         deadline: Deadline,
     ) -> Result<Vec<Option<BlockLease>>, RequestError> {
+        let lent = self.lend_or_fetch(domain, chain, addresses, is_use, deadline);
+        Ok(lent.await?.0)
+    }
+
+    /// As [`Self::lend_from_chain`], with the indices of the blocks that were requested from other nodes. Those are verified already.
+    ///
+    /// # Errors
+    /// As [`Self::lend`].
+    pub async fn lend_or_fetch(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        addresses: &[BlockAddress],
+        is_use: bool,
+        deadline: Deadline,
+    ) -> Result<(Vec<Option<BlockLease>>, Vec<usize>), RequestError> {
         let router = &self.inner.blocks.inner;
         let cache = &router.parts.cache;
         let mut leases = cache.lend(domain, addresses, is_use, deadline).await?;
@@ -157,6 +173,7 @@ impl ClusterHandle {
         };
         let others = leases.iter_mut().map(|lease| lease.take_if(needs_coder));
         let others = others.map(|lease| lease.map(LeasedBlock::from)).collect();
+        let fetched = wants.iter().map(|(index, _)| *index).collect();
         let others = router.fill(domain, chain, deadline, others, wants);
         let others = self
             .inner
@@ -168,7 +185,7 @@ impl ClusterHandle {
             }
         }
         self.count_reads(addresses.len(), leases.iter().flatten().count());
-        Ok(leases)
+        Ok((leases, fetched))
     }
 
     /// Records one access to those of the blocks that are on this node, and returns for each whether it is in memory. For readers

@@ -1,11 +1,12 @@
-//! Fetches blocks from other nodes. Concurrent reads of a block share one fetch (single flight), one frame carries many blocks, a
-//! slow request is hedged to a second holder, and all bytes are verified on arrival.
+//! Fetches blocks from other nodes. Concurrent reads of a block share one fetch (single flight), several frames are in flight, each
+//! on its own task, a slow request is hedged to a second holder, and all bytes are verified on arrival.
 //!
 //! A fetch continues after its callers have gone, until it completes or its first caller's deadline passes. It is thus bounded,
 //! and the next caller gets the block sooner.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
+use tokio_util::task::AbortOnDropHandle;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{BootId, Domain, DomainTag, LeasedBlock};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Codec};
@@ -41,8 +43,9 @@ const CONCURRENT_REQUESTS_MAX: usize = 2;
 /// Requests that are still awaited although other holders have supplied all their blocks, so that latency samples include slow
 /// responses.
 const OVERDUE_MAX: usize = 32;
-/// Frames up to this size are verified inline; larger ones on a blocking thread.
-const CHECK_INLINE_BYTES_MAX: usize = 256 << 10;
+/// The size that frames aim for. A larger fetch uses several connections and cores, and a frame is verified while it is still in the
+/// processor's cache.
+const FRAME_BYTES: usize = 4_000 << 10;
 
 /// The codecs that this build reads. Blocks are transferred as they are stored, and decoded by the consumer.
 pub(super) const CODECS: [u8; Codec::ALL.len()] = [
@@ -90,6 +93,8 @@ pub(super) struct Fetcher {
     peer_limits: Arc<PeerLimits>,
     reads: Arc<Semaphore>,
     overdue: Semaphore,
+    /// How many of the blocks that arrived last make [`FRAME_BYTES`]. A block's size is not known before it arrives.
+    frame_blocks: AtomicUsize,
 }
 
 /// The dependencies of a [`Fetcher`].
@@ -127,6 +132,7 @@ impl Fetcher {
             peer_limits,
             reads: Arc::new(Semaphore::new(reads)),
             overdue: Semaphore::new(OVERDUE_MAX),
+            frame_blocks: AtomicUsize::new(NAMES_MAX),
         }
     }
 
@@ -307,18 +313,14 @@ impl Fetcher {
         };
         self.latency.record(watch.elapsed());
         let header: BlockReadResponse = response.header().map_err(protocol)?;
-        let payload = response.payload;
-        let is_small = payload.len() <= CHECK_INLINE_BYTES_MAX;
-        let read = move || check(&header, &payload, &addresses);
-        let results = if is_small {
-            Some(read())
-        } else {
-            tokio::task::spawn_blocking(read).await.ok()
-        };
-        results.ok_or(PeerError::Unreachable {
-            peer: node,
-            reason: "this node is stopping".to_owned(),
-        })
+        let verified = check(&header, &response.payload, &addresses).await;
+        let results = verified.results.iter();
+        let blocks = results.filter(|it| matches!(it, BlockResult::Block(_)));
+        if let count @ 1.. = blocks.count() {
+            let fitting = FRAME_BYTES * count / response.payload.len().max(1);
+            self.frame_blocks.store(fitting, Ordering::Relaxed);
+        }
+        Ok(verified)
     }
 }
 
@@ -459,7 +461,9 @@ impl FetchTask {
                 guard.publish(FetchOutcome::Missed);
             }
         }
-        let frame_blocks_max = self.fetcher.options.frame_blocks_max.clamp(1, NAMES_MAX);
+        let fitting = self.fetcher.frame_blocks.load(Ordering::Relaxed);
+        let frame_blocks_max =
+            (fitting.min(self.fetcher.options.frame_blocks_max)).clamp(1, NAMES_MAX);
         for (node, indices) in by_node {
             for indices in indices.chunks(frame_blocks_max) {
                 self.request_blocks(node, indices.to_vec());
@@ -478,6 +482,7 @@ impl FetchTask {
         let (need, needed) = oneshot::channel();
         let in_flight =
             fetcher.request_blocks(node, self.tag, addresses, self.deadline, admitted, needed);
+        let in_flight = AbortOnDropHandle::new(tokio::spawn(trace::propagate(in_flight)));
         let open = OpenRequest {
             node,
             indices: indices.clone(),
@@ -486,6 +491,7 @@ impl FetchTask {
         self.open.insert(group, open);
         self.running.push(Box::pin(async move {
             let response = in_flight.await;
+            let response = response.unwrap_or(Err(PeerError::Busy { peer: node }));
             Step::Responded {
                 group,
                 node,

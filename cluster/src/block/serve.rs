@@ -7,15 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
-    CacheHandle, Domain, DomainTag, Encoding, LeasedBlock, PutError, RequestError, Stored,
+    BlockLease, CacheHandle, Domain, DomainTag, Encoding, LeasedBlock, PutError, RequestError,
+    Stored,
 };
 use ultrakv_cache::{EffectiveDomain, PinOutcome, PutRefusal};
-use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
+use ultrakv_cluster_transport::peer::{Gathered, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 
@@ -37,10 +38,11 @@ use super::write::count_offered;
 const PEERS_MAX: usize = 256;
 /// The limit on a request's processing time, whatever timeout its sender gives.
 const WITHIN_MS_MAX: u32 = 30_000;
-/// The limit on bytes concatenated for responses at once, in KiB: 512 MiB.
-const GATHER_KIB_MAX: usize = 512 << 10;
-/// Responses up to this size are concatenated inline, not on a blocking thread.
-const GATHER_INLINE_BYTES_MAX: usize = 256 << 10;
+/// A response has at most this fraction of the cache's budget, or one block. Its pages stay leased until they are sent, so a stalled
+/// peer's eight connections hold an eighth of the cache.
+const RESPONSES_PER_BUDGET: u64 = 64;
+/// A response may have this many bytes however small the cache is.
+const RESPONSE_BYTES_MIN: u64 = 256 << 10;
 
 /// Serves [`Kind::BlockRead`], [`Kind::BlockWrite`] and [`Kind::BlockAsk`].
 #[derive(Clone)]
@@ -57,7 +59,6 @@ struct Inner {
     local: LocalWriter,
     options: BlockOptions,
     peers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
-    gather: Arc<Semaphore>,
 }
 
 /// Returns a domain with only its arena and tag set. Requests carry block keys, so none is derived here.
@@ -77,7 +78,6 @@ impl BlockService {
                 local: LocalWriter::new(parts),
                 options: parts.options,
                 peers: Mutex::default(),
-                gather: Arc::new(Semaphore::new(GATHER_KIB_MAX)),
             }),
         }
     }
@@ -87,6 +87,16 @@ impl BlockService {
     /// # Errors
     /// The refusal to send back, if the request is malformed or of another kind, or the peer has too many in progress.
     pub async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<PeerMessage, Refused> {
+        let response = self.respond(peer, request).await;
+        response.map(Gathered::into_message)
+    }
+
+    /// As [`Self::serve`], with the blocks of a read left in their leased pages.
+    pub(crate) async fn respond(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+    ) -> Result<Gathered, Refused> {
         let inner = &self.inner;
         let Some(_permit) = inner.acquire_permit(peer) else {
             telemetry::count(telemetry::REFUSED, 1);
@@ -96,8 +106,8 @@ impl BlockService {
         };
         match request.kind {
             Kind::BlockRead => inner.read(&request).await,
-            Kind::BlockWrite => inner.write(&request).await,
-            Kind::BlockAsk => inner.act(&request).await,
+            Kind::BlockWrite => inner.write(&request).await.map(Gathered::from),
+            Kind::BlockAsk => inner.act(&request).await.map(Gathered::from),
             kind => Err(Refused {
                 code: "kind_unexpected".to_owned(),
                 message: format!("a request of kind {kind:?} is none about blocks"),
@@ -140,34 +150,34 @@ impl Inner {
         self.clock.deadline(within)
     }
 
-    async fn read(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
+    async fn read(&self, request: &PeerMessage) -> Result<Gathered, Refused> {
         let header: BlockReadRequest = request.header().map_err(unreadable)?;
         let addresses = unpack_addresses(&header.addresses).map_err(|_| malformed_list())?;
         // Take the marks before querying the shards, so that a block that appears after this is in a later report.
         let incarnations = self.reports.marks();
-        let arena = self.arenas.arena(header.domain);
-        let blocks = match arena {
-            None => None,
-            Some(arena) => {
-                let deadline = self.deadline(header.within_ms);
-                let domain = domain_of(header.domain, arena);
-                let (wanted, _) = addresses.split_at(self.frame_length(&addresses));
-                let lent = self.cache.get(&domain, wanted, deadline).await;
-                lent.ok()
+        let bytes_max = (self.cache.bytes_max() / RESPONSES_PER_BUDGET)
+            .max(RESPONSE_BYTES_MIN)
+            .min(self.options.frame_bytes_max);
+        let (mut found, mut pieces) = (vec![Found::Unsure; addresses.len()], Vec::new());
+        if let Some(arena) = self.arenas.arena(header.domain) {
+            let deadline = self.deadline(header.within_ms);
+            let domain = domain_of(header.domain, arena);
+            let (wanted, _) = addresses.split_at(self.frame_length(&addresses, bytes_max));
+            if let Ok(blocks) = self.cache.lend(&domain, wanted, true, deadline).await {
+                (found, pieces) = choose(blocks, &header, bytes_max);
+                found.resize(addresses.len(), Found::Later);
             }
+        }
+        let response = BlockReadResponse {
+            found: pack_found(&found),
+            incarnations,
         };
-        let Some(blocks) = blocks else {
-            let found = vec![Found::Unsure; addresses.len()];
-            return self.read_response(&found, incarnations, Bytes::new());
-        };
-        let (mut found, lent) = choose(blocks, &header, self.options.frame_bytes_max);
-        found.resize(addresses.len(), Found::Later);
-        let payload = self.gather(lent).await?;
-        self.read_response(&found, incarnations, payload)
+        let response = PeerMessage::response(&response, Bytes::new()).map_err(unreadable)?;
+        Ok(Gathered::new(response, pieces))
     }
 
     /// Returns how many of these blocks to look up for one frame, so that none is read from another tier only to be requested again.
-    fn frame_length(&self, addresses: &[ultrakv_cache::BlockAddress]) -> usize {
+    fn frame_length(&self, addresses: &[ultrakv_cache::BlockAddress], bytes_max: u64) -> usize {
         if !self.cache.has_other_tiers() {
             return addresses.len();
         }
@@ -175,50 +185,9 @@ impl Inner {
         let fitting = addresses.iter().take_while(|address| {
             let is_first = bytes == 0;
             bytes += self.cache.payload_bytes_outside(&address.key).unwrap_or(0);
-            is_first || bytes <= self.options.frame_bytes_max
+            is_first || bytes <= bytes_max
         });
         fitting.count()
-    }
-
-    fn read_response(
-        &self,
-        found: &[Found],
-        incarnations: Vec<super::message::ShardMark>,
-        payload: Bytes,
-    ) -> Result<PeerMessage, Refused> {
-        let response = BlockReadResponse {
-            found: pack_found(found),
-            incarnations,
-        };
-        PeerMessage::response(&response, payload).map_err(unreadable)
-    }
-
-    /// Concatenates the blocks' bytes. A single block is passed on without copying, and stays leased until it is sent. Several are
-    /// copied, since a frame has one payload.
-    async fn gather(&self, mut blocks: Vec<LeasedBlock>) -> Result<Bytes, Refused> {
-        if blocks.len() <= 1 {
-            return Ok(blocks.pop().map(|block| block.payload).unwrap_or_default());
-        }
-        let bytes: usize = blocks.iter().map(|block| block.payload.len()).sum();
-        let kib = bytes.div_ceil(1 << 10).min(GATHER_KIB_MAX);
-        let permit = Arc::clone(&self.gather)
-            .try_acquire_many_owned(u32::try_from(kib).unwrap_or(u32::MAX))
-            .map_err(|_| busy("this node gathers as many bytes for answers as it may"))?;
-        let copy = move || {
-            let mut gathered = BytesMut::with_capacity(bytes);
-            for block in blocks {
-                gathered.extend_from_slice(&block.payload);
-            }
-            Bytes::from_owner(Gathered {
-                bytes: gathered,
-                _permit: permit,
-            })
-        };
-        if bytes <= GATHER_INLINE_BYTES_MAX {
-            return Ok(copy());
-        }
-        let gathered = tokio::task::spawn_blocking(copy).await;
-        gathered.map_err(|_| busy("this node is stopping"))
     }
 
     async fn write(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
@@ -399,12 +368,12 @@ const fn code_of_pin(outcome: PinOutcome) -> Code {
     }
 }
 
-/// Returns the result for each block of a read, and the blocks whose bytes fit in the response.
+/// Returns the result for each block of a read, and the pages of those that fit in the response.
 fn choose(
-    blocks: Vec<Option<LeasedBlock>>,
+    blocks: Vec<Option<BlockLease>>,
     request: &BlockReadRequest,
     frame_bytes_max: u64,
-) -> (Vec<Found>, Vec<LeasedBlock>) {
+) -> (Vec<Found>, Vec<Bytes>) {
     let transport_bytes_max = u64::from(Limits::BULK.payload_bytes_max);
     let bytes_max = request
         .bytes_max
@@ -425,7 +394,7 @@ fn choose(
         }
         bytes = bytes.saturating_add(length);
         let found = Found::Here(block.header, block.ttl_ms);
-        lent.push(block);
+        lent.extend(block.extents);
         found
     });
     (found.collect(), lent)
@@ -450,18 +419,6 @@ fn codes_response(codes: &[Code]) -> Result<PeerMessage, Refused> {
         codes: Code::pack(codes),
     };
     PeerMessage::response(&response, Bytes::new()).map_err(unreadable)
-}
-
-/// A concatenated payload, which holds its memory permit until it has been sent.
-struct Gathered {
-    bytes: BytesMut,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl AsRef<[u8]> for Gathered {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 fn busy(message: &str) -> Refused {

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use ultrakv_actors::LeasedBlock;
-use ultrakv_cache::{BlockAddress, BlockHeader};
+use ultrakv_cache::{BlockAddress, Checksum};
 
 use super::fetch::CODECS;
-use super::message::{BlockReadResponse, Found, Pieces, ShardMark, unpack_found};
+use super::message::{BlockReadResponse, Found, MalformedList, Pieces, ShardMark, unpack_found};
 
 /// A node's verified result for each requested block.
 pub(super) struct VerifiedResponse {
@@ -23,49 +23,55 @@ pub(super) enum BlockResult {
 }
 
 /// Verifies every block against its key. If the response is malformed, all blocks are `Unsure`.
-pub(super) fn check(
+pub(super) async fn check(
     header: &BlockReadResponse,
     payload: &Bytes,
     addresses: &[BlockAddress],
 ) -> VerifiedResponse {
-    let unsure = || addresses.iter().map(|_| BlockResult::Unsure).collect();
-    let mut pieces = Pieces::new(payload);
-    let results = unpack_found(&header.found, addresses.len()).and_then(|found| {
-        let results = found.iter().zip(addresses).map(|(found, address)| {
-            Ok(match found {
-                Found::Absent => BlockResult::Absent,
-                Found::Later => BlockResult::Later,
-                Found::Unsure => BlockResult::Unsure,
-                Found::Here(header, ttl_ms) => {
-                    let bytes = pieces.next(header.payload_bytes)?;
-                    verify_block(header, *ttl_ms, bytes, address)
-                }
-            })
-        });
-        results.collect::<Result<Vec<_>, _>>()
-    });
-    let is_whole = pieces.end().is_ok();
+    let unsure = |_| addresses.iter().map(|_| BlockResult::Unsure).collect();
+    let results = verify_all(header, payload, addresses).await;
     VerifiedResponse {
-        results: results.ok().filter(|_| is_whole).unwrap_or_else(unsure),
+        results: results.unwrap_or_else(unsure),
         incarnations: header.incarnations.clone(),
     }
 }
 
-fn verify_block(
-    header: &BlockHeader,
-    ttl_ms: Option<u64>,
-    payload: Bytes,
-    address: &BlockAddress,
-) -> BlockResult {
-    if !CODECS.contains(&header.codec.code()) {
+async fn verify_all(
+    header: &BlockReadResponse,
+    payload: &Bytes,
+    addresses: &[BlockAddress],
+) -> Result<Vec<BlockResult>, MalformedList> {
+    let (mut pieces, mut results) = (Pieces::new(payload), Vec::with_capacity(addresses.len()));
+    let found = unpack_found(&header.found, addresses.len())?;
+    for (found, address) in found.into_iter().zip(addresses) {
+        results.push(match found {
+            Found::Absent => BlockResult::Absent,
+            Found::Later => BlockResult::Later,
+            Found::Unsure => BlockResult::Unsure,
+            Found::Here(header, ttl_ms) => {
+                let block = LeasedBlock {
+                    header,
+                    payload: pieces.next(header.payload_bytes)?,
+                    ttl_ms,
+                };
+                verify_block(block, address).await
+            }
+        });
+    }
+    pieces.end().map(|()| results)
+}
+
+async fn verify_block(block: LeasedBlock, address: &BlockAddress) -> BlockResult {
+    if !CODECS.contains(&block.header.codec.code()) {
         return BlockResult::Unsure;
     }
-    if !header.is_consistent() || !header.verify(&address.key, &payload) {
-        return BlockResult::Corrupt;
+    let mut checksum = block.header.begin_checksum(&address.key);
+    for chunk in block.payload.chunks(Checksum::CHUNK_BYTES) {
+        checksum.update(chunk);
+        tokio::task::consume_budget().await;
     }
-    BlockResult::Block(LeasedBlock {
-        header: *header,
-        payload,
-        ttl_ms,
-    })
+    match block.header.is_consistent() && checksum.finish() == block.header.checksum {
+        true => BlockResult::Block(block),
+        false => BlockResult::Corrupt,
+    }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{BlockPut, CacheHandle, Domain, DomainTag, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockAddress, BlockKey, PutRefusal};
-use ultrakv_cluster_transport::peer::{Callers, PeerError, PeerMessage};
+use ultrakv_cluster_transport::peer::{Callers, Gathered, PeerError, PeerMessage};
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits};
@@ -30,8 +30,6 @@ use super::router::BlockParts;
 use super::serve::code_of;
 use super::telemetry;
 
-/// Payloads up to this size are copied inline, not on a blocking thread.
-const COPY_INLINE_BYTES_MAX: usize = 256 << 10;
 /// The limit on copies that continue in the background, in KiB: 256 MiB.
 const BACKGROUND_KIB_MAX: usize = 256 << 10;
 
@@ -226,17 +224,8 @@ impl Writer {
             listed: listing == Listing::Required,
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
         };
-        let payload = match blocks {
-            [one] => one.payload.clone(),
-            several => {
-                let pieces = several.iter().map(|put| put.payload.clone()).collect();
-                concatenated(pieces).await.ok_or(PeerError::Unreachable {
-                    peer: node,
-                    reason: "this node is stopping".to_owned(),
-                })?
-            }
-        };
-        let codes = self.call(node, Kind::BlockWrite, &request, payload, deadline);
+        let pieces = blocks.iter().map(|put| put.payload.clone()).collect();
+        let codes = self.call(node, Kind::BlockWrite, &request, pieces, deadline);
         let codes: CodesResponse = codes.await?;
         Code::unpack(&codes.codes, blocks.len()).map_err(|_| PeerError::Deadline { peer: node })
     }
@@ -257,7 +246,7 @@ impl Writer {
             addresses: pack_addresses(addresses),
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
         };
-        self.call(node, Kind::BlockAsk, &request, Bytes::new(), deadline)
+        self.call(node, Kind::BlockAsk, &request, Vec::new(), deadline)
             .await
     }
 
@@ -267,15 +256,16 @@ impl Writer {
         node: NodeId,
         kind: Kind,
         request: &impl serde::Serialize,
-        payload: Bytes,
+        pieces: Vec<Bytes>,
         deadline: Deadline,
     ) -> Result<R, PeerError> {
         let protocol = |error| PeerError::Protocol { peer: node, error };
-        let message = PeerMessage::new(kind, request, payload).map_err(protocol)?;
+        let message = PeerMessage::new(kind, request, Bytes::new()).map_err(protocol)?;
+        let message = Gathered::new(message, pieces);
         let wait = self.clock.remaining(deadline);
         let permit = tokio::time::timeout(wait, self.peer_limits.acquire(node)).await;
         let _permit = permit.map_err(|_| PeerError::Busy { peer: node })?;
-        let response = self.callers.call(node, message, deadline).await?;
+        let response = self.callers.call_gathered(node, message, deadline).await?;
         response.header().map_err(protocol)
     }
 }
@@ -293,23 +283,6 @@ pub(super) async fn count_offered(
         let bytes = blocks.iter().map(|put| put.header.payload_bytes).sum();
         reports.loads.lock().own(domain, &capacity, bytes);
     }
-}
-
-/// Concatenates the payloads of several blocks, on a blocking thread if they are large.
-async fn concatenated(pieces: Vec<Bytes>) -> Option<Bytes> {
-    let bytes = pieces.iter().map(Bytes::len).sum();
-    let copy = move || {
-        let mut concatenated = BytesMut::with_capacity(bytes);
-        pieces
-            .iter()
-            .for_each(|piece| concatenated.extend_from_slice(piece));
-        concatenated.freeze()
-    };
-    if bytes <= COPY_INLINE_BYTES_MAX {
-        return Some(copy());
-    }
-    // The only way to fail is that the runtime is shutting down.
-    tokio::task::spawn_blocking(copy).await.ok()
 }
 
 /// Converts a peer error to the error that the client APIs report.

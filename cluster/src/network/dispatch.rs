@@ -5,8 +5,8 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
 use tracing::Instrument as _;
 use ultrakv_actors::Deadline;
 use ultrakv_actors::telemetry::ROUTE;
@@ -14,7 +14,7 @@ use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_raft::tenure::Tenures;
 use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_cluster_transport::peer::{
-    Caller, MessageStream, PeerError, PeerMessage, Refused, Responder,
+    Caller, Gathered, MessageStream, PeerError, PeerMessage, Refused, Responder,
 };
 use ultrakv_cluster_transport::{BulkTransport, QuicTransport, trace};
 use ultrakv_wire::NodeId;
@@ -56,6 +56,17 @@ impl Caller for Transports {
             return link.call(request, deadline).boxed();
         }
         self.of(request.kind).call(peer, request, deadline)
+    }
+
+    fn call_gathered(
+        &self,
+        peer: NodeId,
+        request: Gathered,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
+        let request = Gathered::new(trace::inject(request.message), request.pieces);
+        self.of(request.message.kind)
+            .call_gathered(peer, request, deadline)
     }
 
     fn post(&self, peer: NodeId, message: PeerMessage) -> bool {
@@ -148,8 +159,8 @@ fn misplaced(kind: Kind) -> Refused {
 }
 
 impl Handlers {
-    async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<PeerMessage, Refused> {
-        match request.kind {
+    async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<Gathered, Refused> {
+        let response = match request.kind {
             Kind::RaftAppend | Kind::RaftVote | Kind::Forward => {
                 let consensus = self.consensus.get().ok_or_else(not_ready)?;
                 consensus.serve(peer, request).await
@@ -173,7 +184,7 @@ impl Handlers {
             }
             Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk => {
                 let blocks = self.blocks.get().ok_or_else(not_ready)?;
-                blocks.serve(peer, request).await
+                return blocks.respond(peer, request).await;
             }
             Kind::Rate if request.header == routing::HEADER => {
                 let router = self.router.get().and_then(Weak::upgrade);
@@ -187,7 +198,8 @@ impl Handlers {
             | Kind::Refusal
             | Kind::EntryNote
             | Kind::Mesh) => Err(misplaced(kind)),
-        }
+        };
+        response.map(Gathered::from)
     }
 }
 
@@ -197,6 +209,15 @@ impl Responder for Handlers {
         peer: NodeId,
         request: PeerMessage,
     ) -> BoxFuture<'_, Result<PeerMessage, Refused>> {
+        let response = self.respond(peer, request);
+        response.map_ok(Gathered::into_message).boxed()
+    }
+
+    fn respond(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+    ) -> BoxFuture<'_, Result<Gathered, Refused>> {
         let Some(origin) = trace::extract(&request) else {
             return self.serve(peer, request).boxed();
         };

@@ -9,7 +9,8 @@ use std::time::Duration;
 use ultrakv_cache::{PolicyKind, Quota};
 use ultrakv_cluster_protocol::rebalance::RebalancerRules;
 use ultrakv_cluster_raft::RaftTiming;
-use ultrakv_config::{ClusterSettings, PersistenceSettings, ServiceStorage};
+use ultrakv_cluster_transport::RdmaOptions;
+use ultrakv_config::{HardwareSettings, ServiceStorage};
 
 use crate::block::{BlockOptions, BlockReports};
 use crate::membership::Origin;
@@ -46,6 +47,8 @@ pub struct MemberPlan {
     /// Where clients reach the HTTP listener; empty when unknown.
     pub(crate) client_address: String,
     pub(crate) bulk_plain: bool,
+    /// Set if RDMA is enabled.
+    pub(crate) rdma: Option<RdmaOptions>,
     pub(crate) origin: Origin,
     pub(crate) zone: String,
     pub(crate) timing: RaftTiming,
@@ -76,7 +79,7 @@ impl ClusterPlan {
                 .collect(),
             quotas: quotas(settings),
             // Settings with certificates and without a data folder do not load.
-            member: data.and_then(|data| member(&settings.cluster, data, &settings.persistence)),
+            member: data.and_then(|data| member(settings, data)),
             reports: None,
         }
     }
@@ -133,11 +136,17 @@ fn listen_address(bind: SocketAddr, advertised: Option<&str>) -> SocketAddr {
     }
 }
 
-fn member(
-    settings: &ClusterSettings,
-    data: PathBuf,
-    persistence: &PersistenceSettings,
-) -> Option<MemberPlan> {
+fn rdma(settings: &HardwareSettings) -> Option<RdmaOptions> {
+    let mut options = RdmaOptions::default();
+    options.devices.clone_from(&settings.rdma_devices);
+    options.gid_index = settings.rdma_gid_index;
+    options.traffic_class = settings.rdma_traffic_class;
+    options.bytes_per_second = settings.rdma_bytes_per_second;
+    settings.rdma.then_some(options)
+}
+
+fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
+    let (settings, persistence) = (&all.cluster, &all.persistence);
     let certs = settings.certs.clone()?;
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let wide = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
@@ -151,6 +160,7 @@ fn member(
         bulk_advertise: settings.bulk_advertise.clone(),
         client_address: String::new(),
         bulk_plain: settings.bulk_plain,
+        rdma: rdma(all.hardware()),
         origin: match (settings.found, settings.join.as_slice()) {
             (true, []) => Origin::Found,
             (true, seeds) => Origin::FoundOrJoin(seeds.to_vec()),

@@ -175,6 +175,7 @@ fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
         bulk_advertise: None,
         client_address: String::new(),
         bulk_plain: false,
+        rdma: None,
         origin,
         zone: String::new(),
         timing: LENIENT_TIMING,

@@ -1,7 +1,8 @@
 //! The bulk transport for block bytes: requests with large payloads over TCP, with TLS unless that is explicitly disabled.
 //!
 //! It keeps a small connection pool per peer, and enforces limits and deadlines. The same listener accepts the entry links of
-//! the module `link`.
+//! the module `link`. Payloads are sent from where they are, and received into pooled buffers; with the module `rdma`, the receiver
+//! reads them from the sender's memory instead.
 //!
 //! # Why TCP
 //! Over loopback, QUIC moves a tenth of the bytes that TCP moves for the same CPU time, and between machines only TCP benefits
@@ -12,12 +13,13 @@ mod channel;
 mod io;
 pub(crate) mod link;
 mod pool;
+pub(crate) mod rdma;
 mod serve;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -27,6 +29,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use ultrakv_actors::clock::Clock;
+use ultrakv_actors::device::BufferPool;
 use ultrakv_actors::{BootId, Deadline};
 use ultrakv_wire::NodeId;
 
@@ -35,7 +38,7 @@ use super::address_book::{AddressBook, TransportError};
 use super::hello::Hello;
 use super::telemetry::TransportMetrics;
 use super::tls::Identity;
-use crate::peer::{Caller, MessageStream, PeerError, PeerMessage, Responder};
+use crate::peer::{Caller, Gathered, MessageStream, PeerError, PeerMessage, Responder};
 
 /// The limits of a bulk transport, which carries block bytes between nodes over TCP.
 #[derive(Clone, Copy, Debug)]
@@ -202,6 +205,9 @@ struct Shared {
     request_budget: Arc<Semaphore>,
     inbound: serve::Inbound,
     links: link::Links,
+    buffers: BufferPool,
+    /// Set if RDMA is enabled.
+    rdma: OnceLock<rdma::Rdma>,
 }
 
 impl Shared {
@@ -266,6 +272,8 @@ impl BulkTransport {
             request_budget: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
             inbound: serve::Inbound::new(&limits),
             links: RwLock::default(),
+            buffers: BufferPool::default(),
+            rdma: OnceLock::new(),
             limits,
         });
         let (stop, stopped) = watch::channel(false);
@@ -310,6 +318,9 @@ impl BulkTransport {
     /// Forgets a peer that is no member any more, and ends idle connections to it.
     pub fn forget(&self, node: NodeId) {
         drop(self.shared.pools.write().remove(&node));
+        if let Some(rdma) = self.shared.rdma.get() {
+            rdma.forget(node);
+        }
         if let Some(Some(link)) = self.shared.links.read().get(&node) {
             link.close();
         }
@@ -346,6 +357,15 @@ impl Caller for BulkTransport {
         &self,
         peer: NodeId,
         request: PeerMessage,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
+        self.call_gathered(peer, request.into(), deadline)
+    }
+
+    fn call_gathered(
+        &self,
+        peer: NodeId,
+        request: Gathered,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
         pool::call(&self.shared, peer, request, deadline).boxed()

@@ -1,4 +1,4 @@
-//! The transports between nodes: QUIC for small messages and TCP for block bytes.
+//! The transports between nodes: QUIC for small messages and TCP or RDMA for block bytes.
 //!
 //! This crate handles peer identity, connections, limits and deadlines. Higher crates define the meaning of headers and choose
 //! which node to call.
@@ -26,6 +26,7 @@ mod tests;
 pub use address_book::{
     AddressBook, ConnectionChange, ConnectionEvent, Direction, PeerState, TransportError,
 };
+pub use bulk::rdma::{RdmaDevice, RdmaLink, RdmaOptions, RdmaReport};
 pub use bulk::{BulkLimits, BulkPeer, BulkPlan, BulkSecurity, BulkTransport, EntryLink};
 pub use quic::{QuicLimits, QuicPlan, QuicTransport};
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -68,6 +69,46 @@ impl PeerMessage {
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.header.len().saturating_add(self.payload.len())
+    }
+}
+
+/// A message whose payload continues in block bytes, which the bulk transport sends from where they are.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Gathered {
+    /// The message.
+    pub message: PeerMessage,
+    /// The bytes that follow its own payload. Only these may travel by RDMA, which is not encrypted.
+    pub pieces: Vec<Bytes>,
+}
+
+impl Gathered {
+    /// Appends `pieces` to a message's payload.
+    #[must_use]
+    pub const fn new(message: PeerMessage, pieces: Vec<Bytes>) -> Self {
+        Self { message, pieces }
+    }
+
+    /// The message's size that counts against byte limits.
+    #[must_use]
+    pub fn len_bytes(&self) -> usize {
+        self.message.len_bytes() + self.pieces.iter().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Copies the pieces, if there are any, into the message's payload.
+    #[must_use]
+    pub fn into_message(mut self) -> PeerMessage {
+        if !self.pieces.is_empty() {
+            self.pieces.insert(0, self.message.payload);
+            self.message.payload = self.pieces.concat().into();
+        }
+        self.message
+    }
+}
+
+impl From<PeerMessage> for Gathered {
+    fn from(message: PeerMessage) -> Self {
+        Self::new(message, Vec::new())
     }
 }
 
@@ -200,6 +241,16 @@ pub trait Caller: Send + Sync + 'static {
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<PeerMessage, PeerError>>;
 
+    /// As [`Self::call`], for a request with block bytes.
+    fn call_gathered(
+        &self,
+        peer: NodeId,
+        request: Gathered,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
+        self.call(peer, request.into_message(), deadline)
+    }
+
     /// Sends a one-way message that may be lost, without waiting. Returns whether it was queued.
     fn post(&self, peer: NodeId, message: PeerMessage) -> bool;
 
@@ -220,6 +271,15 @@ pub trait Responder: Send + Sync + 'static {
         peer: NodeId,
         request: PeerMessage,
     ) -> BoxFuture<'_, Result<PeerMessage, Refused>>;
+
+    /// As [`Self::answer`], for a responder whose responses may have block bytes. The transports call this one.
+    fn respond(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+    ) -> BoxFuture<'_, Result<Gathered, Refused>> {
+        Box::pin(self.answer(peer, request).map_ok(Gathered::from))
+    }
 
     /// Handles a one-way message. Must not block.
     fn take(&self, peer: NodeId, message: PeerMessage);

@@ -9,7 +9,7 @@ use ultrakv_wire::NodeId;
 
 use super::hello::refused;
 use super::telemetry::TransportMetrics;
-use crate::peer::{PeerMessage, Refused, Responder};
+use crate::peer::{Gathered, PeerMessage, Refused, Responder};
 
 /// Returns the responder's response, or a refusal if it panics or times out.
 pub(super) async fn respond(
@@ -18,9 +18,10 @@ pub(super) async fn respond(
     within: Duration,
     node: NodeId,
     request: PeerMessage,
-) -> Result<PeerMessage, Refused> {
+) -> Result<Gathered, Refused> {
     // The call itself is inside, because a responder may panic before it returns its future.
-    let response = AssertUnwindSafe(async { responder.answer(node, request).await }).catch_unwind();
+    let response =
+        AssertUnwindSafe(async { responder.respond(node, request).await }).catch_unwind();
     match timeout(within, response).await {
         Ok(Ok(response)) => response,
         Ok(Err(_)) => {

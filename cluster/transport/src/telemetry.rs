@@ -18,6 +18,10 @@ const CONNECTIONS: &str = "ultrakv_lane_connections";
 const POSTS_DROPPED: &str = "ultrakv_lane_posts_dropped_total";
 /// Counter: payload and header bytes of whole frames. Labels: `lane` (the transport), `direction`.
 const BYTES: &str = "ultrakv_lane_bytes_total";
+/// Counter: the part of the bulk transport's bytes that was read by RDMA. Labels: `direction`.
+const RDMA_BYTES: &str = "ultrakv_rdma_bytes_total";
+/// Counter: RDMA tests and transfers that failed.
+const RDMA_FAILURES: &str = "ultrakv_rdma_failures_total";
 
 /// Registers the metrics' descriptions, once per process.
 fn describe() {
@@ -93,6 +97,25 @@ impl TransportMetrics {
     /// Counts a connection that was refused, or whose handshake never finished.
     pub(super) fn handshake_failed(&self, code: &'static str) {
         metrics::counter!(HANDSHAKES_FAILED, "lane" => self.transport, "code" => code).increment(1);
+    }
+}
+
+/// The metrics of RDMA.
+pub(super) struct RdmaMetrics {
+    pub(super) bytes_out: Counter,
+    pub(super) bytes_in: Counter,
+    pub(super) failures: Counter,
+}
+
+impl RdmaMetrics {
+    pub(super) fn new() -> Self {
+        metrics::describe_counter!(RDMA_BYTES, Unit::Bytes, "Bytes read by RDMA between nodes");
+        metrics::describe_counter!(RDMA_FAILURES, "RDMA tests and transfers that failed");
+        Self {
+            bytes_out: metrics::counter!(RDMA_BYTES, "direction" => "out"),
+            bytes_in: metrics::counter!(RDMA_BYTES, "direction" => "in"),
+            failures: metrics::counter!(RDMA_FAILURES),
+        }
     }
 }
 

@@ -7,4 +7,6 @@ mod hostile;
 mod link;
 mod mesh;
 mod quic;
+mod rdma;
+mod simulated_rdma;
 mod untrusted;

@@ -125,6 +125,17 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
         let hint = "use an address that peers can connect to, such as `10.0.0.7:7802`; the node also uses the two ports below it and the one above";
         refuse(loaded, problems, ["cluster.address"; 2], reason, hint);
     }
+    if settings.hardware().rdma && settings.cluster.bulk_plain {
+        let reason = "cannot be used with cluster.bulk_plain: access to a node's memory is granted only over mutual TLS";
+        let hint = "remove cluster.bulk_plain; blocks that travel by RDMA cost no encryption";
+        refuse(
+            loaded,
+            problems,
+            ["cluster.rdma"; 2],
+            reason.to_owned(),
+            hint,
+        );
+    }
     if settings.node.data.is_none() {
         let reason = "needs node.data, which is not set: a member's Raft log and votes must survive a restart";
         let hint =

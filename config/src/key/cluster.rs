@@ -95,6 +95,50 @@ pub(super) const KEYS: &[Key] = &[
         "Transfer blocks without TLS or authentication; for isolated networks only."
     ),
     setting!(
+        "cluster.rdma",
+        Kind::Flag,
+        persistence.hardware.rdma,
+        "Read blocks from other nodes by RDMA, without encryption; for isolated networks only. TCP is used where that fails."
+    ),
+    setting!(
+        "cluster.rdma_devices",
+        Kind::Names,
+        persistence.hardware.rdma_devices,
+        "RDMA devices to use, such as mlx5_0. Default: all with an active port."
+    ),
+    setting!(
+        "cluster.rdma_gid_index",
+        Kind::Count { min: 0, max: 255 },
+        persistence.hardware.rdma_gid_index,
+        "Index of the source address in each port's GID table. Default: that of a routable RoCE v2 address."
+    ),
+    setting!(
+        "cluster.rdma_traffic_class",
+        Kind::Count { min: 0, max: 255 },
+        persistence.hardware.rdma_traffic_class,
+        "Traffic class of RoCE packets: DSCP times four, plus ECN."
+    ),
+    Key {
+        path: "cluster.rdma_bytes_per_second",
+        kind: Kind::Bytes {
+            min: 16 << 20,
+            max: 1 << 40,
+        },
+        doc: "Limit on what this node reads by RDMA, to leave bandwidth to the engines. Default: none.",
+        meaning: Meaning::Setting {
+            get: |settings| {
+                let limit = settings.hardware().rdma_bytes_per_second;
+                limit.map_or(Value::Absent, Value::Bytes)
+            },
+            set: |settings, value| {
+                settings.persistence.hardware.rdma_bytes_per_second =
+                    Option::<ByteCount>::from_value(value)?.map(|bytes| bytes.0);
+                Some(())
+            },
+        },
+        secret: false,
+    },
+    setting!(
         "cluster.heartbeat_ms",
         RAFT_TIME_MS,
         cluster.heartbeat_ms,

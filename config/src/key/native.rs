@@ -104,6 +104,12 @@ pub(super) const KEYS: &[Key] = &[
         "Node name in logs, metrics and status."
     ),
     setting!(
+        "node.numa",
+        Kind::Flag,
+        persistence.hardware.numa,
+        "Run on the cores, and so use the memory, that are nearest to the node's GPUs, or else to its RDMA devices."
+    ),
+    setting!(
         "node.data",
         Kind::Path,
         node.data,

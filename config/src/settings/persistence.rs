@@ -21,6 +21,8 @@ pub struct PersistenceSettings {
     pub forget_members_after: Duration,
     /// Here for the same reason, instead of in [`super::ModelSettings`]; see [`Settings::embedding`].
     pub(crate) embedding: EmbeddingSettings,
+    /// Likewise; see [`Settings::hardware`].
+    pub(crate) hardware: super::HardwareSettings,
 }
 
 impl Default for PersistenceSettings {
@@ -32,6 +34,7 @@ impl Default for PersistenceSettings {
             bytes_max: None,
             forget_members_after: Duration::from_hours(24),
             embedding: EmbeddingSettings::default(),
+            hardware: super::HardwareSettings::default(),
         }
     }
 }

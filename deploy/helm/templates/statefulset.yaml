@@ -6,6 +6,9 @@
 {{- if .Values.gpu.count }}
 {{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" .Values.gpu.count)) }}
 {{- end }}
+{{- with .Values.rdma.resources }}
+{{- $resources = merge $resources (dict "limits" .) }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -24,6 +27,9 @@ spec:
       labels: {{- include "ultrakv.labels" . | nindent 8 }}
       annotations:
         checksum/settings: {{ toYaml .Values.settings | sha256sum | quote }}
+        {{- with .Values.rdma.networks }}
+        k8s.v1.cni.cncf.io/networks: {{ . | quote }}
+        {{- end }}
     spec:
       # On SIGTERM a node hands its slots over and finishes its requests, so it needs no preStop hook.
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
@@ -119,6 +125,9 @@ spec:
             {{- end }}
             {{- if .Values.gpu.count }}
             - --set=cache.use_cuda=true
+            {{- end }}
+            {{- if .Values.rdma.resources }}
+            - --set=cluster.rdma=true
             {{- end }}
             {{- if .Values.gpu.shared }}
             - --set=binary.socket=/run/ultrakv/host/sockets/{{ .Release.Namespace }}.{{ $name }}

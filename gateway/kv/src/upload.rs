@@ -5,6 +5,7 @@
 //! need a codec or belong to another node are collected on the heap from the start.
 
 mod gpu;
+mod parallel;
 
 use std::cell::RefCell;
 use std::future::poll_fn;

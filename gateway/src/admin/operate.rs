@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use ultrakv_cluster::ClusterHandle;
+use ultrakv_cluster::transport::RdmaReport;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Json, JsonOrDefault};
 use ultrakv_gateway_core::limits::ResponseDeadline;
@@ -37,6 +38,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(leave))
         .routes(routes!(forget))
         .routes(routes!(join))
+        .routes(routes!(check_rdma))
 }
 
 /// The timeout for gathering the members' reports.
@@ -87,6 +89,17 @@ async fn nodes(State(state): State<AppState>, _caller: Caller) -> JsonResponse<N
     JsonResponse(NodesResponse {
         nodes: state.cluster.reports(deadline).await,
     })
+}
+
+/// Tests this node's RDMA links to at most 16 other members, and measures those to one of them beside TCP.
+#[utoipa::path(post, path = "/v1/cluster/rdma/check", tag = "cluster",
+    responses((status = 200, description = "The devices and the links, or the `problem` that prevents RDMA.", body = Object)))]
+async fn check_rdma(State(state): State<AppState>, _caller: Caller) -> JsonResponse<RdmaReport> {
+    JsonResponse(state.cluster.check_rdma().await.unwrap_or_else(|| {
+        let mut report = RdmaReport::default();
+        report.problem = Some("this node is not a cluster member with cluster.rdma".to_owned());
+        report
+    }))
 }
 
 /// Returns the current and the planned assignment of slots.

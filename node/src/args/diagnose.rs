@@ -66,11 +66,15 @@ pub(crate) struct MonitorArguments {
 Examples:
   ultrakv doctor                         exit 0 without problems, 5 with any
   ultrakv doctor --gpu                   test this machine's GPUs; needs no node
+  ultrakv doctor --rdma                  test and measure a node's RDMA links
   ultrakv doctor --admin 10.0.0.7:7801 --token-file tokens --json")]
 pub(crate) struct DoctorArguments {
     /// Test CUDA IPC and measure copies on this machine's GPUs, instead of checking a cluster.
     #[arg(long)]
     pub(crate) gpu: bool,
+    /// Test and measure the node's RDMA links to other members, instead of checking the cluster.
+    #[arg(long, conflicts_with = "gpu")]
+    pub(crate) rdma: bool,
     /// Play the engine on this GPU, for `--gpu`.
     #[arg(long, hide = true, value_name = "N")]
     pub(crate) gpu_engine: Option<u32>,

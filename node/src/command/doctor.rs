@@ -1,6 +1,7 @@
 //! `ultrakv doctor`: prints the cluster's diagnosis, check by check.
 
 mod gpu;
+mod rdma;
 
 use serde_json::json;
 use ultrakv_gateway::overview::{Finding, Overview};
@@ -28,6 +29,8 @@ pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
         return gpu::run_mock_engine(ordinal).await;
     } else if arguments.gpu {
         return gpu::run(arguments).await;
+    } else if arguments.rdma {
+        return rdma::run(arguments).await;
     }
     let Overview {
         nodes, findings, ..

@@ -1,5 +1,6 @@
 //! `ultrakv start`: runs a node until it is stopped.
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ultrakv_actors::StopReason;
 use ultrakv_config::Loaded;
 
@@ -8,13 +9,17 @@ use crate::args::StartArguments;
 use crate::boot::{self, Running};
 use crate::exit::{Failure, Status};
 use crate::shutdown::{self, Grace, Interrupts};
-use crate::{heap, settings, telemetry};
+use crate::{heap, numa, settings, telemetry};
 
 /// Starts the node and serves until it is stopped.
 pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
     let loaded = settings::load(&arguments.settings)?;
     telemetry::start_log(&loaded.settings.log)?;
-    raise_open_files();
+    // A shell's usual 1 024 files are fewer than `limits.connections_max`.
+    raise_limit(Resource::Nofile);
+    if loaded.settings.hardware().rdma {
+        raise_limit(Resource::Memlock);
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -25,10 +30,9 @@ pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
     outcome
 }
 
-/// Raises the limit of open files as far as this process may: a shell's usual 1 024 are fewer than `limits.connections_max`.
-fn raise_open_files() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+/// Raises a limit as far as this process may.
+fn raise_limit(resource: Resource) {
+    let Rlimit { current, maximum } = getrlimit(resource);
     if current == maximum {
         return;
     }
@@ -36,8 +40,8 @@ fn raise_open_files() {
         current: maximum,
         maximum,
     };
-    if let Err(error) = setrlimit(Resource::Nofile, all) {
-        tracing::warn!(?current, %error, "cannot raise the open file limit");
+    if let Err(error) = setrlimit(resource, all) {
+        tracing::warn!(?resource, ?current, %error, "cannot raise a limit");
     }
 }
 
@@ -49,6 +53,7 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
         hand_over: loaded.settings.limits.drain_timeout,
         finish: loaded.settings.limits.shutdown_timeout,
     };
+    let is_numa_aware = loaded.settings.hardware().numa;
     let running = tokio::select! {
         running = boot::boot(loaded, metrics) => running?,
         name = interrupts.next() => {
@@ -56,6 +61,9 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
             return Ok(());
         }
     };
+    if is_numa_aware {
+        numa::bind(&running);
+    }
     announce(arguments, &running)?;
     let stdin = async {
         if arguments.stop_with_stdin {

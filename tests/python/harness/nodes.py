@@ -84,10 +84,10 @@ class Cluster:
 
     `headers` open their admin doors, where the settings close them. Blocks travel as fast as loopback does, or `link_bytes` a second to
     each node and from it. `overrides` replaces sections of the settings, by node number. The nodes take the `zones` in turn. They
-    start one after another, or `together` with each other as seeds.
+    start one after another, or `together` with each other as seeds. `founded` is called with the first while it is alone.
     """
 
-    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None, together=False):
+    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None, together=False, founded=None):
         self.headers = headers
         self.folder = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         folder = pathlib.Path(self.folder.name)
@@ -108,6 +108,13 @@ class Cluster:
             config = {**settings, **(overrides or {}).get(number, {}), "cluster": {**settings.get("cluster", {}), **lanes}}
             way = ["--found"] * (number == 0) + ["--join", seeds] * (together or number > 0)
             starts.append((json.dumps(config), ["--certs", home, "--data", folder / f"data-{number}", *way]))
+        if founded:
+            self.nodes.append(common.Node(binary, *starts.pop(0)))
+            try:
+                founded(self.nodes[0])
+            except BaseException:
+                self.__exit__()
+                raise
         with concurrent.futures.ThreadPoolExecutor(count if together else 1) as pool:
             self.nodes += pool.map(lambda start: common.Node(binary, *start), starts)
 

@@ -82,13 +82,16 @@ def local_cluster(binary: object, count: int, *arguments: object) -> Iterator[li
     command = [str(word) for word in (binary, "start", "--nodes", count, "--services", *FREE_PORTS, *arguments)]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as cluster:
         assert cluster.stderr
-        output = ""
+        output, limit = "", threading.Timer(1800, cluster.terminate)
+        limit.start()
         try:
             while len(addresses := re.findall(r"integration_system +http://(\S+)", output)) < count:
                 output += (line := cluster.stderr.readline())
                 assert line, output
+            limit.cancel()
             threading.Thread(target=cluster.stderr.read, daemon=True).start()
             yield [Services(address, seconds=1800) for address in addresses]
         finally:
+            limit.cancel()
             cluster.terminate()
             cluster.wait()

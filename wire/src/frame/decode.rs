@@ -151,6 +151,12 @@ impl Decoder {
         self.prelude.map(|prelude| prelude.frame_bytes())
     }
 
+    /// Returns the start of the frame being read. The caller reads the rest of it, and the decoder goes on with the next frame.
+    pub fn take_pending(&mut self) -> BytesMut {
+        (self.prelude, self.check) = (None, None);
+        self.buffer.split()
+    }
+
     /// The buffer's capacity in bytes.
     #[must_use]
     pub fn capacity_bytes(&self) -> usize {
@@ -214,19 +220,44 @@ impl Decoder {
         if self.buffer.len() < prelude.frame_bytes() {
             return Ok(None);
         }
-        let mut frame = self.buffer.split_to(prelude.frame_bytes()).freeze();
+        let frame = self.buffer.split_to(prelude.frame_bytes()).freeze();
         self.prelude = None;
-        let mut trailer = frame.split_off(frame.len().saturating_sub(TRAILER_BYTES));
-        let check = match self.check.take() {
-            Some(check) => check.hasher.digest(),
-            None => {
-                let covered = match self.limits.cover {
-                    Cover::Whole => frame.len(),
-                    Cover::Head => PRELUDE_BYTES.saturating_add(prelude.header_bytes),
-                };
-                xxh3_64(frame.get(..covered).unwrap_or(&frame))
+        let check = self.check.take().map(|check| check.hasher.digest());
+        Frame::open(frame, prelude, self.limits, check).map(Some)
+    }
+}
+
+impl Frame {
+    /// Decodes a frame that was read into memory of the caller's; see [`Decoder::take_pending`].
+    ///
+    /// # Errors
+    /// If the bytes are not exactly one valid frame.
+    pub fn decode(bytes: Bytes, limits: Limits) -> Result<Self, WireError> {
+        match read_prelude(&bytes, limits)? {
+            Some(prelude) if prelude.frame_bytes() == bytes.len() => {
+                Self::open(bytes, prelude, limits, None)
             }
-        };
+            _ => Err(WireError::Truncated {
+                bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
+            }),
+        }
+    }
+
+    /// Checks and splits a whole frame. `check` is its checksum, if that is computed already.
+    fn open(
+        mut frame: Bytes,
+        prelude: Prelude,
+        limits: Limits,
+        check: Option<u64>,
+    ) -> Result<Self, WireError> {
+        let mut trailer = frame.split_off(frame.len().saturating_sub(TRAILER_BYTES));
+        let check = check.unwrap_or_else(|| {
+            let covered = match limits.cover {
+                Cover::Whole => frame.len(),
+                Cover::Head => PRELUDE_BYTES.saturating_add(prelude.header_bytes),
+            };
+            xxh3_64(frame.get(..covered).unwrap_or(&frame))
+        });
         if trailer.try_get_u64_le().ok() != Some(check) {
             return Err(WireError::Checksum);
         }
@@ -238,7 +269,7 @@ impl Decoder {
         })?;
         frame.advance(PRELUDE_BYTES);
         let header = frame.split_to(prelude.header_bytes);
-        Ok(Some(Frame {
+        Ok(Self {
             envelope: Envelope {
                 kind,
                 node,
@@ -246,7 +277,7 @@ impl Decoder {
             },
             payload: frame,
             header,
-        }))
+        })
     }
 }
 

@@ -57,28 +57,7 @@ impl Encoded {
         payload: Bytes,
         limits: Limits,
     ) -> Result<Self, WireError> {
-        let header_bytes = bounded(header.len(), limits.header_bytes_max, |bytes, bytes_max| {
-            WireError::HeaderTooLarge { bytes, bytes_max }
-        })?;
-        let payload_bytes = bounded(
-            payload.len(),
-            limits.payload_bytes_max,
-            |bytes, bytes_max| WireError::PayloadTooLarge { bytes, bytes_max },
-        )?;
-
-        let mut head = BytesMut::with_capacity(PRELUDE_BYTES + header.len());
-        head.put_slice(&MAGIC);
-        head.put_u16_le(VERSION);
-        head.put_u16_le(envelope.kind.number());
-        head.put_u32_le(header_bytes);
-        head.put_u32_le(payload_bytes);
-        head.put_u128_le(envelope.node.to_u128());
-        head.put_u64_le(envelope.request);
-        debug_assert_eq!(head.len(), CHECKED_PRELUDE_BYTES);
-        let check = xxh3_64(&head);
-        head.put_u64_le(check);
-        head.put_slice(header);
-
+        let head = head(envelope, header, payload.len(), limits)?;
         let mut hasher = Xxh3::new();
         hasher.update(&head);
         if limits.cover == Cover::Whole {
@@ -86,10 +65,24 @@ impl Encoded {
         }
         let trailer = Bytes::copy_from_slice(&hasher.digest().to_le_bytes());
         Ok(Self {
-            head: head.freeze(),
+            head,
             payload,
             trailer,
         })
+    }
+
+    /// Returns what precedes and what follows a payload of this length on the bulk transport, for a payload that is in pieces.
+    ///
+    /// # Errors
+    /// When a part is longer than [`Limits::BULK`] allows.
+    pub fn around(
+        envelope: Envelope,
+        header: &[u8],
+        payload_bytes: usize,
+    ) -> Result<[Bytes; 2], WireError> {
+        let head = head(envelope, header, payload_bytes, Limits::BULK)?;
+        let trailer = Bytes::copy_from_slice(&xxh3_64(&head).to_le_bytes());
+        Ok([head, trailer])
     }
 
     /// How many bytes the encoded frame takes on the stream.
@@ -115,6 +108,37 @@ impl Encoded {
     pub fn to_vec(&self) -> Vec<u8> {
         [&self.head[..], &self.payload[..], &self.trailer[..]].concat()
     }
+}
+
+/// Encodes a frame's prelude and header.
+fn head(
+    envelope: Envelope,
+    header: &[u8],
+    payload_bytes: usize,
+    limits: Limits,
+) -> Result<Bytes, WireError> {
+    let header_bytes = bounded(header.len(), limits.header_bytes_max, |bytes, bytes_max| {
+        WireError::HeaderTooLarge { bytes, bytes_max }
+    })?;
+    let payload_bytes = bounded(
+        payload_bytes,
+        limits.payload_bytes_max,
+        |bytes, bytes_max| WireError::PayloadTooLarge { bytes, bytes_max },
+    )?;
+
+    let mut head = BytesMut::with_capacity(PRELUDE_BYTES + header.len());
+    head.put_slice(&MAGIC);
+    head.put_u16_le(VERSION);
+    head.put_u16_le(envelope.kind.number());
+    head.put_u32_le(header_bytes);
+    head.put_u32_le(payload_bytes);
+    head.put_u128_le(envelope.node.to_u128());
+    head.put_u64_le(envelope.request);
+    debug_assert_eq!(head.len(), CHECKED_PRELUDE_BYTES);
+    let check = xxh3_64(&head);
+    head.put_u64_le(check);
+    head.put_slice(header);
+    Ok(head.freeze())
 }
 
 /// Converts a length to its wire form, if it is within the limit.

@@ -1,23 +1,26 @@
 //! Reads and writes frames in sequence on one TCP connection.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ultrakv_actors::device::BufferPool;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Decoder, Encoded, Envelope, Frame, Limits, WireError};
 
 use super::io::Io;
-use crate::peer::{PeerError, PeerMessage};
+use super::rdma::Connection;
+use crate::peer::{Gathered, PeerError, PeerMessage};
 
 /// The unit of the budget for long requests.
 pub(super) const KIBIBYTE: usize = 1024;
 /// Requests up to this length are bounded by the number of connections alone.
 const UNCOUNTED_BYTES_MAX: usize = 16 * 1024;
 
-/// The buffer memory that a connection keeps for its next frame: a 4 MiB block plus overhead.
-const KEPT_BYTES_MAX: usize = 5 * 1024 * 1024;
+/// Longer frames are received into a buffer of the pool, and not into the connection's own.
+const UNPOOLED_BYTES_MAX: usize = 128 * 1024;
 
 /// Why a frame could not be read.
 #[derive(Debug)]
@@ -53,16 +56,18 @@ impl From<io::Error> for ReadError {
 pub(super) struct Channel {
     io: Io,
     decoder: Decoder,
-    /// The length of the longest frame whose memory may still be held.
-    frame_bytes: usize,
+    buffers: BufferPool,
+    /// The queue pair that was set up on this connection, unless a transfer is using it.
+    pub(super) rdma: Option<Connection>,
 }
 
 impl Channel {
-    pub(super) fn new(io: Io) -> Self {
+    pub(super) fn new(io: Io, buffers: &BufferPool) -> Self {
         Self {
             io,
             decoder: Decoder::new(Limits::BULK),
-            frame_bytes: 0,
+            buffers: buffers.clone(),
+            rdma: None,
         }
     }
 
@@ -84,16 +89,14 @@ impl Channel {
         loop {
             let frame = self.decoder.next_frame()?;
             if let Some(frame) = frame {
-                self.release_buffer();
                 return Ok(Some((frame, permit)));
             }
-            self.frame_bytes = self
-                .decoder
-                .expected_bytes()
-                .unwrap_or(0)
-                .max(self.frame_bytes);
-            if let Some(budget) = budget.filter(|_| permit.is_none()) {
-                permit = self.acquire_budget(budget).await?;
+            let frame_bytes = self.decoder.expected_bytes().unwrap_or(0);
+            if permit.is_none() {
+                permit = acquire_budget(budget, frame_bytes).await?;
+            }
+            if frame_bytes > UNPOOLED_BYTES_MAX {
+                return Ok(Some((self.read_long(frame_bytes).await?, permit)));
             }
             if self.io.read_buf(self.decoder.buffer_mut()).await? == 0 {
                 self.decoder.finish()?;
@@ -102,34 +105,34 @@ impl Channel {
         }
     }
 
-    /// Acquires budget for the frame being read, once it is known to be long.
-    async fn acquire_budget(
-        &self,
-        budget: &Arc<Semaphore>,
-    ) -> Result<Option<OwnedSemaphorePermit>, ReadError> {
-        let expected = self.decoder.expected_bytes();
-        let Some(bytes) = expected.filter(|bytes| *bytes > UNCOUNTED_BYTES_MAX) else {
-            return Ok(None);
-        };
-        let kibibytes = u32::try_from(bytes.div_ceil(KIBIBYTE)).unwrap_or(u32::MAX);
-        let taken = Arc::clone(budget).acquire_many_owned(kibibytes).await;
-        taken
-            .map(Some)
-            .map_err(|_| ReadError::Lost("this node is stopping".to_owned()))
-    }
-
-    /// Frees the buffer after a very long frame, so that an idle connection does not keep it. Smaller buffers are reused once the
-    /// payload is dropped, because fresh memory costs as much as copying the bytes.
-    fn release_buffer(&mut self) {
-        let kept = self.decoder.pending_bytes();
-        if kept == 0 && self.frame_bytes > KEPT_BYTES_MAX {
-            self.decoder = Decoder::new(Limits::BULK);
-            self.frame_bytes = 0;
+    /// Reads the rest of a frame into the buffer from which its blocks are served.
+    async fn read_long(&mut self, frame_bytes: usize) -> Result<Frame, ReadError> {
+        let mut buffer = self.buffers.take(frame_bytes)?;
+        let start = self.decoder.take_pending();
+        let (head, mut rest) = buffer.as_mut().split_at_mut(start.len());
+        head.copy_from_slice(&start);
+        while !rest.is_empty() {
+            if self.io.read_buf(&mut rest).await? == 0 {
+                let bytes = u64::try_from(frame_bytes - rest.len()).unwrap_or(u64::MAX);
+                return Err(WireError::Truncated { bytes }.into());
+            }
         }
+        Ok(Frame::decode(buffer.into(), Limits::BULK)?)
     }
 
     pub(super) async fn write(&mut self, frame: Encoded) -> io::Result<()> {
-        self.io.write_all_buf(&mut frame.into_buf()).await?;
+        self.write_pieces(&frame.into_pieces()).await
+    }
+
+    pub(super) async fn write_pieces(&mut self, pieces: &[Bytes]) -> io::Result<()> {
+        let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+        let mut rest = slices.as_mut_slice();
+        while !rest.is_empty() {
+            match self.io.write_vectored(rest).await? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => IoSlice::advance_slices(&mut rest, written),
+            }
+        }
         self.io.flush().await
     }
 
@@ -150,6 +153,52 @@ impl Channel {
 
     pub(super) fn is_quiet(&self) -> bool {
         self.decoder.pending_bytes() == 0 && self.io.is_quiet()
+    }
+}
+
+/// Acquires budget for an incoming request, if it is long.
+pub(super) async fn acquire_budget(
+    budget: Option<&Arc<Semaphore>>,
+    bytes: usize,
+) -> Result<Option<OwnedSemaphorePermit>, ReadError> {
+    let Some(budget) = budget.filter(|_| bytes > UNCOUNTED_BYTES_MAX) else {
+        return Ok(None);
+    };
+    let kibibytes = u32::try_from(bytes.div_ceil(KIBIBYTE)).unwrap_or(u32::MAX);
+    let taken = Arc::clone(budget).acquire_many_owned(kibibytes).await;
+    taken
+        .map(Some)
+        .map_err(|_| ReadError::Lost("this node is stopping".to_owned()))
+}
+
+/// A message that is encoded as a frame, in pieces.
+pub(super) struct Outgoing {
+    pub(super) envelope: Envelope,
+    pub(super) gathered: Gathered,
+    /// What precedes and what follows the whole payload.
+    ends: [Bytes; 2],
+}
+
+impl Outgoing {
+    pub(super) fn new(me: NodeId, request: u64, gathered: Gathered) -> Result<Self, WireError> {
+        let PeerMessage { kind, header, .. } = &gathered.message;
+        let envelope = Envelope {
+            kind: *kind,
+            node: me,
+            request,
+        };
+        let ends = Encoded::around(envelope, header, gathered.len_bytes() - header.len())?;
+        Ok(Self {
+            envelope,
+            gathered,
+            ends,
+        })
+    }
+
+    pub(super) fn into_pieces(self) -> Vec<Bytes> {
+        let ([head, trailer], Gathered { message, pieces }) = (self.ends, self.gathered);
+        let start = [head, message.payload].into_iter();
+        start.chain(pieces).chain([trailer]).collect()
     }
 }
 

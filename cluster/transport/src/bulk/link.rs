@@ -32,7 +32,7 @@ use super::serve::InFlightGuard;
 use super::{BulkSecurity, Shared, pool};
 use crate::QuicLimits;
 use crate::hello::{refusal, refused, refused_frame};
-use crate::peer::{PeerError, PeerMessage, Refused};
+use crate::peer::{Gathered, PeerError, PeerMessage, Refused};
 use crate::permits::{Capacity, CapacityPermit};
 use crate::respond::{respond, stopping};
 use crate::telemetry::count;
@@ -383,7 +383,7 @@ impl Link {
             true => Err(stopping()),
             false => respond(responder, &shared.meters, limit, self.peer, request).await,
         };
-        let kind = Kind::Answer;
+        let (kind, response) = (Kind::Answer, response.map(Gathered::into_message));
         let response = response.map_or_else(|it| refusal(&it), |it| PeerMessage { kind, ..it });
         let frame = encode(shared.me(), id, &response)
             .or_else(|error| encode(shared.me(), id, &refusal(&refused_frame(&error))));

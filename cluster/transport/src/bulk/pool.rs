@@ -14,13 +14,13 @@ use tokio::time::{sleep, timeout};
 use ultrakv_actors::Deadline;
 use ultrakv_actors::clock::Now;
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::{Encoded, Kind, WireError};
+use ultrakv_wire::frame::{Kind, WireError};
 
-use super::channel::{Channel, encode, open};
-use super::{BulkLimits, BulkPeer, Shared, io};
+use super::channel::{Channel, Outgoing, encode, open};
+use super::{BulkLimits, BulkPeer, Shared, io, rdma};
 use crate::backoff::Backoff;
 use crate::hello::Hello;
-use crate::peer::{PeerError, PeerMessage, Refused};
+use crate::peer::{Gathered, PeerError, PeerMessage, Refused};
 use crate::permits::{Capacity, CapacityPermit};
 use crate::telemetry::count;
 
@@ -170,7 +170,7 @@ impl Pool {
     }
 }
 
-/// Prunes idle connections periodically, until the transport stops.
+/// Prunes idle connections and buffers periodically, and tests failed RDMA links again, until the transport stops.
 pub(super) async fn prune(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
     let idle = shared.limits.idle;
     loop {
@@ -182,6 +182,8 @@ pub(super) async fn prune(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) 
         for pool in shared.pools.read().values() {
             pool.prune(now, idle);
         }
+        shared.buffers.release_unused();
+        rdma::test_failed_links(&shared);
     }
 }
 
@@ -189,7 +191,7 @@ pub(super) async fn prune(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) 
 pub(super) async fn call(
     shared: &Arc<Shared>,
     node: NodeId,
-    message: PeerMessage,
+    message: Gathered,
     deadline: Deadline,
 ) -> Result<PeerMessage, PeerError> {
     let result = call_inner(shared, node, message, deadline).await;
@@ -203,7 +205,7 @@ pub(super) async fn call(
 async fn call_inner(
     shared: &Arc<Shared>,
     node: NodeId,
-    message: PeerMessage,
+    message: Gathered,
     deadline: Deadline,
 ) -> Result<PeerMessage, PeerError> {
     let pool = shared.pool(node);
@@ -211,7 +213,7 @@ async fn call_inner(
     let bytes = message.len_bytes();
     let call_permit = pool.capacity.take(bytes).ok_or_else(busy)?;
     let request = shared.next_request();
-    let frame = encode(shared.me(), request, &message);
+    let frame = Outgoing::new(shared.me(), request, message);
     let frame = frame.map_err(|error| PeerError::Protocol { peer: node, error })?;
     let left = shared.clock.remaining(deadline);
     let connection_permit =
@@ -274,19 +276,19 @@ struct Exchange {
 }
 
 impl Exchange {
-    async fn run(mut self, frame: Encoded) -> Result<PeerMessage, PeerError> {
-        let peer = self.pool.node;
-        let written = self.connection.channel.write(frame).await;
+    async fn run(mut self, frame: Outgoing) -> Result<PeerMessage, PeerError> {
+        let (peer, channel) = (self.pool.node, &mut self.connection.channel);
+        let connected = rdma::connect_if_tested(&self.shared, channel, peer).await;
+        connected.map_err(|fault| fault.for_peer(peer))?;
+        let written = rdma::send(&self.shared, channel, peer, frame).await;
         // A peer that refuses a request stops reading it, but sends its refusal before it closes.
-        let read = self.connection.channel.read(None).await;
+        let read = rdma::receive(&self.shared, channel, peer, None).await;
         let lost = |reason: String| PeerError::Lost { peer, reason };
-        let frame = match (written, read) {
-            (_, Ok(Some((frame, _)))) => frame,
-            (Err(error), _) => return Err(lost(error.to_string())),
+        let (envelope, response) = match (written, read) {
+            (_, Ok(Some(received))) => (received.envelope, received.message),
+            (Err(fault), _) | (Ok(()), Err(fault)) => return Err(fault.for_peer(peer)),
             (Ok(()), Ok(None)) => return Err(lost("ended by the peer".to_owned())),
-            (Ok(()), Err(fault)) => return Err(fault.for_peer(peer)),
         };
-        let (envelope, response) = open(frame);
         let bytes = count(response.len_bytes());
         self.shared.meters.bytes_in.increment(bytes);
         let is_expected = envelope.node == peer && envelope.request == self.request;
@@ -343,7 +345,7 @@ async fn handshake(
     {
         return Err(wrong_node(node));
     }
-    let mut channel = Channel::new(io);
+    let mut channel = Channel::new(io, &shared.buffers);
     let request = shared.next_request();
     let message = shared.hello.to_message(Kind::Hello);
     let message = message.and_then(|message| encode(shared.me(), request, &message));

@@ -5,17 +5,18 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::{Envelope, Kind, WireError};
+use ultrakv_wire::frame::{Kind, WireError};
 
-use super::channel::{Channel, ReadError, encode, open};
+use super::channel::{Channel, Outgoing, ReadError, encode, open};
 use super::link::{self, LinkRequest};
+use super::rdma::{self, Received};
 use super::{BulkLimits, Shared, io};
 use crate::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::hello::{Hello, refusal, refused, refused_frame};
-use crate::peer::{PeerMessage, Refused};
+use crate::peer::{Gathered, Refused};
 use crate::respond::{respond, stopping};
 use crate::telemetry::count;
 
@@ -167,8 +168,8 @@ async fn admit(
         return reject(&shared, channel, request, &rejection).await;
     }
     let hello = shared.hello.to_message(Kind::Answer);
-    let hello = hello.map_err(|error| refused_frame(&error));
-    if reply(&shared, &mut channel, request, hello).await {
+    let hello = hello.map(Gathered::from).map_err(|it| refused_frame(&it));
+    if reply(&shared, &mut channel, node, request, hello).await {
         serve_until_closed(&shared, channel, node, stop).await;
     }
     shared.inbound.leave(node);
@@ -217,7 +218,7 @@ async fn handshake(
 ) -> Result<GreetedPeer, (&'static str, String)> {
     let greeted = io::accept(&shared.security, socket, &shared.limits).await;
     let (io, certified) = greeted.map_err(|reason| ("lane_handshake", reason))?;
-    let mut channel = Channel::new(io);
+    let mut channel = Channel::new(io, &shared.buffers);
     let empty_budget = Arc::new(Semaphore::new(0));
     let (envelope, hello) = match channel.read(Some(&empty_budget)).await {
         Ok(Some((frame, _))) => open(frame),
@@ -289,8 +290,8 @@ async fn serve(
         let Ok(Ok(true)) = woken else {
             return;
         };
-        let read = channel.read(Some(&shared.request_budget));
-        let (frame, held) = match timeout(shared.limits.transfer_within, read).await {
+        let read = rdma::receive(shared, &mut channel, node, Some(&shared.request_budget));
+        let received = match timeout(shared.limits.transfer_within, read).await {
             Ok(Ok(Some(read))) => read,
             Ok(Ok(None) | Err(ReadError::Lost(_))) => return,
             Ok(Err(ReadError::Wire(error))) => {
@@ -301,22 +302,22 @@ async fn serve(
                 };
                 shared.meters.frame_refused(error.code());
                 let rejection = Err(refused_frame(&error));
-                if is_recoverable && reply(shared, &mut channel, request, rejection).await {
+                if is_recoverable && reply(shared, &mut channel, node, request, rejection).await {
                     continue;
                 }
                 return;
             }
             Err(_) => return shared.meters.frame_refused("lane_slow"),
         };
-        let (envelope, message) = open(frame);
-        if LinkRequest::is_accepted(shared, &message) {
-            if reply(shared, &mut channel, envelope.request, Ok(message)).await {
+        if LinkRequest::is_accepted(shared, &received.message) {
+            let (request, accepted) = (received.envelope.request, Ok(received.message.into()));
+            if reply(shared, &mut channel, node, request, accepted).await {
                 let link = link::run(Arc::clone(shared), channel, node, stop);
                 drop(ultrakv_actors::entry_runtime().spawn(link).await);
             }
             return;
         }
-        if !serve_request(shared, &mut channel, node, envelope, message, held).await {
+        if !serve_request(shared, &mut channel, node, received).await {
             drop(timeout(shared.limits.handshake_within, channel.end()).await);
             return;
         }
@@ -328,10 +329,14 @@ async fn serve_request(
     shared: &Arc<Shared>,
     channel: &mut Channel,
     node: NodeId,
-    envelope: Envelope,
-    message: PeerMessage,
-    _held: Option<OwnedSemaphorePermit>,
+    received: Received,
 ) -> bool {
+    let Received {
+        envelope,
+        message,
+        budget: _budget,
+        ..
+    } = received;
     let _in_flight = InFlightGuard::begin(&shared.inbound);
     shared.meters.bytes_in.increment(count(message.len_bytes()));
     if envelope.node != node {
@@ -341,11 +346,13 @@ async fn serve_request(
             envelope.node
         );
         let rejection = refused("lane_wrong_node", reason, "report it with both logs");
-        reply(shared, channel, 0, Err(rejection)).await;
+        reply(shared, channel, node, 0, Err(rejection)).await;
         return false;
     }
     let response = if shared.is_stopping() {
         Err(stopping())
+    } else if let Some(request) = rdma::Request::of(&message) {
+        rdma::serve(shared, channel, request).await
     } else {
         let within = shared.limits.answer_within;
         let response = respond(&*shared.responder, &shared.meters, within, node, message);
@@ -359,39 +366,42 @@ async fn serve_request(
             }
         }
     };
-    reply(shared, channel, envelope.request, response).await
+    reply(shared, channel, node, envelope.request, response).await
 }
 
 /// Sends a response within the transfer timeout. Returns `false` if the connection must end.
 async fn reply(
     shared: &Arc<Shared>,
     channel: &mut Channel,
+    node: NodeId,
     request: u64,
-    response: Result<PeerMessage, Refused>,
+    response: Result<Gathered, Refused>,
 ) -> bool {
     let response = match response {
-        Ok(response) => PeerMessage {
-            kind: Kind::Answer,
-            ..response
-        },
-        Err(rejection) => refusal(&rejection),
+        Ok(mut response) => {
+            response.message.kind = Kind::Answer;
+            response
+        }
+        Err(rejection) => refusal(&rejection).into(),
     };
-    let frame = encode(shared.me(), request, &response).or_else(|error| {
+    let bytes = count(response.len_bytes());
+    let frame = Outgoing::new(shared.me(), request, response).or_else(|error| {
         shared.meters.response_failed(error.code());
         tracing::error!(code = error.code(), %error, "an answer to a peer cannot be sent");
-        encode(shared.me(), request, &refusal(&refused_frame(&error)))
+        Outgoing::new(shared.me(), request, refusal(&refused_frame(&error)).into())
     });
     let Ok(frame) = frame else {
         return false;
     };
-    let written = timeout(shared.limits.transfer_within, channel.write(frame)).await;
+    let written = rdma::send(shared, channel, node, frame);
+    let written = timeout(shared.limits.transfer_within, written).await;
+    if written.is_err() {
+        shared.meters.response_failed("lane_send_slow");
+    }
     let written = matches!(written, Ok(Ok(())));
     if written {
         shared.meters.requests_in.increment(1);
-        shared
-            .meters
-            .bytes_out
-            .increment(count(response.len_bytes()));
+        shared.meters.bytes_out.increment(bytes);
     }
     written
 }

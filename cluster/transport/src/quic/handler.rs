@@ -98,7 +98,8 @@ async fn respond(served: &InboundConnection, message: PeerMessage) -> Result<Pee
     }
     let node = served.peer.node;
     let within = shared.limits.answer_within;
-    respond::respond(&*shared.responder, &shared.meters, within, node, message).await
+    let response = respond::respond(&*shared.responder, &shared.meters, within, node, message);
+    Ok(response.await?.into_message())
 }
 
 fn hello(served: &InboundConnection, message: &PeerMessage) -> Result<PeerMessage, Refused> {

@@ -14,6 +14,8 @@ use crate::trace::{self, Origin};
 fn messages_keep_their_golden_bytes() {
     check::<Hello>("hello", to_vec_named);
     check::<crate::bulk::link::LinkRequest>("link", to_vec_named);
+    check::<crate::bulk::rdma::Request>("rdma.request", to_vec_named);
+    check::<crate::bulk::rdma::Transfer>("rdma.transfer", to_vec_named);
     check::<Refused>("refusal", to_vec_named);
 }
 

@@ -3,6 +3,7 @@
 //! A client may reuse its pages once it has the response or the connection has closed. A copy that was started cannot be
 //! cancelled, so it runs in a task that keeps the socket open until it has ended.
 
+use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gpu::{DeviceRanges, Gpu, GpuError, Import, STEP_BYTES, Uuid};
 use ultrakv_wire::client::{GpuPages, Item, Kind};
 
+use super::load::WINDOWS_IN_FLIGHT;
 use super::namespace::Request;
 use crate::blocks::verify;
 use crate::upload::Upload;
@@ -157,36 +159,51 @@ impl GpuRegion {
         cluster: &ClusterHandle,
         request: &Request,
     ) -> Result<u32, Problem> {
-        let addresses = request.item_addresses();
-        let (mut items, mut addresses) = (request.items.as_slice(), addresses.as_slice());
-        let (mut loaded, chain) = (0, Arc::from(request.addresses()));
-        while !items.is_empty() {
-            self.check_client()?;
-            if let Some(loss) = self.gpu.loss() {
-                return Err(failed(loss));
-            }
-            let length = self.window_length(cluster.cache()).min(items.len());
-            let (window, wanted);
-            ((window, items), (wanted, addresses)) =
-                (items.split_at(length), addresses.split_at(length));
-            let pages = self.pages(window)?;
-            let fill = Fill {
-                region: Arc::clone(&self),
-                cluster: cluster.clone(),
-                domain: request.domain,
-                chain: (Arc::clone(&chain), request.depth_after(window)),
-                deadline: request.deadline,
-            };
-            let filled = tokio::spawn(fill.run(wanted.to_vec(), pages)).await;
-            for is_filled in filled.map_err(|_| Problem::busy("this node is stopping"))?? {
-                if !is_filled {
-                    return Ok(loaded);
+        let (addresses, length) = (
+            request.item_addresses(),
+            self.window_length(cluster.cache()),
+        );
+        let is_elsewhere = addresses.len() > length && {
+            let is_here = cluster.cache().contains(&addresses, request.deadline);
+            is_here.await?.contains(&false)
+        };
+        let in_flight = if is_elsewhere { WINDOWS_IN_FLIGHT } else { 1 };
+        let mut windows = request.items.chunks(length).zip(addresses.chunks(length));
+        let (chain, mut running) = (Arc::from(request.addresses()), VecDeque::new());
+        let fill_in_order = async {
+            let mut loaded = 0;
+            loop {
+                for (window, wanted) in windows.by_ref().take(in_flight - running.len()) {
+                    self.check_client()?;
+                    if let Some(loss) = self.gpu.loss() {
+                        return Err(failed(loss));
+                    }
+                    let fill = Fill {
+                        region: Arc::clone(&self),
+                        cluster: cluster.clone(),
+                        domain: request.domain,
+                        chain: (Arc::clone(&chain), request.depth_after(window)),
+                        deadline: request.deadline,
+                    };
+                    running.push_back(tokio::spawn(fill.run(wanted.to_vec(), self.pages(window)?)));
                 }
-                request.count(Kind::Load.name(), self.block_bytes);
-                loaded += 1;
+                let Some(filled) = running.pop_front() else {
+                    return Ok(loaded);
+                };
+                let stopping = |_| Problem::busy("this node is stopping");
+                for is_filled in filled.await.map_err(stopping)?? {
+                    if !is_filled {
+                        return Ok(loaded);
+                    }
+                    request.count(Kind::Load.name(), self.block_bytes);
+                    loaded += 1;
+                }
             }
-        }
-        Ok(loaded)
+        };
+        let loaded = fill_in_order.await;
+        // The response lets the client reuse all pages.
+        join_all(running).await;
+        loaded
     }
 }
 
@@ -228,8 +245,10 @@ impl Fill {
         let copies = blocks.map(|(it, page)| cache.copy_on_gpu(domain, &it.key, gpu, page.clone()));
         let filled: Result<Vec<bool>, _> = join_all(copies).await.into_iter().collect();
         let mut filled = filled.map_err(failed)?;
-        let usable =
-            |lease: Option<BlockLease>| lease.filter(|it| domain.encoding().takes(&it.header));
+        let usable = |lease: Option<BlockLease>| {
+            let lease = lease.filter(|it| domain.encoding().takes(&it.header));
+            lease.map(|lease| (lease, false))
+        };
         self.upload(
             &wanted,
             &pages,
@@ -249,8 +268,11 @@ impl Fill {
             let (chain, _) = self.chain.0.split_at(self.chain.1);
             let lent = self
                 .cluster
-                .lend_from_chain(domain, chain, &missing, false, self.deadline);
-            let mut lent = lent.await?.into_iter().map_while(|lease| lease).fuse();
+                .lend_or_fetch(domain, chain, &missing, false, self.deadline);
+            let (lent, fetched) = lent.await?;
+            let is_verified = (0..).map(|index| fetched.binary_search(&index).is_ok());
+            let lent = lent.into_iter().map_while(|lease| lease);
+            let mut lent = lent.zip(is_verified).fuse();
             let lent = filled
                 .iter()
                 .map(|is_filled| if *is_filled { None } else { lent.next() });
@@ -266,12 +288,13 @@ impl Fill {
         Ok(filled)
     }
 
-    /// Fills further pages from the blocks that are raw or in a codec that the GPU decodes. Other tasks verify them meanwhile.
+    /// Fills further pages from the blocks that are raw or in a codec that the GPU decodes. Each comes with whether it is verified;
+    /// other tasks verify the rest meanwhile.
     async fn upload(
         &self,
         wanted: &[BlockAddress],
         pages: &[DeviceRanges],
-        leases: impl Iterator<Item = Option<BlockLease>>,
+        leases: impl Iterator<Item = Option<(BlockLease, bool)>>,
         filled: &mut [bool],
     ) -> Result<(), Problem> {
         let (mut raw, mut raw_pages, mut encoded) = (Vec::new(), DeviceRanges::new(), Vec::new());
@@ -279,7 +302,7 @@ impl Fill {
         for (((address, page), lease), is_filled) in
             wanted.iter().zip(pages).zip(leases).zip(filled)
         {
-            let Some(lease) = lease.filter(|_| !*is_filled) else {
+            let Some((lease, is_verified)) = lease.filter(|_| !*is_filled) else {
                 continue;
             };
             match (lease.header.codec, lease.header.payload_bytes) {
@@ -306,7 +329,7 @@ impl Fill {
             let key = address.key;
             checks.push((
                 is_filled,
-                tokio::spawn(async move { verify(&key, &lease, |_| {}).await }),
+                tokio::spawn(async move { is_verified || verify(&key, &lease, |_| {}).await }),
             ));
         }
         self.region.check_client()?;

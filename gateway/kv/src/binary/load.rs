@@ -1,9 +1,11 @@
 //! `LOAD`: sends blocks from their leased pages, or copies them into the client's shared memory or GPU pages.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut as _, Bytes};
+use futures::stream::{self, StreamExt as _};
 use ultrakv_actors::BlockLease;
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Checksum};
 use ultrakv_gateway_core::problem::Problem;
@@ -16,8 +18,10 @@ use crate::blocks::verify_with;
 
 /// The most bytes in a window, the blocks that a `LOAD` leases, decodes and relays at a time. A window is also limited to a 32nd of the
 /// cache's budget, but holds at least one block.
-const WINDOW_BYTES_MAX: u64 = 16 << 20;
+pub(super) const WINDOW_BYTES_MAX: u64 = 16 << 20;
 const WINDOW_BLOCKS_MAX: usize = 1_024;
+/// How many windows of blocks that are not in memory are on their way at once.
+pub(super) const WINDOWS_IN_FLIGHT: usize = 2;
 /// The buffers of a load up to this size are likely to be in the processor's cache, and to be read from there.
 const CACHED_BYTES_MAX: u64 = 4 << 20;
 
@@ -53,36 +57,45 @@ impl Session {
         let is_use = used.is_none();
         let bytes = request.items.iter().map(|item| item.length);
         let is_streamed = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
-        let (mut items, mut addresses) = (request.items.as_slice(), addresses.as_slice());
-        let mut loaded = 0_u32;
-        while !items.is_empty() {
+        let (mut windows, mut start) = (Vec::new(), 0);
+        while let Some(items @ [_, ..]) = request.items.get(start..) {
             let length = window_length(items, window_bytes);
-            let (window, wanted);
-            ((window, items), (wanted, addresses)) =
-                (items.split_at(length), addresses.split_at(length));
+            windows.push(start..start + length);
+            start += length;
+        }
+        // A client that reads from the socket may be slow, and would keep every window waiting.
+        let is_local = request.items.iter().all(|item| item.region != 0);
+        let in_flight = match is_local && is_resident.contains(&false) {
+            true => WINDOWS_IN_FLIGHT,
+            false => 1,
+        };
+        let addresses = addresses.as_slice();
+        let lend = |range: Range<usize>| async move {
+            let window = request.items.get(range.clone()).unwrap_or_default();
+            let wanted = addresses.get(range.clone()).unwrap_or_default();
             let chain = request.addresses().split_at(request.depth_after(window)).0;
-            let blocks = cluster
-                .lend_from_chain(domain, chain, wanted, is_use, deadline)
-                .await?;
-            let later = addresses
-                .iter()
-                .zip(is_resident.iter().skip(request.items.len() - items.len()));
+            let blocks = cluster.lend_from_chain(domain, chain, wanted, is_use, deadline);
+            (range.end, window.iter().zip(wanted), blocks.await)
+        };
+        let mut lent = stream::iter(windows).map(lend).buffered(in_flight);
+        let mut loaded = 0;
+        while let Some((end, window, blocks)) = lent.next().await {
+            let later = addresses.iter().zip(&is_resident).skip(end);
             let absent = later
                 .filter(|(_, is_resident)| !**is_resident)
                 .map(|(address, _)| address);
             cluster.cache().read_ahead(domain, absent);
-            let present = window.iter().zip(wanted).zip(blocks);
+            let present = window.zip(blocks?);
             let present =
                 present.map_while(|((item, address), block)| Some((item, address, block?)));
-            let sent = self
+            loaded += self
                 .send_window(request, present.collect(), is_streamed)
                 .await?;
-            loaded += u32::try_from(sent).unwrap_or(0);
-            if sent < length {
+            if loaded < end {
                 break;
             }
         }
-        Ok(loaded.to_le_bytes().to_vec())
+        Ok(u32::try_from(loaded).unwrap_or(0).to_le_bytes().to_vec())
     }
 
     /// Sends blocks, or copies them into the client's memory, up to the first damaged one. Returns how many.

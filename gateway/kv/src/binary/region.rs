@@ -128,13 +128,13 @@ impl Regions {
     }
 
     /// The part of a shared memory region that a request's item names; `None` if the item's bytes travel on the socket.
-    pub(super) fn range(&self, item: &Item) -> Result<Option<Range<'_>>, Problem> {
+    pub(super) fn range(&self, item: &Item) -> Result<Option<Range<'static>>, Problem> {
         self.segments(item, &[])
     }
 
     /// As [`Self::range`], for a block that is written to these segments, unless there are none.
     pub(super) fn segments<'a>(
-        &'a self,
+        &self,
         item: &Item,
         segments: &'a [Segment],
     ) -> Result<Option<Range<'a>>, Problem> {
@@ -151,7 +151,7 @@ impl Regions {
                 total.checked_add(bytes).filter(|_| is_inside)
             })?;
             (whole <= available && total == length).then(|| Range {
-                region,
+                region: Arc::clone(region),
                 position: start,
                 end: start + whole,
                 start,
@@ -170,7 +170,7 @@ impl Regions {
 
 /// A cursor over part of a shared memory region. `position <= end <= the length of the mapping`.
 pub(super) struct Range<'a> {
-    region: &'a Region,
+    region: Arc<Region>,
     position: usize,
     end: usize,
     /// The offset in the shared memory region at which the item starts, inside the mapping.

@@ -11,7 +11,7 @@ use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, Kind, VERSION};
 
-use super::load::window_length;
+use super::load::{WINDOW_BYTES_MAX, window_length};
 use super::namespace::Request;
 use super::session::Session;
 use crate::KvState;
@@ -19,8 +19,8 @@ use crate::blocks::check_block;
 use crate::upload::{STRIDE_BYTES, Upload};
 
 const NOT_STORED: u8 = 2;
-/// The most small blocks that are reserved and committed together. Such a batch is also limited to one upload stride,
-/// or a 32nd of the cache's budget.
+/// The most blocks that are reserved and committed together. Such a batch is also limited to a 32nd of the cache's budget, and to one
+/// upload stride from the socket or one window from shared memory.
 const RUN_BLOCKS_MAX: usize = 64;
 
 impl Session {
@@ -87,9 +87,11 @@ impl Session {
             .take_while(|(item, position)| item.position() == *position)
             .count();
         let (mut items, _) = items.split_at(count);
-        let run_bytes = u64::try_from(STRIDE_BYTES)
-            .unwrap_or(0)
-            .min(state.cluster.cache().bytes_max() / 32);
+        let run_bytes = match self.are_in_memory(items) {
+            true => WINDOW_BYTES_MAX,
+            false => u64::try_from(STRIDE_BYTES).unwrap_or(0),
+        };
+        let run_bytes = run_bytes.min(state.cluster.cache().bytes_max() / 32);
         while !items.is_empty() && outcomes.last() != Some(&NOT_STORED) {
             let length = match self.gpu_region(first.region) {
                 Some(region) => region.window_length(state.cluster.cache()).min(items.len()),
@@ -145,6 +147,12 @@ impl Session {
         let (mut whole, mut received) = (0, Ok(()));
         if let Some(region) = self.gpu_region(first.region) {
             region.save(run, &mut upload).await?;
+            whole = run.len();
+        } else if upload.is_divisible() && self.are_in_memory(run) {
+            let ranges = run
+                .iter()
+                .filter_map(|it| self.regions.range(it).transpose());
+            upload.copy_all(ranges.collect::<Result<_, _>>()?).await?;
             whole = run.len();
         }
         for item in run.split_at(whole).1 {
@@ -202,6 +210,11 @@ impl Session {
             upload.receive(&mut range, has_checksum, stall).await?;
         }
         checksum.map_or(Ok(()), |checksum| upload.check(checksum))
+    }
+
+    /// Whether nothing of these items follows on the socket.
+    fn are_in_memory(&self, items: &[Item]) -> bool {
+        items.iter().all(|item| self.bytes_on_socket(item) == 0)
     }
 
     /// How many bytes follow the frame for an item.

@@ -1,4 +1,4 @@
-//! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips, disk and upstream servers.
+//! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips, RDMA, disk and upstream servers.
 
 use bytesize::ByteSize;
 use ultrakv_actors::{DiskStatus, GpuReport};
@@ -49,6 +49,7 @@ pub(super) fn findings(state: &AppState, stats: &StatsSnapshot, gpus: &GpuReport
             limit.advice,
         ));
     }
+    rdma(&mut found, state);
     disk(&mut found, state, stats);
     upstreams(&mut found, state);
     if let Some(check) = stats.checks.iter().find(|it| it.name == "entries") {
@@ -73,6 +74,34 @@ pub(super) fn findings(state: &AppState, stats: &StatsSnapshot, gpus: &GpuReport
         ));
     }
     found
+}
+
+fn rdma(found: &mut Vec<Finding>, state: &AppState) {
+    let Some(report) = state.cluster.rdma() else {
+        return;
+    };
+    let mut problem = |code, detail: String| {
+        let detail = format!("blocks travel by TCP instead of RDMA: {detail}");
+        let advice = "run `ultrakv doctor --rdma` on this node, and see docs/rdma.md";
+        found.push(Finding::problem("rdma", code, detail, advice));
+    };
+    if let Some(reason) = report.problem {
+        problem("rdma_unavailable", reason);
+    }
+    for device in report.devices {
+        if let Some(reason) = device.problem {
+            problem("rdma_memory", format!("{}: {reason}", device.name));
+        }
+    }
+    let failed = report.links.iter().filter(|link| link.problem.is_some());
+    if let Some(link) = failed.clone().next() {
+        let [device, reason] =
+            [&link.device, &link.problem].map(|it| it.as_deref().unwrap_or_default());
+        let (count, all, peer) = (failed.count(), report.links.len(), link.peer);
+        let detail =
+            format!("{count} of {all} links failed, such as {device} to node {peer}: {reason}");
+        problem("rdma_link_failed", detail);
+    }
 }
 
 fn upstreams(found: &mut Vec<Finding>, state: &AppState) {

@@ -21,6 +21,7 @@ from harness import common, nodes, testbed
 CHART = common.ROOT / "deploy/helm"
 TOKEN = "a-token-of-the-tests-0001"
 EVERYTHING = ["businessServices=true", "serviceMonitor.enabled=true", "gpu.count=1", "gpu.runtimeClassName=nvidia"]
+EVERYTHING += ["rdma.resources.rdma/hca=1", "rdma.networks=roce"]
 
 
 def helm(*arguments, values=()):
@@ -132,7 +133,8 @@ def test_the_objects_refer_to_each_other():
     monitor = objects["ServiceMonitor", "kv"]["spec"]
     assert monitor["selector"]["matchLabels"] == peers["metadata"]["labels"]
     assert monitor["endpoints"][0]["port"] in [port["name"] for port in peers["spec"]["ports"]]
-    assert container["resources"]["limits"] == {"memory": "2Gi", "nvidia.com/gpu": 1}
+    assert container["resources"]["limits"] == {"memory": "2Gi", "nvidia.com/gpu": 1, "rdma/hca": 1}
+    assert "--set=cluster.rdma=true" in container["args"]
     assert not [mount for mount in container["volumeMounts"] if mount["name"].startswith("ca")]
 
 

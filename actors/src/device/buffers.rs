@@ -1,0 +1,151 @@
+//! Reusable buffers for blocks in transit between nodes.
+//!
+//! Fresh memory costs more than the copy into it, and pinning it costs more still. So buffers are kept, and each is a [`HostArena`]: a
+//! network card writes into it, and a GPU reads from it, without staging.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use ultrakv_gpu::HostArena;
+
+use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping};
+
+/// The buffers that are not in use. Together with those in use, they never take more than was once in use at the same time.
+#[derive(Clone, Default)]
+pub struct BufferPool(Arc<Mutex<Idle>>);
+
+#[derive(Default)]
+struct Idle {
+    /// The most recently used one is last.
+    buffers: Vec<Pages>,
+    /// How many leading buffers have not been used since [`BufferPool::release_unused`].
+    unused: usize,
+}
+
+struct Pages {
+    bytes: MappedSlice,
+    _pins: HostArena,
+}
+
+impl Pages {
+    fn new(capacity: usize) -> io::Result<Self> {
+        let size = u64::try_from(capacity).map_err(io::Error::other)?;
+        let mapping = Arc::new(Mapping::new(size)?);
+        mapping.advise_huge(0..capacity, capacity >= HUGE_PAGE_BYTES);
+        let bytes = MappedSlice::new(Arc::clone(&mapping), 0, size).map_err(io::Error::other)?;
+        let pins = HostArena::new(mapping.addresses(), move |_| {
+            let _owned = &mapping;
+            true
+        });
+        Ok(Self { bytes, _pins: pins })
+    }
+
+    fn capacity(&self) -> usize {
+        self.bytes.as_ref().len()
+    }
+}
+
+impl BufferPool {
+    /// Returns a buffer of `len` bytes, which holds whatever its last user left.
+    ///
+    /// # Errors
+    /// If the system refuses the memory.
+    pub fn take(&self, len: usize) -> io::Result<Buffer> {
+        let capacity = match len < HUGE_PAGE_BYTES {
+            true => len.next_power_of_two().max(64 << 10),
+            false => len.next_multiple_of(HUGE_PAGE_BYTES),
+        };
+        let mut idle = self.0.lock();
+        let fits = |it: &Pages| (capacity..=2 * capacity).contains(&it.capacity());
+        let pages = if let Some(index) = idle.buffers.iter().rposition(fits) {
+            idle.unused -= usize::from(index < idle.unused);
+            idle.buffers.remove(index)
+        } else {
+            let mut bytes = 0;
+            let oldest = idle.buffers.iter().take_while(|it| {
+                bytes += it.capacity();
+                bytes - it.capacity() < capacity
+            });
+            let count = oldest.count();
+            idle.unused = idle.unused.saturating_sub(count);
+            let replaced: Vec<_> = idle.buffers.drain(..count).collect();
+            drop((idle, replaced));
+            Pages::new(capacity)?
+        };
+        Ok(Buffer {
+            pages: Some(pages),
+            len,
+            pool: self.clone(),
+        })
+    }
+
+    /// Frees the buffers that have not been used since the previous call.
+    pub fn release_unused(&self) {
+        let mut idle = self.0.lock();
+        let count = idle.unused;
+        let released: Vec<_> = idle.buffers.drain(..count).collect();
+        idle.unused = idle.buffers.len();
+        drop((idle, released));
+    }
+}
+
+/// A buffer that returns to its pool when it is dropped.
+pub struct Buffer {
+    /// `None` only while the buffer is being dropped.
+    pages: Option<Pages>,
+    len: usize,
+    pool: BufferPool,
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        let pages = self.pages.as_ref();
+        pages.map_or(&[], |it| it.bytes.as_ref().split_at(self.len).0)
+    }
+}
+
+impl AsMut<[u8]> for Buffer {
+    fn as_mut(&mut self) -> &mut [u8] {
+        let pages = self.pages.as_mut();
+        pages.map_or(&mut [], |it| it.bytes.as_mut().split_at_mut(self.len).0)
+    }
+}
+
+impl From<Buffer> for Bytes {
+    fn from(buffer: Buffer) -> Self {
+        Self::from_owner(buffer)
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        self.pool.0.lock().buffers.extend(self.pages.take());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn idle_mib(pool: &BufferPool) -> Vec<usize> {
+        let idle = pool.0.lock();
+        idle.buffers.iter().map(|it| it.capacity() >> 20).collect()
+    }
+
+    #[test]
+    fn buffers_are_reused_replaced_and_released() {
+        let pool = BufferPool::default();
+        let [mut first, second, third] = [(); 3].map(|()| pool.take(3 << 20).unwrap());
+        first.as_mut().fill(7);
+        drop((third, second, first));
+        assert_eq!(pool.take(2 << 20).unwrap().as_ref()[5], 7);
+        drop(pool.take(7 << 20).unwrap());
+        assert_eq!(idle_mib(&pool), [4, 8]);
+        pool.release_unused();
+        drop(pool.take(8 << 20).unwrap());
+        pool.release_unused();
+        assert_eq!(idle_mib(&pool), [8]);
+    }
+}
