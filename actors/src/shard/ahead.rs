@@ -43,7 +43,7 @@ impl ShardState {
         // Half, which leaves the rest to other arenas and to entries.
         let unused = self.trim_ahead() / 2;
         let target = (written + distance).min(touched + unused);
-        let target = target - target % STEP_BYTES;
+        let target = target.min(self.link.port.plan.config.arena_bytes) / STEP_BYTES * STEP_BYTES;
         if target > touched + distance / 4
             && let (Ok(runtime), Ok(region)) = (Handle::try_current(), self.open(arena))
         {

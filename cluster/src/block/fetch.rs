@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -46,6 +45,8 @@ const OVERDUE_MAX: usize = 32;
 /// The size that frames aim for. A larger fetch uses several connections and cores, and a frame is verified while it is still in the
 /// processor's cache.
 const FRAME_BYTES: usize = 4_000 << 10;
+/// The most domains whose block size is remembered. Each purge makes a new one.
+const DOMAINS_MAX: usize = 4_096;
 
 /// The codecs that this build reads. Blocks are transferred as they are stored, and decoded by the consumer.
 pub(super) const CODECS: [u8; Codec::ALL.len()] = [
@@ -93,8 +94,8 @@ pub(super) struct Fetcher {
     peer_limits: Arc<PeerLimits>,
     reads: Arc<Semaphore>,
     overdue: Semaphore,
-    /// How many of the blocks that arrived last make [`FRAME_BYTES`]. A block's size is not known before it arrives.
-    frame_blocks: AtomicUsize,
+    /// For each domain, how many of its last blocks make [`FRAME_BYTES`]. A block's size is not known before it arrives.
+    frame_blocks: Mutex<BTreeMap<DomainTag, usize>>,
 }
 
 /// The dependencies of a [`Fetcher`].
@@ -132,7 +133,7 @@ impl Fetcher {
             peer_limits,
             reads: Arc::new(Semaphore::new(reads)),
             overdue: Semaphore::new(OVERDUE_MAX),
-            frame_blocks: AtomicUsize::new(NAMES_MAX),
+            frame_blocks: Mutex::default(),
         }
     }
 
@@ -318,7 +319,11 @@ impl Fetcher {
         let blocks = results.filter(|it| matches!(it, BlockResult::Block(_)));
         if let count @ 1.. = blocks.count() {
             let fitting = FRAME_BYTES * count / response.payload.len().max(1);
-            self.frame_blocks.store(fitting, Ordering::Relaxed);
+            let mut known = self.frame_blocks.lock();
+            if known.len() >= DOMAINS_MAX {
+                known.clear();
+            }
+            known.insert(tag, fitting);
         }
         Ok(verified)
     }
@@ -461,7 +466,8 @@ impl FetchTask {
                 guard.publish(FetchOutcome::Missed);
             }
         }
-        let fitting = self.fetcher.frame_blocks.load(Ordering::Relaxed);
+        let fitting = self.fetcher.frame_blocks.lock().get(&self.tag).copied();
+        let fitting = fitting.unwrap_or(NAMES_MAX);
         let frame_blocks_max =
             (fitting.min(self.fetcher.options.frame_blocks_max)).clamp(1, NAMES_MAX);
         for (node, indices) in by_node {

@@ -2,9 +2,11 @@
 
 import contextlib
 import dataclasses
+import time
+
+from ultrakv import Client
 
 from harness import common, testbed
-from ultrakv import Client
 
 
 @dataclasses.dataclass
@@ -32,8 +34,8 @@ def block(prompt, index, size):
 
 
 @contextlib.contextmanager
-def start(binary, settings, prompts, blocks, block_bytes, seconds=30):
-    """The holder has no Unix socket, as if it were on another machine. No block moves or is copied."""
+def start(binary, settings, prompts, blocks, block_bytes, seconds=30, settle=True):
+    """The holder has no Unix socket, as if it were on another machine. The reader keeps no copies, so every load is remote."""
     keys = testbed.chain(blocks)
 
     def store(holder):
@@ -42,9 +44,13 @@ def start(binary, settings, prompts, blocks, block_bytes, seconds=30):
                 payloads = [block(prompt, index, block_bytes) for index in range(blocks)]
                 assert client.namespace(f"prompt-{prompt}").store(keys, payloads) == blocks
 
-    settings = settings | {"cluster": {"copy_on_second_hit": False} | settings.get("cluster", {})}
-    with (
-        testbed.start_cluster(binary, 2, settings, overrides={0: {"binary": {"local": False}}}, founded=store) as cluster,
-        Client(testbed.url(cluster.nodes[1]), transport="local", timeout=seconds, response_timeout=seconds) as client,
-    ):
+    settings = settings | {"cluster": settings["cluster"] | {"copy_on_second_hit": False}, "cache": settings["cache"] | {"prefetch": False}}
+    cluster = testbed.start_cluster(binary, 2, settings, overrides={0: {"binary": {"local": False}}}, founded=store)
+    with contextlib.ExitStack() as stack:
+        stack.push(cluster)
+        if settle:
+            cluster.settle()
+        client = stack.enter_context(Client(testbed.url(cluster.nodes[1]), transport="local", timeout=seconds, response_timeout=seconds))
+        last = client.namespace(f"prompt-{prompts - 1}")
+        testbed.wait_until(lambda: last.lookup(keys) == blocks or time.sleep(0.5), "the reader to find the prompts", seconds)
         yield RemoteHits(*cluster.nodes, client, keys, testbed.split(client.buffer(blocks * block_bytes), block_bytes))

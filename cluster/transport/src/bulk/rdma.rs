@@ -90,7 +90,7 @@ pub(super) struct Rdma {
     next_rail: AtomicUsize,
     bytes_per_second: Option<u64>,
     /// When the bytes that were admitted so far have been read at that rate.
-    admitted_until: Mutex<Instant>,
+    admitted_until: tokio::sync::Mutex<Instant>,
     pattern: Mutex<Bytes>,
     meters: RdmaMetrics,
 }
@@ -130,7 +130,7 @@ impl BulkTransport {
             peers: Mutex::default(),
             next_rail: AtomicUsize::new(0),
             bytes_per_second,
-            admitted_until: Mutex::new(Instant::now()),
+            admitted_until: Instant::now().into(),
             pattern: Mutex::default(),
             meters: RdmaMetrics::new(),
         });
@@ -162,16 +162,13 @@ impl Rdma {
             return;
         };
         let duration = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate.max(1));
-        let start = {
-            let mut until = self.admitted_until.lock();
-            let start = Instant::now().max(*until);
-            *until = start + duration;
-            start
-        };
+        // Readers queue for the lock, so one that gives up has used nothing.
+        let mut until = self.admitted_until.lock().await;
         // Timers have a resolution of a millisecond.
-        if start > Instant::now() + Duration::from_millis(1) {
-            tokio::time::sleep_until(start).await;
+        if *until > Instant::now() + Duration::from_millis(1) {
+            tokio::time::sleep_until(*until).await;
         }
+        *until = Instant::now().max(*until) + duration;
     }
 }
 

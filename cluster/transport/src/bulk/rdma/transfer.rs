@@ -43,7 +43,9 @@ pub(in crate::bulk) async fn send(
         && bytes >= BYTES_MIN
         && message.payload.is_empty()
         && let Some(rail) = channel.rdma.as_ref().map(|it| Arc::clone(&it.rail))
-        && let Ok(Some(memory)) = readable(shared, &rail, &frame.gathered.pieces).await
+        && let Ok(Some(memory)) = readable(shared, &rail, &frame.gathered.pieces)
+            .await
+            .inspect_err(|_| rdma.meters.failures.increment(1))
         && let Some(connection) = channel.rdma.take()
     {
         let offer = Transfer::Offer(memory.0.extents.clone());
