@@ -44,6 +44,9 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 /// The timeout for gathering the members' reports.
 const REPORTS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
+/// The timeout for checking the RDMA links, which is below that of an admin request.
+const RDMA_CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(9);
+
 /// The reports of all cluster members.
 #[derive(serde::Serialize)]
 struct NodesResponse {
@@ -95,7 +98,14 @@ async fn nodes(State(state): State<AppState>, _caller: Caller) -> JsonResponse<N
 #[utoipa::path(post, path = "/v1/cluster/rdma/check", tag = "cluster",
     responses((status = 200, description = "The devices and the links, or the `problem` that prevents RDMA.", body = Object)))]
 async fn check_rdma(State(state): State<AppState>, _caller: Caller) -> JsonResponse<RdmaReport> {
-    JsonResponse(state.cluster.check_rdma().await.unwrap_or_else(|| {
+    let checked = tokio::time::timeout(RDMA_CHECK_TIMEOUT, state.cluster.check_rdma()).await;
+    let checked = checked.unwrap_or_else(|_| {
+        let mut report = state.cluster.rdma()?;
+        let late = "the check did not end in time; these are the last known outcomes";
+        report.problem = report.problem.or(Some(late.to_owned()));
+        Some(report)
+    });
+    JsonResponse(checked.unwrap_or_else(|| {
         let mut report = RdmaReport::default();
         report.problem = Some("this node is not a cluster member with cluster.rdma".to_owned());
         report
