@@ -6,7 +6,7 @@
 {{- if .Values.gpu.count }}
 {{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" .Values.gpu.count)) }}
 {{- end }}
-{{- with .Values.rdma.resources }}
+{{- with (.Values.rdma | default dict).resources }}
 {{- $resources = merge $resources (dict "limits" .) }}
 {{- end }}
 apiVersion: apps/v1
@@ -27,7 +27,7 @@ spec:
       labels: {{- include "ultrakv.labels" . | nindent 8 }}
       annotations:
         checksum/settings: {{ toYaml .Values.settings | sha256sum | quote }}
-        {{- with .Values.rdma.networks }}
+        {{- with (.Values.rdma | default dict).networks }}
         k8s.v1.cni.cncf.io/networks: {{ . | quote }}
         {{- end }}
     spec:
@@ -126,7 +126,7 @@ spec:
             {{- if .Values.gpu.count }}
             - --set=cache.use_cuda=true
             {{- end }}
-            {{- if .Values.rdma.resources }}
+            {{- if (.Values.rdma | default dict).resources }}
             - --set=cluster.rdma=true
             {{- end }}
             {{- if .Values.gpu.shared }}
