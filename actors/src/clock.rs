@@ -133,6 +133,13 @@ impl Clock {
         UnixMs(since_epoch.map_or(0, millis))
     }
 
+    /// Wall-clock time in microseconds since 1970, for clients that ask for it.
+    #[must_use]
+    pub fn unix_us(&self) -> u64 {
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+        since_epoch.map_or(0, |it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX))
+    }
+
     /// The deadline of a request that may take `within` from now.
     #[must_use]
     pub fn deadline(&self, within: Duration) -> Deadline {

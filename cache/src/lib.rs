@@ -111,7 +111,8 @@ pub use checksum::Checksum;
 pub use codec::Codec;
 pub use effect::{Effect, Lent, Listed, PinOutcome, PutRefusal, Shrinkable};
 pub use entry::{
-    ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryCount, EntryFull, EntryPage, EntryValue,
+    ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryCount, EntryFull, EntryPage,
+    EntryTotals, EntryValue,
 };
 pub use event::{
     ArenaId, ContractId, Event, LeaseId, ListPage, Pin, Recast, ReservationId, ReserveBlock,

@@ -4,10 +4,8 @@ use std::collections::BTreeSet;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::EntryId;
-
-/// Length of the domain prefix with which every entry key begins.
-const DOMAIN_BYTES: usize = 32;
+use super::domains::DomainId;
+use super::records::EntryId;
 
 /// Entry counts of a domain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,49 +19,26 @@ pub struct EntryCount {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Listing {
-    /// Each domain's hash and entry counts, sorted by hash.
-    counts: Vec<(u64, EntryCount)>,
-    /// An index of the entries by domain hash and scan position. It is built when a large box is first listed.
-    pub(super) order: Option<BTreeSet<(u64, u64, EntryId)>>,
+    /// Each domain's entry counts, sorted by domain.
+    pub(super) counts: Vec<(DomainId, EntryCount)>,
+    /// An index of the entries by domain and scan position. It is built when a large box is first listed.
+    pub(super) order: Option<BTreeSet<(DomainId, u64, EntryId)>>,
 }
 
-/// The hash of a key's domain, and the key's position in that domain.
-pub(super) fn position(key: &[u8]) -> (u64, u64) {
-    let domain = domain_hash(key);
-    let name = key.get(DOMAIN_BYTES..).unwrap_or_default();
-    (domain, xxh3_64_with_seed(name, domain))
-}
-
-pub(super) fn domain_hash(key: &[u8]) -> u64 {
-    xxh3_64(key.get(..DOMAIN_BYTES).unwrap_or(key))
+/// A name's position in its domain, which is the same on every node.
+pub(super) fn position(domain: &[u8], name: &[u8]) -> u64 {
+    xxh3_64_with_seed(name, xxh3_64(domain))
 }
 
 impl Listing {
-    pub(super) fn count(&self, domain: &[u8]) -> EntryCount {
-        let found = self.find(domain_hash(domain)).ok();
+    pub(super) fn count(&self, domain: DomainId) -> EntryCount {
+        let found = self.find(domain).ok();
         let found = found.and_then(|index| self.counts.get(index));
         found.map(|(_, count)| *count).unwrap_or_default()
     }
 
-    pub(super) fn insert(&mut self, key: &[u8], id: EntryId, has_ttl: bool) {
-        self.add(key, 1, i64::from(has_ttl));
-        if let Some(order) = &mut self.order {
-            let (domain, position) = position(key);
-            order.insert((domain, position, id));
-        }
-    }
-
-    pub(super) fn remove(&mut self, key: &[u8], id: EntryId, has_ttl: bool) {
-        self.add(key, -1, -i64::from(has_ttl));
-        if let Some(order) = &mut self.order {
-            let (domain, position) = position(key);
-            order.remove(&(domain, position, id));
-        }
-    }
-
-    /// Adds to the entry counts of a key's domain.
-    pub(super) fn add(&mut self, key: &[u8], entries: i64, expiring: i64) {
-        let domain = domain_hash(key);
+    /// Adds to the entry counts of a domain.
+    pub(super) fn add(&mut self, domain: DomainId, entries: i64, expiring: i64) {
         let index = self.find(domain).unwrap_or_else(|index| {
             self.counts.reserve_exact(1);
             self.counts.insert(index, (domain, EntryCount::default()));
@@ -78,7 +53,7 @@ impl Listing {
         }
     }
 
-    fn find(&self, domain: u64) -> Result<usize, usize> {
+    fn find(&self, domain: DomainId) -> Result<usize, usize> {
         self.counts.binary_search_by_key(&domain, |count| count.0)
     }
 }

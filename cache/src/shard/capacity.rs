@@ -3,7 +3,7 @@
 use super::{Remains, Shard};
 use crate::arena::Extents;
 use crate::effect::{Effect, PutRefusal};
-use crate::entry::EntryId;
+use crate::entry::{EntryId, Removal};
 use crate::event::{Pin, Shrink, Ticket};
 use crate::forest::BlockId;
 use crate::lease::AllocationId;
@@ -86,7 +86,7 @@ impl Shard {
     pub(super) fn evict_entry(&mut self, excluded: Option<EntryId>) -> Option<u64> {
         let id = self.entries.victim(excluded)?;
         self.counters.entries_evicted += 1;
-        Some(self.drop_entry(id))
+        Some(self.drop_entry(id, Removal::Evicted))
     }
 
     /// Evicts until the goal is reached, or until blocks are found that are better shrunk. Those are leased for re-encoding, and
@@ -211,9 +211,9 @@ impl Shard {
         }
     }
 
-    pub(super) fn drop_entry(&mut self, id: EntryId) -> u64 {
+    pub(super) fn drop_entry(&mut self, id: EntryId, why: Removal) -> u64 {
         let bytes = self.entries.bytes_of(id);
-        self.entries.remove(id);
+        self.entries.remove(id, why);
         self.usage.bytes -= bytes;
         self.usage.entry_bytes -= bytes;
         bytes

@@ -1,11 +1,13 @@
 //! Applies the shard's budget to entries: quotas and eviction.
 
-use std::ops::Bound;
 use std::sync::Arc;
 
 use super::Shard;
 use crate::effect::Effect;
-use crate::entry::{Entry, EntryBox, EntryCount, EntryFull, EntryId, EntryPage, charge, hash};
+use crate::entry::{
+    Entry, EntryBox, EntryCount, EntryFull, EntryId, EntryPage, EntryTotals, Removal, charge, hash,
+};
+use crate::quota::EntryOwner;
 use crate::time::Now;
 
 /// Access to a shard's entries during one actor step. Like every event, each write leaves the shard within its budget. Resulting
@@ -32,7 +34,20 @@ impl EntryTable<'_> {
         let entries = &mut self.shard.entries;
         let id = entries.find(at, key)?;
         entries.touch(id);
-        entries.get(id).cloned()
+        entries.get(id)
+    }
+
+    /// As [`Self::get`], but leaves out the bytes that were appended to the value, and returns their number. It copies nothing.
+    pub fn head(&mut self, at: EntryBox, key: &[u8]) -> Option<(Entry, usize)> {
+        let entries = &mut self.shard.entries;
+        let id = entries.find(at, key)?;
+        entries.touch(id);
+        entries.head(id)
+    }
+
+    /// A number that changes whenever this key's entry is removed or evicted. So does the removal of one other key in half a million.
+    pub fn removals(&self, at: EntryBox, key: &[u8]) -> u32 {
+        self.shard.entries.removals(at, key)
     }
 
     /// Returns a key's hash for [`Self::prefetch`].
@@ -55,22 +70,40 @@ impl EntryTable<'_> {
     /// If an internal invariant is broken, as for [`Shard::handle`].
     pub fn put(&mut self, at: EntryBox, key: &[u8], entry: Entry) -> Result<(), EntryFull> {
         let shard = &mut *self.shard;
-        let bytes = charge(key.len(), entry.value.len());
         let replaced = shard.entries.find(at, key);
-        // The capacity check already promised this write. Evict what the domain can spare, but store the entry even if it is now
-        // over quota.
-        shard.make_entry_quota_space(key, bytes, replaced);
-        if !shard.make_entry_space(bytes, replaced) {
-            return Err(EntryFull);
-        }
-        let freed = replaced.map_or(0, |id| shard.entries.bytes_of(id));
-        shard.usage.bytes = shard.usage.bytes - freed + bytes;
-        shard.usage.entry_bytes = shard.usage.entry_bytes - freed + bytes;
+        shard.charge_entry(key, charge(key.len(), entry.value.len()), replaced)?;
         match replaced {
             Some(id) => shard.entries.replace(id, entry),
             None => shard.entries.insert(at, key, entry),
         }
         self.settle();
+        Ok(())
+    }
+
+    /// Appends bytes to an entry's value, at the cost of those bytes, and sets its version and expiry time. Does nothing if the key
+    /// holds no entry.
+    ///
+    /// # Errors
+    /// As [`Self::put`].
+    pub fn append(
+        &mut self,
+        at: EntryBox,
+        key: &[u8],
+        bytes: &[u8],
+        version: u64,
+        expires: Option<Now>,
+    ) -> Result<(), EntryFull> {
+        let shard = &mut *self.shard;
+        if let Some(id) = shard.entries.find(at, key) {
+            let more = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+            shard.charge_entry(
+                key,
+                shard.entries.bytes_of(id).saturating_add(more),
+                Some(id),
+            )?;
+            shard.entries.append(id, bytes, version, expires);
+            self.settle();
+        }
         Ok(())
     }
 
@@ -85,12 +118,22 @@ impl EntryTable<'_> {
 
     /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, at: EntryBox, key: &[u8]) -> bool {
-        let found = self.shard.entries.find(at, key);
-        if let Some(id) = found {
-            self.shard.drop_entry(id);
-            self.settle();
-        }
-        found.is_some()
+        self.remove_at(at, key, None)
+    }
+
+    /// As [`Self::remove`], but counts the entry as expired if it has expired at `now`.
+    pub fn remove_at(&mut self, at: EntryBox, key: &[u8], now: Option<Now>) -> bool {
+        let Some(id) = self.shard.entries.find(at, key) else {
+            return false;
+        };
+        let expires = self.shard.entries.head(id).and_then(|it| it.0.expires);
+        let why = match expires.zip(now) {
+            Some((expires, now)) if expires <= now => Removal::Expired,
+            _ => Removal::Deleted,
+        };
+        self.shard.drop_entry(id, why);
+        self.settle();
+        true
     }
 
     /// Removes all entries of a box and returns their number.
@@ -104,7 +147,7 @@ impl EntryTable<'_> {
         let found: Vec<EntryId> = found.collect();
         let mut removed = 0;
         for id in found {
-            self.shard.drop_entry(id);
+            self.shard.drop_entry(id, Removal::Deleted);
             removed += 1;
         }
         if removed > 0 {
@@ -159,11 +202,9 @@ impl EntryTable<'_> {
     pub fn is_within_share(&self, at: EntryBox, key: &[u8], value_bytes: usize) -> bool {
         const TIMES_FREE: u64 = 3;
         let entries = &self.shard.entries;
-        let replaced = entries.find(at, key).and_then(|id| entries.get(id));
-        let grows = replaced.is_none_or(|entry| {
-            entry.class == crate::EntryClass::Cached || entry.value.len() < value_bytes
-        });
-        let kept_bytes = entries.kept_bytes_owned(&crate::EntryOwner::of(key));
+        let replaced = entries.find(at, key).and_then(|id| entries.kept_length(id));
+        let grows = replaced.is_none_or(|length| length < value_bytes);
+        let kept_bytes = entries.kept_bytes_owned(&EntryOwner::of(key));
         !grows || kept_bytes < self.bytes_left().saturating_mul(TIMES_FREE)
     }
 
@@ -187,7 +228,9 @@ impl EntryTable<'_> {
         let bytes_max = u64::try_from(bytes_max).unwrap_or(u64::MAX);
         let table = &self.shard.entries;
         let (mut entries, mut bytes) = (Vec::new(), 0_u64);
-        for (key, id) in table.after(at, after) {
+        let last = after.and_then(|key| table.find(at, key));
+        let later = table.from(at, after.unwrap_or_default());
+        for id in later.filter(|id| Some(*id) != last) {
             bytes = bytes.saturating_add(table.bytes_of(id));
             if bytes > bytes_max && !entries.is_empty() {
                 return EntryPage {
@@ -196,7 +239,7 @@ impl EntryTable<'_> {
                 };
             }
             if let Some(entry) = table.get(id) {
-                entries.push((Arc::clone(key), entry.clone()));
+                entries.push((table.key(id).into(), entry));
             }
         }
         EntryPage {
@@ -208,17 +251,16 @@ impl EntryTable<'_> {
     /// Visits the entries of a box whose keys have a prefix, each with the rest of its key. This does not count as a use.
     pub fn visit(&self, at: EntryBox, prefix: &[u8], mut visit: impl FnMut(&[u8], &Entry)) {
         let table = &self.shard.entries;
-        for (key, id) in table.range(at, Bound::Included(prefix)) {
-            let (Some(rest), Some(entry)) = (key.strip_prefix(prefix), table.get(id)) else {
-                return;
-            };
-            visit(rest, entry);
+        for id in table.with_prefix(at, prefix) {
+            if let (Some(rest), Some(entry)) = (table.key(id).strip_prefix(prefix), table.get(id)) {
+                visit(rest, &entry);
+            }
         }
     }
 
     /// Visits the entries of a domain, the first 32 bytes of their keys, whose position is at least `from`. A position is a hash
     /// of the rest of the key. `visit` gets both, and returns false if it needs no higher position; a small box is visited whole,
-    /// in any order. This does not count as a use.
+    /// in any order. This does not count as a use, and values lack their appended bytes.
     pub fn list(
         &mut self,
         at: EntryBox,
@@ -235,12 +277,27 @@ impl EntryTable<'_> {
         at: EntryBox,
         domains: impl Iterator<Item = &'a [u8]>,
     ) -> impl Iterator<Item = EntryCount> {
-        self.shard.entries.count(at, domains)
+        self.shard.entries.counts(at, domains)
+    }
+
+    /// Sets whether a box counts towards [`Self::totals`], which none does at first. Returns whether that is a change.
+    pub fn set_counted(&mut self, at: EntryBox, is_counted: bool) -> bool {
+        self.shard.entries.set_counted(at, is_counted)
+    }
+
+    /// A domain's totals over the counted boxes.
+    pub fn totals(&self, domain: &[u8]) -> EntryTotals {
+        self.shard.entries.totals(domain)
+    }
+
+    /// Drops the counts of evicted and expired entries of an owner that is gone.
+    pub fn forget_removals(&mut self, owner: &EntryOwner) {
+        self.shard.entries.forget_removals(owner);
     }
 
     /// Bytes charged for all entries of this key's owner.
     pub fn charged(&self, key: &[u8]) -> u64 {
-        self.shard.entries.bytes_owned(&crate::EntryOwner::of(key))
+        self.shard.entries.bytes_owned(&EntryOwner::of(key))
     }
 
     /// Returns up to `keys_max` expired keys of a box, earliest expiry first. They stay readable until their owner removes them.
@@ -273,15 +330,34 @@ impl EntryTable<'_> {
 }
 
 impl Shard {
+    /// Makes space for an entry of `bytes` in place of `replaced`, and adds it to the usage.
+    fn charge_entry(
+        &mut self,
+        key: &[u8],
+        bytes: u64,
+        replaced: Option<EntryId>,
+    ) -> Result<(), EntryFull> {
+        // The capacity check already promised this write. Evict what the domain can spare, but store the entry even if it is now
+        // over quota.
+        self.make_entry_quota_space(key, bytes, replaced);
+        if !self.make_entry_space(bytes, replaced) {
+            return Err(EntryFull);
+        }
+        let freed = replaced.map_or(0, |id| self.entries.bytes_of(id));
+        self.usage.bytes = self.usage.bytes - freed + bytes;
+        self.usage.entry_bytes = self.usage.entry_bytes - freed + bytes;
+        Ok(())
+    }
+
     /// Evicts until `bytes` of entries fit in place of `replaced`: cached entries to meet the entry limit, then blocks to meet the
     /// total. Never evicts `replaced`, so a refused write leaves its key unchanged.
     fn make_entry_space(&mut self, bytes: u64, replaced: Option<EntryId>) -> bool {
         let freed = replaced.map_or(0, |id| self.entries.bytes_of(id));
-        let is_kept = |id| {
-            let entry = self.entries.get(id);
-            entry.is_some_and(|entry| entry.class == crate::entry::EntryClass::Kept)
-        };
-        let freed_kept = replaced.filter(|id| is_kept(*id)).map_or(0, |_| freed);
+        if replaced.is_none() && self.entries.is_full() {
+            return false;
+        }
+        let kept = replaced.and_then(|id| self.entries.kept_length(id));
+        let freed_kept = kept.map_or(0, |_| freed);
         let kept_bytes = self.entries.kept_bytes() - freed_kept;
         if kept_bytes.saturating_add(bytes) > self.budget.entry_bytes_max {
             return false; // Even evicting every cached entry would not be enough.

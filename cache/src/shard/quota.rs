@@ -8,7 +8,7 @@ use super::Shard;
 use super::capacity::Need;
 use super::store::Denied;
 use crate::effect::PutRefusal;
-use crate::entry::EntryId;
+use crate::entry::{EntryId, Removal};
 use crate::event::ArenaId;
 use crate::forest::BlockId;
 use crate::policy::{Rank, victim_excluding};
@@ -143,7 +143,7 @@ impl Shard {
         let entry = owner.and_then(|owner| self.entries.victim_of(&owner, excluded_entry));
         entry.is_some_and(|entry| {
             self.counters.entries_evicted += 1;
-            self.drop_entry(entry);
+            self.drop_entry(entry, Removal::Evicted);
             true
         })
     }

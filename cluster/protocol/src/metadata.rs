@@ -41,9 +41,9 @@ pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Versions 4 to 7 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
-/// [`BRANCHES_SINCE`] and [`EMPTY_MOVES_SINCE`].
-pub const COMMANDS_VERSION: u16 = 7;
+/// ([`Command::since`]). Versions 4 to 8 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
+/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`] and [`crate::replica::APPENDS_SINCE`].
+pub const COMMANDS_VERSION: u16 = 8;
 
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
 pub const BRANCHES_SINCE: u16 = 6;

@@ -16,6 +16,7 @@
 //! 5. No two writes get the same [`Version`]: an epoch has one owner and a write has one number. A restarted shard is a different
 //!    member, so it never owns a slot at an epoch of its previous incarnation.
 
+mod append;
 mod blob;
 mod capacity;
 mod commit;
@@ -42,6 +43,7 @@ mod types;
 #[cfg(test)]
 mod tests;
 
+pub use append::{APPENDS_SINCE, Append};
 pub use capacity::PeerCapacities;
 pub use commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, GROUPS_SINCE, Step};
 pub use environment::{Full, Page, Store, Tenure, World};

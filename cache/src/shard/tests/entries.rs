@@ -247,3 +247,54 @@ fn a_purge_of_a_domain_touches_no_entries() {
     assert_eq!(fixture.event(purge), [purged]);
     assert!(fixture.value(1).is_some());
 }
+
+#[test]
+fn a_large_box_keeps_its_order_and_totals_while_keys_come_and_go() {
+    let key = |number: u32| [&[7; 32][..], number.to_string().as_bytes()].concat();
+    let shuffled = || (0..3_000).map(|number| number * 1_999 % 3_000);
+    let (mut fixture, is_removed) = (Fixture::pages(1 << 14), |it: &u32| {
+        (1_000..2_500).contains(it)
+    });
+    fixture.with_entries(|entries| {
+        entries.set_counted(AT, true);
+        for number in shuffled() {
+            let entry = entry(1, 1, EntryClass::Cached);
+            entries.put(AT, &key(number), entry).unwrap();
+        }
+        let before = entries.removals(AT, &key(1_000));
+        for number in shuffled().filter(is_removed) {
+            assert!(entries.remove(AT, &key(number)));
+        }
+        assert_ne!(entries.removals(AT, &key(1_000)), before);
+        let mut listed: Vec<Vec<u8>> = Vec::new();
+        loop {
+            let page = entries.page(AT, listed.last().map(Vec::as_slice), 20_000);
+            listed.extend(page.entries.iter().map(|it| it.0.to_vec()));
+            if page.is_last {
+                break;
+            }
+        }
+        let mut expected = Vec::from_iter(shuffled().filter(|it| !is_removed(it)).map(key));
+        expected.sort();
+        assert_eq!(listed, expected);
+        assert_eq!(entries.totals(&[7; 32]).entries, 1_500);
+        entries.set_counted(AT, false);
+        assert_eq!(entries.totals(&[7; 32]).entries, 0);
+    });
+}
+
+#[test]
+fn appended_bytes_are_charged_and_read_with_the_value() {
+    let mut fixture = fixture();
+    fixture.entry(1, 2, EntryClass::Kept).unwrap();
+    let before = fixture.shard.stats().usage.entry_bytes;
+    fixture.with_entries(|entries| {
+        entries.append(AT, &[1], b"ab", 8, None).unwrap();
+        entries.append(AT, &[1], b"c", 9, Some(Now(5))).unwrap();
+        let found = entries.get(AT, &[1]).unwrap();
+        assert_eq!(*found.value, *b"\x01\x01abc");
+        assert_eq!((found.version, found.expires), (9, Some(Now(5))));
+        assert_eq!(entries.head(AT, &[1]).unwrap().1, 3);
+    });
+    assert_eq!(fixture.shard.stats().usage.entry_bytes, before + 3);
+}

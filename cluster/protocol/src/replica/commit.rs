@@ -2,12 +2,11 @@
 //! is replicated, committed and logged as a whole, so no reader sees a part of it.
 
 use serde::{Deserialize, Serialize};
-use ultrakv_cache::EntryClass;
 
 use super::environment::World;
 use super::machine::{Replica, Role};
 use super::message::Effect;
-use super::order::{Denied, holds};
+use super::order::{Denied, Growth};
 use super::owner::{PARKED_MAX, Parked};
 use super::request::{Delay, OnlyIf, Refusal, SlotResponse};
 use super::types::{Change, Key, NAME_BYTES_MAX, RECORD_BYTES_MAX, Version, entry_bytes};
@@ -71,29 +70,25 @@ impl Replica {
             return Err(Refusal::TooLarge.into());
         }
         let (now, mut depends_on, mut more_bytes) = (world.now, None, 0_usize);
-        let mut parts: Vec<(Key, Change)> = Vec::new();
+        let (mut parts, mut puts): (Vec<(Key, Change)>, _) = (Vec::new(), Vec::new());
         for step in steps {
             let key = step.key;
-            let mut state = self.list.state(&key, world.store);
-            if state.as_ref().is_some_and(|stored| stored.is_over(now)) {
-                self.number(key.clone(), Change::Delete, now)?;
-                state = None;
-            }
-            if !holds(step.only_if, state.as_ref()) {
-                let version = state.map(|stored| stored.version);
+            let state = self.state_of(&key, world)?;
+            if !self.holds(step.only_if, &key, &state, world) {
+                let version = state.stored.map(|stored| stored.version);
                 self.refuse(ticket, &key, Refusal::Condition { version }, world, effects);
                 return Ok(());
             }
             depends_on = self.list.last_about(&key).max(depends_on);
-            if let Some(Change::Put { value, .. }) = &step.change {
-                let kept = state.filter(|stored| stored.class == EntryClass::Kept);
-                let held_bytes = kept.map_or(0, |stored| entry_bytes(&key, stored.value.len()));
-                more_bytes += entry_bytes(&key, value.len()).saturating_sub(held_bytes);
+            if let Some(Change::Put { value, class, .. }) = &step.change {
+                let growth = Growth::of(&key, value, *class, &state)?;
+                more_bytes += growth.more_bytes;
+                puts.push((key.clone(), growth.value_bytes));
             }
             parts.extend(step.change.map(|change| (key, change)));
         }
         if !self.all_have_capacity(more_bytes, world, effects)
-            || !self.has_capacity_for(&parts, world)
+            || !self.has_capacity_for(&puts, world)
         {
             return Err(Refusal::Full.into());
         }
@@ -123,17 +118,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether this store has capacity for all of the puts together.
-    fn has_capacity_for(&self, parts: &[(Key, Change)], world: &mut World<'_>) -> bool {
+    /// Whether this store has capacity for all of these keys and value lengths together.
+    fn has_capacity_for(&self, puts: &[(Key, usize)], world: &mut World<'_>) -> bool {
         let mut ahead_bytes = self.list.bytes();
-        for (key, change) in parts {
-            if let Change::Put { value, .. } = change {
-                if !world.store.has_room(key, value.len(), ahead_bytes) {
-                    return false;
-                }
-                ahead_bytes += entry_bytes(key, value.len());
-            }
-        }
-        true
+        puts.iter().all(|(key, value_bytes)| {
+            let has_room = world.store.has_room(key, *value_bytes, ahead_bytes);
+            ahead_bytes += entry_bytes(key, *value_bytes);
+            has_room
+        })
     }
 }

@@ -139,6 +139,14 @@ impl Store for Logged<'_> {
         self.store.get(key)
     }
 
+    fn head(&mut self, key: &Key) -> Option<(Stored, usize)> {
+        self.store.head(key)
+    }
+
+    fn removals(&mut self, key: &Key) -> Option<u32> {
+        self.store.removals(key)
+    }
+
     fn apply(
         &mut self,
         key: &Key,

@@ -12,7 +12,18 @@ pub trait Store {
     /// Returns a key's entry, even if it has expired.
     fn get(&mut self, key: &Key) -> Option<Stored>;
 
+    /// As [`Store::get`], for deciding a write: the value may lack its last bytes, whose number is returned with it.
+    fn head(&mut self, key: &Key) -> Option<(Stored, usize)> {
+        self.get(key).map(|stored| (stored, 0))
+    }
+
+    /// A number that grows by one, or wraps, whenever the key's entry is deleted or evicted. It may also grow at other times.
+    fn removals(&mut self, _key: &Key) -> Option<u32> {
+        None
+    }
+
     /// Applies a committed write. `Put` and `Expire` count their TTL from `now`. `Expire` and `Delete` of a missing key do nothing.
+    /// A put may be an [`super::Append`]. If the entry already has that write's version, only its TTL is set again.
     ///
     /// # Errors
     /// [`Full`] if a put does not fit. The replica then leaves the slot, because an in-sync replica must hold every write.

@@ -2,8 +2,8 @@
 //!
 //! The parts and the stream overlap. A part shows its keys as of write *c*. A streamed write above *c* that was applied before
 //! the part arrived is newer than the part. The replica therefore remembers the effects of all writes applied since it requested
-//! the part, and they take precedence: a put or delete replaces the whole entry, and a new TTL replaces only the TTL. Writes at
-//! or below *c* that arrive later are applied over the part. That can briefly set a key back, but it converges once *c* is
+//! the part, and they take precedence: a put or delete replaces the whole entry, a new TTL replaces only the TTL, and appends are
+//! applied again. Writes at or below *c* that arrive later are applied over the part. That can briefly set a key back, but it converges once *c* is
 //! reached. Only then does the copy count as complete.
 
 use std::collections::BTreeMap;
@@ -25,6 +25,8 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// Maximum keys that a joiner tracks between its request for a part of the copy and the response. Beyond it the response is discarded and
 /// the request repeated.
 const TOUCHED_MAX: usize = 4096;
+/// The same limit for the bytes of the appends that it keeps.
+const APPENDS_BYTES_MAX: usize = 4 << 20;
 
 /// Resends after which a joiner assumes that the owner is serving other joiners first, rather than that messages were lost.
 const DEFERRED_REPEATS: u32 = 2;
@@ -36,6 +38,8 @@ struct Touched {
     written: Seq,
     /// Sequence number of the key's last TTL change, and the new expiry time.
     expired: Option<(Seq, Option<Now>)>,
+    /// The key's appends, and the TTL changes after the first of them. They have no effect until the entry has arrived.
+    appends: Vec<Prepared>,
 }
 
 impl Touched {
@@ -67,6 +71,7 @@ pub(super) struct Joining {
     repeats: u32,
     /// The writes applied to each key since the joiner's last request for a part of the copy; `None` if there were too many keys.
     touched: Option<BTreeMap<Key, Touched>>,
+    appends_bytes: usize,
     is_copied: bool,
     /// The sequence number of the last write that any part of the copy reflects.
     as_of_max: Seq,
@@ -102,12 +107,17 @@ impl Joining {
         if let Some(touched) = &mut self.touched {
             for key in write.keys() {
                 let touched_key = touched.entry(key.clone()).or_default();
+                let follows_append = write.expiry().is_some() && !touched_key.appends.is_empty();
                 match write.expiry() {
+                    _ if follows_append || write.appends_to(key) => {
+                        self.appends_bytes += write.bytes();
+                        touched_key.appends.push(write.clone());
+                    }
                     Some(expires) => touched_key.expired = Some((seq, expires)),
                     None => touched_key.written = seq,
                 }
             }
-            if touched.len() > TOUCHED_MAX {
+            if touched.len() > TOUCHED_MAX || self.appends_bytes > APPENDS_BYTES_MAX {
                 self.touched = None;
             }
         }
@@ -118,7 +128,7 @@ impl Joining {
         self.request_id = *number;
         self.requested_at = now;
         self.repeats = 0;
-        self.touched = Some(BTreeMap::new());
+        (self.touched, self.appends_bytes) = (Some(BTreeMap::new()), 0);
     }
 }
 
@@ -140,6 +150,7 @@ impl Replica {
             requested_at: world.now,
             repeats: 0,
             touched: None,
+            appends_bytes: 0,
             is_copied: false,
             as_of_max: Seq(0),
             is_whole: false,
@@ -235,11 +246,12 @@ impl Replica {
             joining.is_copied = is_last;
             joining.is_whole = is_last && self.list.committed() >= joining.as_of_max;
             for entry in entries {
-                let entry = match touched.get(&entry.key) {
-                    Some(touched) => touched.overlay(entry, as_of, world.now),
-                    None => Some(entry),
+                let (entry, appends) = match touched.get(&entry.key) {
+                    Some(touched) => (touched.overlay(entry, as_of, world.now), &*touched.appends),
+                    None => (Some(entry), &[][..]),
                 };
-                if !entry.is_none_or(|entry| store(entry, world)) {
+                let later = appends.iter().filter(|write| write.seq() > as_of);
+                if !entry.is_none_or(|entry| store(entry, later, world)) {
                     self.drop_copy(world);
                     return;
                 }
@@ -365,8 +377,12 @@ impl Owner {
     }
 }
 
-/// Puts a copied entry into the store. Returns whether it fit.
-fn store(entry: CopyEntry, world: &mut World<'_>) -> bool {
+/// Puts a copied entry into the store, and applies later writes to it. Returns whether it fit.
+fn store<'a>(
+    entry: CopyEntry,
+    mut later: impl Iterator<Item = &'a Prepared>,
+    world: &mut World<'_>,
+) -> bool {
     let change = Change::Put {
         value: entry.value,
         class: entry.class,
@@ -375,5 +391,5 @@ fn store(entry: CopyEntry, world: &mut World<'_>) -> bool {
     let applied = world
         .store
         .apply(&entry.key, &change, entry.version, world.now);
-    applied.is_ok()
+    applied.is_ok() && later.all(|it| it.apply_to(&entry.key, world.store, world.now).is_ok())
 }

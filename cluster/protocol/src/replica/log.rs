@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use ultrakv_wire::{BootId, DomainTag, Incarnation, NodeId};
 
+use super::append::Append;
 use super::types::{Change, Key, Record};
 use crate::Epoch;
 
@@ -57,8 +58,36 @@ pub enum LogRecord {
     Discard(u16),
 }
 
-/// The last put of each key.
-type Entries = Arc<BTreeMap<Key, Record>>;
+type Entries = Arc<SlotCopy>;
+
+#[derive(Clone, Default, PartialEq, Eq)]
+struct SlotCopy {
+    /// The last put of each key, with the version and the TTL that the key has now.
+    puts: BTreeMap<Key, Record>,
+    /// The bytes that were appended to a key since.
+    appended: BTreeMap<Key, Vec<u8>>,
+}
+
+impl SlotCopy {
+    /// A put for each entry, with its whole value.
+    fn records(&self) -> impl Iterator<Item = Record> {
+        self.puts.values().cloned().map(|mut put| {
+            if let (Change::Put { value, .. }, Some(more)) =
+                (&mut put.change, self.appended.get(&put.key))
+            {
+                *value = [&**value, more].concat().into();
+            }
+            put
+        })
+    }
+}
+
+impl std::fmt::Debug for SlotCopy {
+    /// Prints only sizes, because entries are users' data.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.records()).finish()
+    }
+}
 
 /// The state that results from replaying an entry log. It shares values with the entry table, and a clone shares whole slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,10 +159,10 @@ impl LogImage {
         self.start?.1
     }
 
-    /// The last put of each entry in the log's complete slot copies.
+    /// The last put of each entry in the log's complete slot copies. Its value lacks what was appended since.
     pub fn entries(&self) -> impl Iterator<Item = &Record> {
         let copies = self.copies.values();
-        copies.flat_map(|(_, entries)| entries.values())
+        copies.flat_map(|(_, entries)| entries.puts.values())
     }
 
     /// The highest epoch that was reserved.
@@ -146,7 +175,7 @@ impl LogImage {
     #[must_use]
     pub fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>> {
         let (completed, entries) = self.copies.get(&slot)?;
-        (*completed >= founded).then(|| entries.values().cloned().collect())
+        (*completed >= founded).then(|| entries.records().collect())
     }
 
     /// The epoch at which the copy of a slot was completed, if there is one.
@@ -167,7 +196,7 @@ impl LogImage {
         };
         let (prefix, _) = first.domain.split_at_mut(tag.0.len());
         prefix.copy_from_slice(&tag.0);
-        let range = entries.range(first..);
+        let range = entries.puts.range(first..);
         let range = range.take_while(|(key, _)| key.tag() == tag);
         let deletions = range.map(|(_, put)| LogRecord::Write {
             slot,
@@ -182,10 +211,10 @@ impl LogImage {
 }
 
 fn staging(slot: u16, entries: &Entries) -> impl Iterator<Item = LogRecord> + '_ {
-    entries.values().map(move |record| LogRecord::Write {
+    entries.records().map(move |record| LogRecord::Write {
         slot,
         is_staged: true,
-        record: record.clone(),
+        record,
     })
 }
 
@@ -207,19 +236,35 @@ fn write(entries: &mut Entries, record: &Record) -> bool {
 }
 
 fn write_one(entries: &mut Entries, record: &Record) -> bool {
-    let key = &record.key;
+    let (key, append) = (&record.key, Append::in_change(&record.key, &record.change));
+    let is_put = matches!(record.change, Change::Put { .. }) && append.is_none();
+    let is_base = |put: &Record| append.is_none_or(|it| it.base == put.version);
+    if !is_put && !entries.puts.get(key).is_some_and(is_base) {
+        return false;
+    }
+    let SlotCopy { puts, appended } = Arc::make_mut(entries);
     match record.change {
-        Change::Put { .. } => {
-            Arc::make_mut(entries).insert(key.clone(), record.clone());
+        Change::Put { .. } if is_put => {
+            appended.remove(key);
+            puts.insert(key.clone(), record.clone());
         }
-        _ if !entries.contains_key(key) => return false,
         Change::Delete => {
-            Arc::make_mut(entries).remove(key);
+            appended.remove(key);
+            puts.remove(key);
         }
-        Change::Expire { ttl_ms: expiry } => {
-            let put = Arc::make_mut(entries).get_mut(key);
-            if let Some(Change::Put { ttl_ms, .. }) = put.map(|put| &mut put.change) {
-                *ttl_ms = expiry;
+        Change::Put { ttl_ms, .. } | Change::Expire { ttl_ms } => {
+            let Some(put) = puts.get_mut(key) else {
+                return false;
+            };
+            if let Change::Put { ttl_ms: expiry, .. } = &mut put.change {
+                *expiry = ttl_ms;
+            }
+            if let Some(append) = append {
+                put.version = record.version;
+                appended
+                    .entry(key.clone())
+                    .or_default()
+                    .extend(append.bytes);
             }
         }
     }
@@ -305,6 +350,30 @@ mod tests {
         assert_eq!(bytes, include_bytes!("log-v1.bin"));
         let decoded: Vec<LogRecord> = rmp_serde::from_slice(&bytes).unwrap();
         assert_eq!(decoded, log());
+    }
+
+    #[test]
+    fn an_append_extends_its_base_once_and_survives_compaction() {
+        let with_value = |value| Record {
+            version: Version(10),
+            ..record(
+                3,
+                Change::Put {
+                    value,
+                    class: EntryClass::Kept,
+                    ttl_ms: Some(2),
+                },
+            )
+        };
+        let append = LogRecord::Write {
+            slot: 5,
+            is_staged: false,
+            record: with_value(Append::encode(&put(3, None).key, Version(9), 5, b"s")),
+        };
+        let mut found = image(log().into_iter().chain([append.clone()]));
+        assert!(!found.apply(&append));
+        let entries = vec![put(1, Some(7)), with_value(Arc::from(&b"values"[..]))];
+        assert_eq!(image(found.records()).copy(5, Epoch(4)), Some(entries));
     }
 
     #[test]

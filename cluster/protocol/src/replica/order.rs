@@ -3,14 +3,15 @@
 
 use ultrakv_cache::{EntryClass, Now};
 
+use super::append::Append;
 use super::environment::World;
 use super::guard::{RESERVE_MARK, bytes_max, is_guarded};
 use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::owner::{PARKED_MAX, Parked, Serving};
-use super::prepared::{List, Prepared};
+use super::prepared::{KeyState, List, Prepared};
 use super::request::{Delay, OnlyIf, Op, Refusal, Request, SlotResponse};
-use super::types::{Change, Key, NAME_BYTES_MAX, Record, Stored, Version, entry_bytes};
+use super::types::{Change, Key, NAME_BYTES_MAX, RECORD_BYTES_MAX, Record, Version, entry_bytes};
 
 /// Maximum expired entries that one tick deletes.
 const EXPIRED_MAX: usize = 64;
@@ -104,21 +105,21 @@ impl Replica {
         if key.name.len() > NAME_BYTES_MAX {
             return Err(Refusal::TooLarge.into());
         }
-        let now = world.now;
-        let mut state = self.list.state(&key, world.store);
-        if state.as_ref().is_some_and(|stored| stored.is_over(now)) {
-            self.number(key.clone(), Change::Delete, now)?;
-            state = None;
-        }
-        let (change, only_if) = change_of(op);
-        let existed = state.is_some();
-        let is_touch = matches!(change, Change::Expire { .. });
-        if !holds(only_if, state.as_ref()) || is_touch && !existed {
-            let version = state.map(|stored| stored.version);
+        let (now, state) = (world.now, self.state_of(&key, world)?);
+        if op == Op::VERSION {
+            let version = self.version_of(&key, &state, world);
             return Err(Denied::Condition(Refusal::Condition { version }));
         }
-        if let Change::Put { value, .. } = &change {
-            self.check_capacity(&key, value, state.as_ref(), world, effects)?;
+        let (change, only_if) = change_of(op);
+        let existed = state.stored.is_some();
+        let is_touch = matches!(change, Change::Expire { .. });
+        if !self.holds(only_if, &key, &state, world) || is_touch && !existed {
+            let version = state.stored.map(|stored| stored.version);
+            return Err(Denied::Condition(Refusal::Condition { version }));
+        }
+        if let Change::Put { value, class, .. } = &change {
+            let growth = Growth::of(&key, value, *class, &state)?;
+            self.check_capacity(&key, value, &growth, &state, world, effects)?;
         }
         let is_sole = self.is_sole();
         let number = if is_sole {
@@ -126,7 +127,7 @@ impl Replica {
         } else {
             self.number(key, change, now)?
         };
-        let version = match state {
+        let version = match state.stored {
             Some(stored) if is_touch => stored.version,
             _ => number,
         };
@@ -157,23 +158,67 @@ impl Replica {
         Ok(version)
     }
 
-    /// Checks that an entry is not too large, and that this replica and all other in-sync replicas have capacity for it.
+    /// Returns a key's state after all numbered writes. An expired entry is deleted first.
+    pub(super) fn state_of(
+        &mut self,
+        key: &Key,
+        world: &mut World<'_>,
+    ) -> Result<KeyState, Denied> {
+        let mut state = self.list.state(key, world.store);
+        if state
+            .stored
+            .as_ref()
+            .is_some_and(|it| it.is_over(world.now))
+        {
+            self.number(key.clone(), Change::Delete, world.now)?;
+            state.delete();
+        }
+        Ok(state)
+    }
+
+    fn version_of(&self, key: &Key, state: &KeyState, world: &mut World<'_>) -> Option<Version> {
+        state.stored.as_ref().map(|it| it.version).or_else(|| {
+            let removals = world.store.removals(key)?.wrapping_add(state.removals);
+            Version::of_absent(self.epoch(), removals)
+        })
+    }
+
+    pub(super) fn holds(
+        &self,
+        only_if: OnlyIf,
+        key: &Key,
+        state: &KeyState,
+        world: &mut World<'_>,
+    ) -> bool {
+        let stored = state.stored.as_ref();
+        match only_if {
+            OnlyIf::Always | OnlyIf::Present if stored.is_some_and(|it| is_guarded(&it.value)) => {
+                false
+            }
+            OnlyIf::Always => true,
+            OnlyIf::Absent => stored.is_none(),
+            OnlyIf::Present => stored.is_some(),
+            OnlyIf::Version(wanted) => self.version_of(key, state, world) == Some(Version(wanted)),
+        }
+    }
+
+    /// Checks that this replica and all other in-sync replicas have capacity for a put.
     fn check_capacity(
         &mut self,
         key: &Key,
         value: &[u8],
-        state: Option<&Stored>,
+        &Growth {
+            value_bytes,
+            more_bytes,
+        }: &Growth,
+        state: &KeyState,
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
-        let value_bytes = value.len();
-        if key.name.len().saturating_add(value_bytes) > bytes_max(value) {
-            return Err(Refusal::TooLarge);
-        }
-        // A cached entry may have been evicted on other replicas, so it needs its full size again.
-        let kept = state.filter(|stored| stored.class == EntryClass::Kept);
-        let held_bytes = kept.map_or(0, |stored| entry_bytes(key, stored.value.len()));
-        let more_bytes = entry_bytes(key, value_bytes).saturating_sub(held_bytes);
+        let kept = state
+            .stored
+            .as_ref()
+            .filter(|it| it.class == EntryClass::Kept);
         // The release of a lock frees memory, and must not be refused because the lock exceeds the quota.
         let is_release = more_bytes == 0 && kept.is_some_and(|stored| is_guarded(&stored.value));
         let may_use_reserve = is_release || value.starts_with(RESERVE_MARK);
@@ -283,12 +328,52 @@ fn change_of(op: Op) -> (Change, OnlyIf) {
     }
 }
 
-pub(super) fn holds(only_if: OnlyIf, stored: Option<&Stored>) -> bool {
-    match only_if {
-        OnlyIf::Always | OnlyIf::Present if stored.is_some_and(|it| is_guarded(&it.value)) => false,
-        OnlyIf::Always => true,
-        OnlyIf::Absent => stored.is_none(),
-        OnlyIf::Present => stored.is_some(),
-        OnlyIf::Version(wanted) => stored.is_some_and(|stored| stored.version.0 == wanted),
+/// How much space a put needs.
+pub(super) struct Growth {
+    /// The length of the entry's value afterwards.
+    pub(super) value_bytes: usize,
+    /// The bytes that each replica must have free.
+    pub(super) more_bytes: usize,
+}
+
+impl Growth {
+    /// Refuses an entry that is too large, and an append that does not continue the entry.
+    pub(super) fn of(
+        key: &Key,
+        value: &[u8],
+        class: EntryClass,
+        state: &KeyState,
+    ) -> Result<Self, Refusal> {
+        let (stored, held_bytes) = (state.stored.as_ref(), state.value_bytes());
+        let (value_bytes, more_bytes, bytes_max) = match Append::of(key, value) {
+            Some(append) => {
+                let is_base =
+                    stored.is_some_and(|it| it.version == append.base && it.class == class);
+                if !is_base || held_bytes != append.offset {
+                    return Err(Refusal::TooLarge);
+                }
+                (
+                    held_bytes + append.bytes.len(),
+                    append.bytes.len(),
+                    RECORD_BYTES_MAX,
+                )
+            }
+            None => {
+                // A cached entry may have been evicted on other replicas, so it needs its full size again.
+                let kept = stored.filter(|it| it.class == EntryClass::Kept);
+                let freed = kept.map_or(0, |_| entry_bytes(key, held_bytes));
+                (
+                    value.len(),
+                    entry_bytes(key, value.len()).saturating_sub(freed),
+                    bytes_max(value),
+                )
+            }
+        };
+        let fits = key.name.len().saturating_add(value_bytes) <= bytes_max;
+        fits.then_some(Self {
+            value_bytes,
+            more_bytes,
+        })
+        .ok_or(Refusal::TooLarge)
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ultrakv_cache::Now;
 
+use super::append::Append;
 use super::environment::{Full, Store};
 use super::group::Part;
 use super::types::{Change, Key, RECORD_OVERHEAD_BYTES, Record, Seq, Stored};
@@ -15,6 +16,26 @@ pub const PREPARED_MAX: usize = 256;
 /// Maximum bytes of writes in flight per slot. With names and sequence numbers, they fit the 4 MiB frame of the small-message
 /// transport.
 pub const PREPARED_BYTES_MAX: usize = 2 << 20;
+
+/// What a key will hold when all that is prepared is committed.
+pub(super) struct KeyState {
+    /// The entry. Its value may lack the last `appended_bytes`.
+    pub(super) stored: Option<Stored>,
+    appended_bytes: usize,
+    /// The number of prepared writes that remove an entry of the key.
+    pub(super) removals: u32,
+}
+
+impl KeyState {
+    pub(super) fn value_bytes(&self) -> usize {
+        let stored = self.stored.as_ref();
+        stored.map_or(0, |it| it.value.len() + self.appended_bytes)
+    }
+
+    pub(super) fn delete(&mut self) {
+        self.removals += u32::from(self.stored.take().is_some());
+    }
+}
 
 /// A write with its time to live counted on this replica's clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,26 +115,55 @@ impl Prepared {
         self.record.bytes() + parts * RECORD_OVERHEAD_BYTES
     }
 
-    /// What a key holds after this write, when it held `before`.
-    fn after(&self, key: &Key, before: Option<Stored>) -> Option<Stored> {
-        let about = self.parts().filter(|(of, _)| *of == key);
-        about.fold(before, |before, (_, change)| match change {
-            Change::Put {
-                value,
-                class,
-                ttl_ms,
-            } => Some(Stored {
-                value: Arc::clone(value),
-                version: self.record.version,
-                class: *class,
-                expires: self.expires(*ttl_ms),
-            }),
-            Change::Delete => None,
-            Change::Expire { ttl_ms } => before.map(|stored| Stored {
-                expires: self.expires(*ttl_ms),
-                ..stored
-            }),
-        })
+    /// Whether this write appends to the key's entry.
+    pub(super) fn appends_to(&self, key: &Key) -> bool {
+        self.parts()
+            .any(|(of, change)| of == key && Append::in_change(of, change).is_some())
+    }
+
+    /// Applies this write's change of one key.
+    pub(super) fn apply_to(&self, key: &Key, store: &mut dyn Store, now: Now) -> Result<(), Full> {
+        for (_, change) in self.parts().filter(|(of, _)| *of == key) {
+            let mut change = change.clone();
+            self.age(&mut change, now);
+            store.apply(key, &change, self.record.version, now)?;
+        }
+        Ok(())
+    }
+
+    /// Advances a key's state past this write.
+    fn advance(&self, key: &Key, state: &mut KeyState) {
+        let version = self.record.version;
+        for (_, change) in self.parts().filter(|(of, _)| *of == key) {
+            match (change, Append::in_change(key, change), &mut state.stored) {
+                (Change::Delete, ..) => state.delete(),
+                (Change::Put { ttl_ms, .. }, Some(append), Some(stored)) => {
+                    (stored.version, stored.expires) = (version, self.expires(*ttl_ms));
+                    state.appended_bytes += append.bytes.len();
+                }
+                (
+                    Change::Put {
+                        value,
+                        class,
+                        ttl_ms,
+                    },
+                    None,
+                    stored,
+                ) => {
+                    *stored = Some(Stored {
+                        value: Arc::clone(value),
+                        version,
+                        class: *class,
+                        expires: self.expires(*ttl_ms),
+                    });
+                    state.appended_bytes = 0;
+                }
+                (Change::Expire { ttl_ms }, _, Some(stored)) => {
+                    stored.expires = self.expires(*ttl_ms)
+                }
+                (Change::Put { .. } | Change::Expire { .. }, _, None) => {}
+            }
+        }
     }
 }
 
@@ -204,10 +254,17 @@ impl List {
             .map(Prepared::seq)
     }
 
-    /// What a key will hold when all that is prepared is committed.
-    pub(super) fn state(&self, key: &Key, store: &mut dyn Store) -> Option<Stored> {
-        let writes = self.prepared.iter();
-        writes.fold(store.get(key), |before, write| write.after(key, before))
+    pub(super) fn state(&self, key: &Key, store: &mut dyn Store) -> KeyState {
+        let (stored, appended_bytes) = store.head(key).unzip();
+        let mut state = KeyState {
+            stored,
+            appended_bytes: appended_bytes.unwrap_or(0),
+            removals: 0,
+        };
+        for write in &self.prepared {
+            write.advance(key, &mut state);
+        }
+        state
     }
 
     /// The prepared writes with numbers above `seq`.

@@ -69,6 +69,19 @@ pub enum Op {
 }
 
 impl Op {
+    /// Reads an entry's version without its value. It is a touch that can never apply, and the refusal has the version. An absent key
+    /// has one too, which a later write can name as its condition, unless the owner is older than [`super::APPENDS_SINCE`].
+    pub const VERSION: Self = Self::Touch {
+        ttl_ms: None,
+        only_if: OnlyIf::Absent,
+    };
+
+    /// Whether the operation changes nothing, and so may be repeated.
+    #[must_use]
+    pub fn is_read(&self) -> bool {
+        *self == Self::Get || *self == Self::VERSION
+    }
+
     /// Returns the length of the value that the operation carries; 0 unless it is a put.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {

@@ -1,5 +1,6 @@
 //! Tests of replicas against an oracle, under arbitrary event orders.
 
+mod appends;
 mod commits;
 mod fixture;
 mod injected;

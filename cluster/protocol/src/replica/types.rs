@@ -18,15 +18,10 @@ pub const RECORD_BYTES_MAX: usize = 1 << 20;
 /// Longest name of an entry inside its domain, in bytes.
 pub const NAME_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes charged per record besides its name and value. It equals the entry's overhead in the shard's table, so that capacity can
-/// be reserved for writes in flight. The record's numbers and field names on the wire take less.
+/// Bytes charged per record besides its name and value. It covers the entry's overhead in the table of every release, so that capacity
+/// can be reserved for writes in flight. The record's numbers and field names on the wire take less.
 pub(super) const RECORD_OVERHEAD_BYTES: usize = 288;
-const _: () = assert!(RECORD_OVERHEAD_BYTES == 32 + overhead());
-
-#[expect(clippy::as_conversions, reason = "a constant of some hundred bytes")]
-const fn overhead() -> usize {
-    ENTRY_OVERHEAD_BYTES as usize
-}
+const _: () = assert!(32 + ENTRY_OVERHEAD_BYTES <= 288);
 
 /// An entry's bytes, shared and never copied.
 pub type Value = Arc<[u8]>;
@@ -115,6 +110,20 @@ impl Version {
             return None;
         }
         Some(Self((epoch.0 << Self::SEQ_BITS) | seq.0))
+    }
+
+    /// The sequence numbers from here on stand for absent keys. No slot lives long enough to reach them.
+    const ABSENT_SEQ: u64 = Self::SEQ_MAX >> u32::BITS << u32::BITS;
+
+    /// The version of an absent key, from [`super::Store::removals`]. It changes when the key is written and removed again.
+    pub(super) fn of_absent(epoch: Epoch, removals: u32) -> Option<Self> {
+        Self::new(epoch, Seq(Self::ABSENT_SEQ | u64::from(removals)))
+    }
+
+    /// Whether this is the version of an absent key, as [`super::Op::VERSION`] returns it.
+    #[must_use]
+    pub const fn is_absent(self) -> bool {
+        self.seq().0 >= Self::ABSENT_SEQ
     }
 
     /// The epoch under which the write was numbered.

@@ -22,6 +22,7 @@ pub(super) const TIMING: Timing = Timing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
     Put(Vec<u8>),
+    Append(Vec<u8>),
     Delete,
     Expire,
 }
@@ -39,6 +40,9 @@ pub(super) struct Oracle {
 impl Oracle {
     fn committed(&mut self, key: &Key, change: &Change, version: Version) {
         let outcome = match change {
+            _ if let Some(append) = Append::in_change(key, change) => {
+                Outcome::Append(append.bytes.to_vec())
+            }
             Change::Put { value, .. } => Outcome::Put(value.to_vec()),
             Change::Delete => Outcome::Delete,
             Change::Expire { .. } => Outcome::Expire,
@@ -55,13 +59,14 @@ impl Oracle {
     }
 
     /// A key's version and value after the write `at`.
-    fn state(&self, key: &Key, at: Seq) -> Option<(Version, &[u8])> {
-        let mut about = self.log.range(..=at).rev().map(|(_, write)| write);
-        about.find_map(|(version, parts)| match parts.get(key)? {
-            Outcome::Put(value) => Some(Some((*version, value.as_slice()))),
-            Outcome::Delete => Some(None),
-            Outcome::Expire => None,
-        })?
+    fn state(&self, key: &Key, at: Seq) -> Option<(Version, Vec<u8>)> {
+        let writes = self.log.range(..=at).map(|(_, write)| write);
+        writes.fold(None, |before, (version, parts)| match parts.get(key) {
+            Some(Outcome::Put(value)) => Some((*version, value.clone())),
+            Some(Outcome::Append(more)) => Some((*version, [before?.1, more.clone()].concat())),
+            Some(Outcome::Delete) => None,
+            Some(Outcome::Expire) | None => before,
+        })
     }
 }
 
@@ -70,11 +75,16 @@ pub(super) struct MapStore {
     pub(super) entries: BTreeMap<Key, Stored>,
     pub(super) entries_max: usize,
     applied: Vec<(Key, Change, Version)>,
+    removals: u32,
 }
 
 impl Store for MapStore {
     fn get(&mut self, key: &Key) -> Option<Stored> {
         self.entries.get(key).cloned()
+    }
+
+    fn removals(&mut self, _: &Key) -> Option<u32> {
+        Some(self.removals)
     }
 
     fn apply(
@@ -85,6 +95,16 @@ impl Store for MapStore {
         now: Now,
     ) -> Result<(), Full> {
         match change {
+            Change::Put { value, ttl_ms, .. } if let Some(append) = Append::of(key, value) => {
+                if let Some(stored) = self
+                    .entries
+                    .get_mut(key)
+                    .filter(|it| it.version == append.base)
+                {
+                    stored.value = [&*stored.value, append.bytes].concat().into();
+                    (stored.version, stored.expires) = (version, ttl_ms.map(|ms| now.add_ms(ms)));
+                }
+            }
             Change::Put {
                 value,
                 class,
@@ -102,7 +122,7 @@ impl Store for MapStore {
                 self.entries.insert(key.clone(), stored);
             }
             Change::Delete => {
-                self.entries.remove(key);
+                self.removals += u32::from(self.entries.remove(key).is_some());
             }
             Change::Expire { ttl_ms } => {
                 if let Some(stored) = self.entries.get_mut(key) {
@@ -302,7 +322,9 @@ impl TestCluster {
                     "a read at {committed:?} after an answer at {:?}",
                     self.oracle.floor
                 );
-                let found = found.as_ref().map(|found| (found.version, &*found.value));
+                let found = found
+                    .as_ref()
+                    .map(|found| (found.version, found.value.to_vec()));
                 assert_eq!(
                     found,
                     self.oracle.state(key, committed),
@@ -514,7 +536,7 @@ impl TestCluster {
         }
         for (key, version, value) in shown(&owner.store) {
             let state = self.oracle.state(&key, committed);
-            assert_eq!(state, Some((version, &*value)));
+            assert_eq!(state, Some((version, value.to_vec())));
         }
     }
 }
