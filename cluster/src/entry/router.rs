@@ -6,20 +6,25 @@
 
 mod batch;
 mod commit;
+mod forward;
 mod query;
+mod queue;
+mod remote;
 mod request;
 mod wire;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
 pub use batch::{EntryCall, EntryReply};
 use bytes::Bytes;
 pub use commit::{EntryChange, EntryStep};
+pub use forward::{ForwardHandler, NextOwner};
 use metrics::{Histogram, counter, histogram};
 pub use query::{EntrySlots, SlotOwner};
+pub use queue::EntryTurn;
 pub use request::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::telemetry::ROUTE;
@@ -27,9 +32,10 @@ use ultrakv_actors::{Domain, RequestError, telemetry};
 use ultrakv_cache::{EntryClass, entry_slot};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    Delay, Found, GUARDS_SINCE, Key, OnlyIf, Op, Ownership, Refusal, Request, SlotResponse, Version,
+    APPENDS_SINCE, Delay, Found, GUARDS_SINCE, Key, OnlyIf, Op, Ownership, Refusal, Request,
+    SlotResponse, Version,
 };
-use ultrakv_cluster_transport::peer::{PeerError, PeerMessage, Refused};
+use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::{Incarnation, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -42,18 +48,14 @@ const RETRIES: &str = "ultrakv_entry_retries_total";
 const WAIT_MS_MIN: u64 = 2;
 const WAIT_MS_MAX: u64 = 50;
 
-/// How long a write's response is still awaited after its owner has lost the slot. An owner that hands a slot over responds first.
-const LATE_MS_MAX: u64 = 50;
-/// The factor on `LATE_MS_MAX` while the owner's node is not down. On a busy machine the response may arrive well after the slot update.
-const LATE_FACTOR_ALIVE: u32 = 20;
-
 /// Redirects that are followed at once. Each further one is preceded by a delay.
 const REDIRECTS_MAX: u32 = 4;
 
 /// Refusal codes which guarantee that nothing was applied.
 const BUSY: &str = "busy";
 const MALFORMED: &str = "entry_malformed";
-const NOT_SERVED: [&str; 3] = [MALFORMED, "lane_stopping", "node_starting"];
+const STARTING: &str = "node_starting";
+const NOT_SERVED: [&str; 3] = [MALFORMED, "lane_stopping", STARTING];
 
 /// Routes requests to every entry of the cluster. Clones share the same state.
 #[derive(Clone)]
@@ -68,6 +70,8 @@ struct Inner {
     me: NodeId,
     seconds: Latencies,
     jitter: AtomicU64,
+    queues: Arc<queue::Queues>,
+    forward_handler: OnceLock<Box<ForwardHandler>>,
 }
 
 /// Request latency, by operation.
@@ -139,6 +143,8 @@ impl EntryRouter {
                     touch: seconds("entry_touch"),
                 },
                 jitter: AtomicU64::new(0),
+                queues: Arc::default(),
+                forward_handler: OnceLock::new(),
             }),
             ack: EntryAck::All,
         }
@@ -155,6 +161,12 @@ impl EntryRouter {
     #[must_use]
     pub fn has_guards(&self) -> bool {
         self.inner.shared.view.load().version() >= GUARDS_SINCE
+    }
+
+    /// Whether every member supports [`super::Append`], and gives absent keys a [version](Self::versions).
+    #[must_use]
+    pub fn has_appends(&self) -> bool {
+        self.inner.shared.view.load().version() >= APPENDS_SINCE
     }
 
     /// Reads an entry.
@@ -236,12 +248,17 @@ impl EntryRouter {
     ) -> Result<u64, EntryError> {
         let watch = self.inner.clock.stopwatch();
         let op = Op::Touch { ttl_ms, only_if };
-        let (version, _) = self.write(Key::of(domain, name), op, deadline).await?;
+        let (version, _) = match self.write(Key::of(domain, name), op, deadline).await {
+            Err(EntryError::Conflict { version: Some(it) }) if Version(it).is_absent() => {
+                return Err(EntryError::Conflict { version: None });
+            }
+            result => result?,
+        };
         self.inner.seconds.touch.record(watch.elapsed());
         Ok(version.0)
     }
 
-    /// Serves a peer's request from this node's replicas. It never forwards to a third node.
+    /// Serves a peer's request from this node's replicas, or passes it to the [`ForwardHandler`].
     ///
     /// # Errors
     /// If the request is malformed, or this node is at its request limit. Nothing was applied then.
@@ -250,28 +267,26 @@ impl EntryRouter {
         peer: NodeId,
         peer_message: PeerMessage,
     ) -> Result<PeerMessage, Refused> {
-        let refused = |code: &str, message: String, hint: &str| Refused {
-            code: code.to_owned(),
-            message,
-            hint: hint.to_owned(),
-        };
         let result = wire::decode_request(&peer_message);
-        if result.is_err()
-            && let Some(response) = self.serve_query(&peer_message).await
-        {
-            return Ok(response);
+        if result.is_err() {
+            if let Ok(head) = peer_message.header::<wire::GroupHead>() {
+                return Box::pin(self.serve_group(head, peer_message.payload)).await;
+            }
+            if let Some(response) = self.serve_query(&peer_message).await {
+                return Ok(response);
+            }
         }
         let (slot, wait_ms, request) = result.map_err(|error| {
             tracing::warn!(%peer, %error, "refused a malformed entry request from a peer");
-            refused(
-                MALFORMED,
-                error.to_string(),
-                "compare the versions of both nodes",
-            )
+            malformed(&error)
         })?;
         let (request, ack) = request;
-        let is_read = request.op == Op::Get;
+        let is_read = request.op.is_read();
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
+        self.inner
+            .queues
+            .pass(&request, self.inner.clock.remaining(deadline))
+            .await;
         let response = match self
             .inner
             .shared
@@ -286,8 +301,7 @@ impl EntryRouter {
             Err(SubmitError::InDoubt(_)) if !is_read => SlotResponse::Unknown,
             Err(_) => SlotResponse::Retry(Delay::Ownerless),
         };
-        wire::encode_response(slot, &response)
-            .map_err(|error| refused("entry_answer", error.to_string(), "report this as a fault"))
+        wire::encode_response(slot, &response).map_err(unencodable)
     }
 
     /// Writes an entry of a backup, unless its key has one.
@@ -334,7 +348,7 @@ impl EntryRouter {
     ) -> Result<Outcome, EntryError> {
         let inner = &self.inner;
         let slot = entry_slot(&key.name);
-        let is_read = op == Op::Get;
+        let is_read = op.is_read();
         let timeout = Duration::from_millis(inner.shared.plan.unserved_ms_max);
         let give_up = deadline.min(inner.clock.deadline(timeout));
         let ack = if is_read { EntryAck::All } else { self.ack };
@@ -386,7 +400,7 @@ impl EntryRouter {
 impl Inner {
     /// Whether a write would wait for an entry log that is missing or failing.
     fn lacks_disk(&self, slot: u16, key: &Key, op: &Op, ack: EntryAck) -> bool {
-        let is_required = ack == EntryAck::Disk && *op != Op::Get;
+        let is_required = ack == EntryAck::Disk && !op.is_read();
         if !is_required && !op.deletes(key) {
             return false;
         }
@@ -429,104 +443,14 @@ impl Inner {
         ack: EntryAck,
         deadline: Deadline,
     ) -> Attempt {
+        self.queues
+            .pass(&request, self.clock.remaining(deadline))
+            .await;
         match self.shared.submit_one(slot, request, ack, deadline).await {
             Ok(response) => Attempt::Responded(response),
             Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Retry(Cause::Unserved),
             Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),
             Err(SubmitError::InDoubt(error)) => Attempt::InDoubt(error),
-        }
-    }
-
-    async fn attempt_remote(
-        &self,
-        slot: u16,
-        owner: Incarnation,
-        (request, ack): &(Request, EntryAck),
-        deadline: Deadline,
-    ) -> Attempt {
-        let left = self.clock.remaining(deadline);
-        if left.is_zero() {
-            return Attempt::Failed(RequestError::Deadline.into());
-        }
-        let wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        let Ok(peer_message) = wire::encode_request(slot, wait_ms, request, *ack) else {
-            return Attempt::Failed(EntryError::Unavailable);
-        };
-        let call = self
-            .shared
-            .links
-            .callers
-            .call(owner.node, peer_message, deadline);
-        let called = if request.op == Op::Get {
-            // A read need not wait for a node that is no longer the owner.
-            tokio::select! {
-                biased;
-                called = call => called,
-                () = self.replaced(slot, |state| state.owner() == Some(owner)) => {
-                    return Attempt::Retry(Cause::Moved);
-                }
-            }
-        } else {
-            // Nor need a write wait for an owner that was declared down, but its outcome is then unknown.
-            tokio::select! {
-                biased;
-                called = call => called,
-                () = self.lost(slot, owner) => return Attempt::InDoubt(RequestError::Stopped),
-            }
-        };
-        match called {
-            Ok(peer_message) => match wire::decode_response(slot, &peer_message) {
-                Ok(response) => Attempt::Responded(response),
-                Err(error) => {
-                    tracing::warn!(node = %owner.node, %error, "failed to decode the slot owner's response");
-                    Attempt::InDoubt(RequestError::Stopped)
-                }
-            },
-            Err(PeerError::Refused { refused, .. }) if refused.code == BUSY => {
-                Attempt::Retry(Cause::Busy)
-            }
-            Err(PeerError::Refused { refused, .. }) if NOT_SERVED.contains(&&*refused.code) => {
-                Attempt::Retry(Cause::Unreachable)
-            }
-            Err(PeerError::Busy { .. }) => Attempt::Retry(Cause::Busy),
-            Err(PeerError::Unreachable { .. }) => Attempt::Retry(Cause::Unreachable),
-            Err(PeerError::Deadline { .. }) => Attempt::InDoubt(RequestError::Deadline),
-            // For any other refusal too, it is unknown what the transport did before.
-            Err(
-                PeerError::Lost { .. } | PeerError::Protocol { .. } | PeerError::Refused { .. },
-            ) => Attempt::InDoubt(RequestError::Stopped),
-        }
-    }
-
-    /// Waits until `condition` no longer holds for a slot's ownership.
-    async fn replaced(&self, slot: u16, condition: impl Fn(&Ownership) -> bool) {
-        let mut changes = self.shared.slot_states.changes();
-        loop {
-            let state = self.shared.slot_states.get(slot);
-            if state.is_some_and(|state| !condition(&state.ownership)) {
-                return;
-            }
-            if changes.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-    }
-
-    /// Waits until an owner has left the slot's in-sync set, and its response is overdue.
-    async fn lost(&self, slot: u16, owner: Incarnation) {
-        self.replaced(slot, |state| state.in_sync.contains(&owner))
-            .await;
-        for _ in 0..LATE_FACTOR_ALIVE {
-            tokio::time::sleep(Duration::from_millis(LATE_MS_MAX)).await;
-            if !self
-                .shared
-                .slot_states
-                .live_members()
-                .alive
-                .contains(&owner.node)
-            {
-                return;
-            }
         }
     }
 
@@ -560,6 +484,26 @@ impl Inner {
         // The request is retried either way.
         let _ = tokio::time::timeout(wait, change).await;
     }
+}
+
+fn refused(code: &str, message: String, hint: &str) -> Refused {
+    Refused {
+        code: code.to_owned(),
+        message,
+        hint: hint.to_owned(),
+    }
+}
+
+fn malformed(error: &impl ToString) -> Refused {
+    refused(
+        MALFORMED,
+        error.to_string(),
+        "compare the versions of both nodes",
+    )
+}
+
+fn unencodable(error: impl ToString) -> Refused {
+    refused("entry_answer", error.to_string(), "report this as a fault")
 }
 
 impl std::fmt::Debug for EntryRouter {

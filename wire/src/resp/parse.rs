@@ -8,7 +8,9 @@ use std::ops::Range;
 use bytes::{Buf as _, Bytes, BytesMut};
 
 /// The most arguments of a command, its name included.
-pub const ARGUMENTS_MAX: usize = 1 << 16;
+pub const ARGUMENTS_MAX: usize = 1 << 20;
+/// A parser keeps memory for this many arguments between commands.
+const KEPT_ARGUMENTS_MAX: usize = 256;
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// The longest line that announces a length: a type marker, a 64-bit number and the line end.
 const LENGTH_LINE_BYTES_MAX: usize = 24;
@@ -131,7 +133,9 @@ impl Parser {
         let frame = input.split_to(self.position).freeze();
         (self.count, self.position) = (0, 0);
         let arguments = self.arguments.drain(..);
-        arguments.map(|range| frame.slice(range)).collect()
+        let arguments = arguments.map(|range| frame.slice(range)).collect();
+        self.arguments.shrink_to(KEPT_ARGUMENTS_MAX);
+        arguments
     }
 
     fn inline(

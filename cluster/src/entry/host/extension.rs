@@ -88,6 +88,9 @@ pub(super) struct EntryShard {
     live_members: Arc<LiveMembers>,
     /// Slots with updates that have not been applied yet.
     updated_slots: BTreeSet<u16>,
+    /// The number of slots that this shard serves, and the slots for which that may have changed since.
+    served: usize,
+    maybe_served: Vec<u16>,
     /// Replication messages from peers that have not been processed yet, in order.
     inbox: VecDeque<(IntoIter<ReplicationMessage>, ExtensionPermit)>,
     replicas: Replicas,
@@ -126,6 +129,8 @@ impl EntryShard {
             live_members,
             shard,
             updated_slots: BTreeSet::new(),
+            served: 0,
+            maybe_served: Vec::new(),
             inbox: VecDeque::new(),
             replicas: Replicas::new(),
             pending_replies: PendingReplies::default(),
@@ -179,6 +184,7 @@ impl EntryShard {
         if !self.updated_slots.remove(&slot) {
             return;
         }
+        self.maybe_served.push(slot);
         let Some(state) = self.shared.slot_states.get(slot) else {
             return;
         };
@@ -209,7 +215,7 @@ impl EntryShard {
         let Some(replica) = self.replicas.get_mut(slot) else {
             return;
         };
-        let committed = replica.committed();
+        let (committed, was_open) = (replica.committed(), replica.is_open());
         let bytes = |replica: &Replica| u64::try_from(replica.prepared_bytes()).unwrap_or(u64::MAX);
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes(replica));
         let mut store = BoxStore {
@@ -248,6 +254,9 @@ impl EntryShard {
         );
         self.reserved_bytes = self.reserved_bytes.saturating_add(bytes(replica));
         mark(&mut self.needs_tick, slot, replica.is_restless());
+        if replica.is_open() != was_open {
+            self.maybe_served.push(slot);
+        }
         self.moves.track_joining(slot, replica, world.now);
         if replica.committed() > committed && replica.is_restless() {
             self.newly_committed.push(slot);
@@ -438,6 +447,7 @@ impl ShardExtension for EntryShard {
             self.begin_joins(world);
             self.sweep(world);
         }
+        self.follow_served(world);
         self.send();
     }
 
@@ -448,6 +458,7 @@ impl ShardExtension for EntryShard {
         self.advance_moves(world);
         self.begin_joins(world);
         self.sweep(world);
+        self.follow_served(world);
         if world.now.since_ms(self.cleaned_at) >= CLEANUP_MS {
             self.cleaned_at = world.now;
             self.pending_replies.drop_closed();

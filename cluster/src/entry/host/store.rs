@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{Entry, EntryBox, EntryTable, Now};
 use ultrakv_cluster_protocol::replica::{
-    Change, CopyEntry, Full, Key, Page, Store, Stored, Version,
+    Append, Change, CopyEntry, Full, Key, Page, Store, Stored, Version,
 };
 
 /// The length in bytes of the domain prefix that precedes an entry's name in its key.
@@ -54,15 +54,54 @@ fn key_at(table_key: &[u8]) -> Option<Key> {
     })
 }
 
+fn stored(entry: Entry) -> Stored {
+    Stored {
+        value: entry.value,
+        version: Version(entry.version),
+        class: entry.class,
+        expires: entry.expires,
+    }
+}
+
+impl BoxStore<'_, '_> {
+    fn append(
+        &mut self,
+        key: &[u8],
+        append: Append<'_>,
+        version: Version,
+        expires: Option<Now>,
+    ) -> Result<(), Full> {
+        let current = self
+            .entries
+            .head(self.at, key)
+            .map(|it| Version(it.0.version));
+        if current == Some(append.base) {
+            let appended = self
+                .entries
+                .append(self.at, key, append.bytes, version.0, expires);
+            return appended.map_err(|_| Full);
+        }
+        if current == Some(version) {
+            self.entries.set_expires(self.at, key, expires);
+        }
+        Ok(())
+    }
+}
+
 impl Store for BoxStore<'_, '_> {
     fn get(&mut self, key: &Key) -> Option<Stored> {
-        let entry = with_table_key(key, |table_key| self.entries.get(self.at, table_key))?;
-        Some(Stored {
-            value: entry.value,
-            version: Version(entry.version),
-            class: entry.class,
-            expires: entry.expires,
-        })
+        with_table_key(key, |table_key| self.entries.get(self.at, table_key)).map(stored)
+    }
+
+    fn head(&mut self, key: &Key) -> Option<(Stored, usize)> {
+        let head = with_table_key(key, |table_key| self.entries.head(self.at, table_key));
+        head.map(|(entry, appended_bytes)| (stored(entry), appended_bytes))
+    }
+
+    fn removals(&mut self, key: &Key) -> Option<u32> {
+        Some(with_table_key(key, |table_key| {
+            self.entries.removals(self.at, table_key)
+        }))
     }
 
     fn apply(
@@ -80,18 +119,26 @@ impl Store for BoxStore<'_, '_> {
                 class,
                 ttl_ms,
             } => {
+                let expires = ttl_ms.map(|ms| now.add_ms(ms));
+                if let Some(append) = Append::of(key, value) {
+                    return with_table_key(key, |table_key| {
+                        self.append(table_key, append, version, expires)
+                    });
+                }
                 let entry = Entry {
                     value: Arc::clone(value),
                     version: version.0,
                     class: *class,
-                    expires: ttl_ms.map(|ms| now.add_ms(ms)),
+                    expires,
                 };
                 let stored =
                     with_table_key(key, |table_key| self.entries.put(self.at, table_key, entry));
                 return stored.map_err(|_| Full);
             }
             Change::Delete => {
-                with_table_key(key, |table_key| self.entries.remove(self.at, table_key));
+                with_table_key(key, |table_key| {
+                    self.entries.remove_at(self.at, table_key, Some(now))
+                });
             }
             Change::Expire { ttl_ms } => {
                 let expires = ttl_ms.map(|ms| now.add_ms(ms));

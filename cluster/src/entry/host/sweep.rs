@@ -4,7 +4,7 @@
 
 use tokio::sync::oneshot;
 use ultrakv_actors::DomainTag;
-use ultrakv_cache::{EntryBox, EntryTable};
+use ultrakv_cache::{EntryBox, EntryOwner, EntryTable};
 
 /// The most boxes (partitions of entries) that one step of a domain's deletion visits.
 const BOXES_MAX: usize = 4_096;
@@ -51,6 +51,7 @@ impl Sweep {
         let mut left = ENTRIES_MAX;
         for _ in 0..BOXES_MAX {
             let Some(at) = entries.box_after(self.after) else {
+                entries.forget_removals(&EntryOwner(self.tag.0));
                 for reply in self.replies.drain(..) {
                     // The waiter may have gone.
                     let _ = reply.send(self.dropped);

@@ -1,8 +1,8 @@
 //! Pipeline windows: many independent calls at once.
 //!
-//! Calls for this node's slots are submitted together. Calls for other owners, and those that must be retried, take the path of a
-//! single request, concurrently.
+//! The calls for each owner are sent together. Those that must be retried take the path of a single request, concurrently.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -10,10 +10,21 @@ use bytes::Bytes;
 use futures::future::{join, join_all};
 use ultrakv_actors::{Deadline, Domain};
 use ultrakv_cache::entry_slot;
-use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
+use ultrakv_cluster_protocol::replica::{Delay, Key, OnlyIf, Op, Request, SlotResponse};
+use ultrakv_cluster_transport::peer::Refused;
+use ultrakv_wire::{Incarnation, NodeId};
 
-use super::{Disposition, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome, classify};
+use super::remote::undecodable;
+use super::wire::{self, Group};
+use super::{
+    Attempt, Disposition, EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome,
+    classify, malformed, unencodable,
+};
 use crate::entry::host::SubmitError;
+
+/// The most bytes of names and values in one message to or from an owner, and an upper bound on the rest of each item.
+const GROUP_BYTES_MAX: usize = 3 << 20;
+const ITEM_BYTES: usize = 256;
 
 /// One get, put or delete in a batch of entry calls.
 #[derive(Clone)]
@@ -75,9 +86,23 @@ pub enum EntryReply {
     Deleted(bool),
 }
 
-/// A call and its index in the batch.
-type Call = (usize, Key, Op);
-type CallResult = (usize, Result<Outcome, EntryError>);
+/// Requests with their slots. Each ticket is the index of a call.
+type Requests = Vec<(u16, Request)>;
+
+/// The results of a batch's calls; `None` for a call that was not applied, and must be sent by itself.
+type Results = Vec<Option<Result<Outcome, EntryError>>>;
+
+/// Records what became of a request.
+fn record(results: &mut Results, ticket: u64, result: Result<SlotResponse, SubmitError>) {
+    let index = usize::try_from(ticket).unwrap_or(usize::MAX);
+    if let Some(cell) = results.get_mut(index) {
+        *cell = match result.map(classify) {
+            Ok(Disposition::Final(outcome)) => Some(outcome),
+            Err(SubmitError::InDoubt(error)) => Some(Err(EntryError::OutcomeUnknown(error))),
+            _ => None,
+        };
+    }
+}
 
 impl EntryRouter {
     /// Runs calls about distinct names of any slots, in no particular order. Returns one result for each call, in the calls' order.
@@ -97,59 +122,14 @@ impl EntryRouter {
         calls: &[(Bytes, EntryCall)],
         deadline: Deadline,
     ) -> Vec<Result<EntryReply, EntryError>> {
-        let inner = &*self.inner;
-        let watch = inner.clock.stopwatch();
-        let Key { domain, .. } = Key::of(domain, &[]);
-        let key = |name: &[u8]| Key {
-            domain,
-            name: Arc::from(name),
-        };
-        let (mut local, mut remote) = (Vec::with_capacity(calls.len()), Vec::new());
-        let states = &inner.shared.slot_states;
-        let slots: Vec<u16> = calls.iter().map(|(name, _)| entry_slot(name)).collect();
-        slots.iter().for_each(|slot| states.prefetch(*slot));
-        for ((ticket, slot), (index, (name, call))) in
-            (0..).zip(slots).zip(calls.iter().enumerate())
-        {
-            let (key, op) = (key(name), call.op());
-            match states.owned_epoch(slot) {
-                Some(epoch) if !inner.lacks_disk(slot, &key, &op, self.ack) => {
-                    let request = Request {
-                        ticket,
-                        epoch,
-                        key,
-                        op,
-                    };
-                    local.push((slot, request));
-                }
-                _ => remote.push((index, key, op)),
-            }
-        }
-        let (mut replies, mut retries) =
-            (vec![Err(EntryError::Unavailable); calls.len()], Vec::new());
-        let submitted = inner
-            .shared
-            .submit(local, self.ack, deadline, |ticket, result| {
-                let index = usize::try_from(ticket).unwrap_or(usize::MAX);
-                let Some((reply, (name, call))) = replies.get_mut(index).zip(calls.get(index))
-                else {
-                    return;
-                };
-                match result.map(classify) {
-                    Ok(Disposition::Final(outcome)) => *reply = outcome.map(|it| call.reply(it)),
-                    Err(SubmitError::InDoubt(error)) if !matches!(call, EntryCall::Get) => {
-                        *reply = Err(EntryError::OutcomeUnknown(error));
-                    }
-                    _ => retries.push((index, key(name), call.op())),
-                }
-            });
-        let ((), mut routed) = join(submitted, self.send_each(remote, deadline)).await;
-        routed.extend(self.send_each(retries, deadline).await);
-        for (index, outcome) in routed {
-            if let Some((reply, (_, call))) = replies.get_mut(index).zip(calls.get(index)) {
-                *reply = outcome.map(|outcome| call.reply(outcome));
-            }
-        }
+        let (inner, watch) = (&*self.inner, self.inner.clock.stopwatch());
+        let outcomes = self
+            .run_each(domain, calls, |it| &it.0, |it| it.1.op(), deadline)
+            .await;
+        let replies = outcomes
+            .zip(calls)
+            .map(|(outcome, call)| outcome.map(|it| call.1.reply(it)));
+        let replies = replies.collect();
         // The calls share their duration, so it is recorded once.
         if let Some((_, first)) = calls.first() {
             let histogram = match first {
@@ -162,14 +142,188 @@ impl EntryRouter {
         replies
     }
 
-    async fn send_each(&self, calls: Vec<Call>, deadline: Deadline) -> Vec<CallResult> {
-        if calls.is_empty() {
+    /// Reads the versions of entries without their values. An absent key's is [`super::super::Version::is_absent`], or `None` before
+    /// [`Self::has_appends`].
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn versions(
+        &self,
+        domain: &Domain,
+        names: &[Bytes],
+        deadline: Deadline,
+    ) -> Result<Vec<Option<u64>>, EntryError> {
+        let router = self.with_ack(EntryAck::All);
+        let outcomes = router
+            .run_each(domain, names, |it| it, |_| Op::VERSION, deadline)
+            .await;
+        let version = |outcome: Result<Outcome, _>| match outcome {
+            Err(EntryError::Conflict { version }) => Ok(version),
+            other => Err(other.err().unwrap_or(EntryError::Unavailable)),
+        };
+        outcomes.map(version).collect()
+    }
+
+    async fn run_each<T: Sync>(
+        &self,
+        domain: &Domain,
+        calls: &[T],
+        name_of: fn(&T) -> &Bytes,
+        op_of: fn(&T) -> Op,
+        deadline: Deadline,
+    ) -> impl Iterator<Item = Result<Outcome, EntryError>> + use<T> {
+        let (inner, Key { domain, .. }) = (&*self.inner, Key::of(domain, &[]));
+        let key_of = |call: &T| Key {
+            domain,
+            name: Arc::from(&**name_of(call)),
+        };
+        let (mut local, mut remote) = (
+            Vec::with_capacity(calls.len()),
+            BTreeMap::<NodeId, (Incarnation, Requests)>::new(),
+        );
+        let states = &inner.shared.slot_states;
+        let slots: Vec<u16> = calls.iter().map(|it| entry_slot(name_of(it))).collect();
+        slots.iter().for_each(|slot| states.prefetch(*slot));
+        for ((ticket, slot), call) in (0..).zip(slots).zip(calls) {
+            let (key, op) = (key_of(call), op_of(call));
+            if inner.lacks_disk(slot, &key, &op, self.ack) {
+                continue;
+            }
+            let request = |epoch| {
+                (
+                    slot,
+                    Request {
+                        ticket,
+                        epoch,
+                        key,
+                        op,
+                    },
+                )
+            };
+            if let Some(epoch) = states.owned_epoch(slot) {
+                local.extend(Some(request(epoch)).filter(|it| !inner.queues.delays(&it.1)));
+            } else if let Some(state) = states.get(slot).filter(|_| calls.len() > 1)
+                && let Some(owner) = state.ownership.owner().filter(|it| it.node != inner.me)
+            {
+                let (_, requests) = remote.entry(owner.node).or_insert((owner, Vec::new()));
+                requests.push(request(state.ownership.epoch));
+            }
+        }
+        let mut results = Results::from_iter(calls.iter().map(|_| None));
+        let finish = |ticket, result| record(&mut results, ticket, result);
+        let submitted = inner.shared.submit(local, self.ack, deadline, finish);
+        if remote.is_empty() {
+            submitted.await;
+        } else {
+            let sent = remote
+                .into_values()
+                .map(|it| self.send_batch(it.0, it.1, deadline));
+            let ((), sent) = Box::pin(join(submitted, join_all(Vec::from_iter(sent)))).await;
+            for (ticket, result) in sent.into_iter().flatten() {
+                record(&mut results, ticket, result);
+            }
+        }
+        let mut singles = Vec::new();
+        for (result, call) in results.iter_mut().zip(calls) {
+            let is_in_doubt = matches!(result, Some(Err(EntryError::OutcomeUnknown(_))));
+            if result.is_none() || is_in_doubt && op_of(call).is_read() {
+                let sent = self.send_to_owner(key_of(call), op_of(call), deadline);
+                singles.push(async move { *result = Some(sent.await) });
+            }
+        }
+        join_all(singles).await;
+        results
+            .into_iter()
+            .map(|it| it.unwrap_or(Err(EntryError::Unavailable)))
+    }
+
+    /// Sends requests to their owner in one message. Those without a result were not applied.
+    async fn send_batch(
+        &self,
+        owner: Incarnation,
+        mut requests: Requests,
+        deadline: Deadline,
+    ) -> Vec<(u64, Result<SlotResponse, SubmitError>)> {
+        let mut bytes = 0;
+        requests.retain(|(_, it)| {
+            bytes += ITEM_BYTES + it.key.name.len() + it.op.payload_bytes();
+            bytes <= GROUP_BYTES_MAX
+        });
+        let Some(&(slot, _)) = requests.first().filter(|_| self.has_appends()) else {
             return Vec::new();
+        };
+        let is_read = requests.iter().all(|it| it.1.op.is_read());
+        let encode = |wait_ms| {
+            wire::encode_group(
+                Group::Requests,
+                wait_ms,
+                self.ack,
+                wire::pack_list(&requests)?,
+            )
+        };
+        let response = self
+            .inner
+            .call(slot, owner, is_read, encode, deadline)
+            .await;
+        let responses = response
+            .and_then(|it| wire::unpack_list(&it.payload).map_err(|it| undecodable(owner, &it)));
+        let tickets = requests.iter().map(|it| it.1.ticket);
+        match responses {
+            Ok(responses) => {
+                let unknown = std::iter::repeat(SlotResponse::Unknown);
+                tickets
+                    .zip(responses.into_iter().chain(unknown).map(Ok))
+                    .collect()
+            }
+            Err(Attempt::InDoubt(error)) => tickets
+                .map(|it| (it, Err(SubmitError::InDoubt(error))))
+                .collect(),
+            Err(_) => Vec::new(),
         }
-        let mut requests = Vec::with_capacity(calls.len());
-        for (index, key, op) in calls {
-            requests.push(async move { (index, self.send_to_owner(key, op, deadline).await) });
+    }
+
+    /// Serves a peer's group of requests. It is told to repeat those that must wait for a turn, or whose values do not fit.
+    pub(super) async fn serve_batch(
+        &self,
+        payload: &[u8],
+        ack: EntryAck,
+        deadline: Deadline,
+    ) -> Result<Bytes, Refused> {
+        let mut requests: Requests = wire::unpack_list(payload).map_err(|it| malformed(&it))?;
+        for (ticket, (slot, request)) in (0..).zip(&mut requests) {
+            wire::check_slot(*slot, request).map_err(|it| malformed(&it))?;
+            request.ticket = ticket;
         }
-        join_all(requests).await
+        let (mut responses, mut bytes) = (
+            vec![SlotResponse::Retry(Delay::Busy); requests.len()],
+            requests.len() * ITEM_BYTES,
+        );
+        requests.retain(|it| !self.inner.queues.delays(&it.1));
+        let finish = |ticket: u64, result| {
+            let response = match result {
+                Ok(SlotResponse::Found(Some(found)))
+                    if bytes + found.value.len() > GROUP_BYTES_MAX =>
+                {
+                    return;
+                }
+                Ok(response) => response,
+                Err(SubmitError::InDoubt(_)) => SlotResponse::Unknown,
+                Err(SubmitError::Unsent(_)) => return,
+            };
+            if let SlotResponse::Found(Some(found)) = &response {
+                bytes += found.value.len();
+            }
+            if let Some(cell) = usize::try_from(ticket)
+                .ok()
+                .and_then(|it| responses.get_mut(it))
+            {
+                *cell = response;
+            }
+        };
+        self.inner
+            .shared
+            .submit(requests, ack, deadline, finish)
+            .await;
+        wire::pack_list(&responses).map_err(unencodable)
     }
 }

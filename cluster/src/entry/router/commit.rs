@@ -106,8 +106,23 @@ impl EntryRouter {
         steps: Vec<EntryStep>,
         deadline: Deadline,
     ) -> Result<(), EntryError> {
+        self.commit_for_version(domain, steps, deadline)
+            .await
+            .map(drop)
+    }
+
+    /// As [`Self::commit`], and returns the version of the entries that it wrote.
+    ///
+    /// # Errors
+    /// As [`Self::commit`].
+    pub async fn commit_for_version(
+        &self,
+        domain: &Domain,
+        steps: Vec<EntryStep>,
+        deadline: Deadline,
+    ) -> Result<u64, EntryError> {
         let Some(key) = steps.first().map(|step| Key::of(domain, &step.name)) else {
-            return Ok(());
+            return Ok(0);
         };
         let slot = entry_slot(&key.name);
         let steps: Vec<Step> = steps
@@ -139,7 +154,7 @@ impl EntryRouter {
             self.ack
         });
         match router.write(key, op, deadline).await {
-            Ok(_) => Ok(()),
+            Ok((version, _)) => Ok(version.0),
             Err(EntryError::OutcomeUnknown(_)) if changes == 0 => Err(EntryError::Unavailable),
             Err(error) => Err(error),
         }

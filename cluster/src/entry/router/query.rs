@@ -134,7 +134,7 @@ impl EntryRouter {
         let mut counts = shared.count(&keys, deadline).await;
         let mut expected = usize::from(SLOT_COUNT);
         if slots == EntrySlots::Own {
-            let is_own = |slot: &u16| self.owner(*slot) == Some(me);
+            let is_own = |slot: &u16| shared.slot_states.owned_epoch(*slot).is_some();
             expected = (0..SLOT_COUNT).filter(is_own).count();
         } else if counts.slots < expected {
             let (live_members, bytes) = (shared.slot_states.live_members(), counts.bytes);

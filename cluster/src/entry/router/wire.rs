@@ -3,7 +3,12 @@
 //! # Shape
 //! Kind `Entry`; header `{slot, wait_ms, disk}`; payload: the [`Request`] as MessagePack. The response has kind `Answer`; header
 //! `{slot}`; payload: the [`SlotResponse`] as MessagePack.
+//!
+//! A group has the header `{group, wait_ms, disk}` in both directions. The payload of a group of requests is a list of `(slot, request)`,
+//! and that of its response a list of responses, as MessagePack with fields by position.
 
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::{SLOT_COUNT, entry_slot};
 use ultrakv_cluster_protocol::replica::{Key, Request, SlotResponse};
@@ -29,6 +34,71 @@ struct RequestHead {
 #[derive(Serialize, Deserialize)]
 struct ResponseHead {
     slot: u16,
+}
+
+/// What a group consists of.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum Group {
+    Requests,
+    Commands,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct GroupHead {
+    pub(super) group: Group,
+    pub(super) wait_ms: u64,
+    disk: bool,
+}
+
+impl GroupHead {
+    pub(super) const fn ack(&self) -> EntryAck {
+        if self.disk {
+            EntryAck::Disk
+        } else {
+            EntryAck::All
+        }
+    }
+}
+
+pub(super) fn encode_group(
+    group: Group,
+    wait_ms: u64,
+    ack: EntryAck,
+    payload: Bytes,
+) -> Result<PeerMessage, WireError> {
+    let disk = ack == EntryAck::Disk;
+    PeerMessage::new(
+        Kind::Entry,
+        &GroupHead {
+            group,
+            wait_ms,
+            disk,
+        },
+        payload,
+    )
+}
+
+pub(super) fn pack_list<T: Serialize>(items: &[T]) -> Result<Bytes, WireError> {
+    let bytes = rmp_serde::to_vec(items).map(Bytes::from);
+    bytes.map_err(|error| malformed(Kind::Entry, error.to_string()))
+}
+
+pub(super) fn unpack_list<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>, WireError> {
+    rmp_serde::from_slice(payload).map_err(|error| malformed(Kind::Entry, error.to_string()))
+}
+
+/// Replicas on different nodes must never disagree about a key's slot.
+pub(super) fn check_slot(slot: u16, request: &Request) -> Result<(), WireError> {
+    let is_elsewhere = |key: &Key| entry_slot(&key.name) != slot;
+    let steps = request.op.steps(&request.key).unwrap_or_default();
+    let has_stray_step = steps.iter().any(|step| is_elsewhere(&step.key));
+    if slot >= SLOT_COUNT || is_elsewhere(&request.key) || has_stray_step {
+        return Err(malformed(
+            Kind::Entry,
+            format!("slot {slot} is not the key's"),
+        ));
+    }
+    Ok(())
 }
 
 fn malformed(kind: Kind, reason: String) -> WireError {
@@ -64,16 +134,7 @@ pub(super) fn decode_request(
     } = message.header()?;
     let request: Request = rmp_serde::from_slice(&message.payload)
         .map_err(|error| malformed(Kind::Entry, error.to_string()))?;
-    // Replicas on different nodes must never disagree about a key's slot.
-    let is_elsewhere = |key: &Key| entry_slot(&key.name) != slot;
-    let steps = request.op.steps(&request.key).unwrap_or_default();
-    let has_stray_step = steps.iter().any(|step| is_elsewhere(&step.key));
-    if slot >= SLOT_COUNT || is_elsewhere(&request.key) || has_stray_step {
-        return Err(malformed(
-            Kind::Entry,
-            format!("slot {slot} is not the key's"),
-        ));
-    }
+    check_slot(slot, &request)?;
     let ack = if disk { EntryAck::Disk } else { EntryAck::All };
     Ok((slot, wait_ms.min(WAIT_MS_MAX), (request, ack)))
 }
@@ -98,7 +159,6 @@ pub(super) fn decode_response(slot: u16, message: &PeerMessage) -> Result<SlotRe
 mod tests {
     use std::sync::Arc;
 
-    use bytes::Bytes;
     use proptest::prelude::*;
     use ultrakv_cache::EntryClass;
     use ultrakv_cluster_protocol::Epoch;
@@ -129,6 +189,9 @@ mod tests {
         crate::golden::check::<Request>("entry", rmp_serde::to_vec_named);
         crate::golden::check::<ResponseHead>("entry.response.head", rmp_serde::to_vec_named);
         crate::golden::check::<SlotResponse>("entry.response", rmp_serde::to_vec_named);
+        crate::golden::check::<GroupHead>("entry.group.head", rmp_serde::to_vec_named);
+        crate::golden::check::<Vec<(u16, Request)>>("entry.group", rmp_serde::to_vec);
+        crate::golden::check::<Vec<SlotResponse>>("entry.group.response", rmp_serde::to_vec);
         crate::golden::check::<Vec<Step>>("entry.commit", rmp_serde::to_vec);
     }
 

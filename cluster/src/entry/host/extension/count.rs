@@ -19,14 +19,21 @@ pub struct EntryCounts {
     pub bytes: u64,
     /// The number of slots whose entries were counted.
     pub(in crate::entry) slots: usize,
+    /// For each domain, the entries that their owners have evicted, and those that have expired, since each owner started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<(u64, u64)>,
 }
 
 impl EntryCounts {
     pub(in crate::entry) fn merge(&mut self, other: Self) {
-        self.domains
-            .resize(self.domains.len().max(other.domains.len()), (0, 0));
-        for (sum, (entries, expiring)) in self.domains.iter_mut().zip(other.domains) {
-            *sum = (sum.0 + entries, sum.1 + expiring);
+        for (sums, more) in [
+            (&mut self.domains, other.domains),
+            (&mut self.removed, other.removed),
+        ] {
+            sums.resize(sums.len().max(more.len()), (0, 0));
+            for (sum, more) in sums.iter_mut().zip(more) {
+                *sum = (sum.0 + more.0, sum.1 + more.1);
+            }
         }
         self.bytes += other.bytes;
         self.slots += other.slots;
@@ -52,24 +59,33 @@ impl Shared {
 }
 
 impl EntryShard {
-    pub(super) fn count(&self, domains: &[Key], world: &ExtensionContext<'_>) -> EntryCounts {
-        let bytes = domains.first().map(|it| world.entries.charged(&it.domain));
-        let mut counts = EntryCounts {
-            domains: vec![(0, 0); domains.len()],
-            bytes: bytes.unwrap_or(0),
-            slots: 0,
-        };
-        for slot in self.shared.slots_of(self.shard) {
-            if !self.serves(slot) {
-                continue;
-            }
-            counts.slots += 1;
-            let prefixes = domains.iter().map(|key| key.domain.as_slice());
-            let found = world.entries.count(EntryBox(slot), prefixes);
-            for (sum, count) in counts.domains.iter_mut().zip(found) {
-                *sum = (sum.0 + count.entries, sum.1 + count.expiring);
+    /// Makes the table's totals follow the slots that this shard serves.
+    pub(super) fn follow_served(&mut self, world: &mut ExtensionContext<'_>) {
+        while let Some(slot) = self.maybe_served.pop() {
+            let is_served = self.serves(slot);
+            if world.entries.set_counted(EntryBox(slot), is_served) {
+                self.served = self
+                    .served
+                    .saturating_add_signed(if is_served { 1 } else { -1 });
             }
         }
+    }
+
+    pub(super) fn count(
+        &mut self,
+        domains: &[Key],
+        world: &mut ExtensionContext<'_>,
+    ) -> EntryCounts {
+        self.maybe_served.extend(&self.updated_slots);
+        self.follow_served(world);
+        let bytes = domains.first().map(|it| world.entries.charged(&it.domain));
+        let totals = Vec::from_iter(domains.iter().map(|it| world.entries.totals(&it.domain)));
+        let mut counts = EntryCounts {
+            domains: totals.iter().map(|it| (it.entries, it.expiring)).collect(),
+            bytes: bytes.unwrap_or(0),
+            slots: self.served,
+            removed: totals.iter().map(|it| (it.evicted, it.expired)).collect(),
+        };
         // As for any read, the tenure is checked afterwards.
         if !self.shared.links.tenure.is_held() {
             counts.slots = 0;

@@ -205,6 +205,7 @@ impl EntryShard {
             replica.is_some_and(|it| it.move_if_empty(&mut store, world.now, &mut effects));
         if is_moved {
             self.needs_tick.insert(slot);
+            self.maybe_served.push(slot);
         }
         for effect in effects {
             self.apply_effect(slot, effect, world);

@@ -156,7 +156,7 @@ impl EntryShard {
                 Op::Get if is_purged => replies.respond(ticket, SlotResponse::Found(None)),
                 _ if is_purged => replies.respond(ticket, SlotResponse::Refused(Refusal::Purged)),
                 op => {
-                    if window.ack == EntryAck::Disk && *op != Op::Get {
+                    if window.ack == EntryAck::Disk && !op.is_read() {
                         self.logging.required.insert(ticket);
                     }
                     request.ticket = ticket;

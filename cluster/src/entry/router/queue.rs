@@ -1,0 +1,145 @@
+//! A first-come, first-served queue for each busy key, at its owner.
+//!
+//! Whoever reads a key in order to write it waits for a turn first, and unconditional writes wait for the turns ahead of them. That
+//! only prevents conflicts. Versions alone decide what is written, so a turn may be lost or skipped.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use ultrakv_actors::{Deadline, Domain};
+use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::EntryRouter;
+
+/// A request that has waited this long goes on without its turn.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Queues {
+    /// The keys whose turn somebody has, by hash, and who is next. The limits on requests in flight bound it.
+    waiting: Mutex<BTreeMap<u64, VecDeque<oneshot::Sender<EntryTurn>>>>,
+    has_any: AtomicBool,
+}
+
+/// The turn on one key. Dropping it passes it on.
+#[derive(Debug)]
+pub struct EntryTurn {
+    queues: Option<Arc<Queues>>,
+    key: u64,
+}
+
+fn hash(domain: &[u8; 32], name: &[u8]) -> u64 {
+    let secret = domain.last_chunk().copied().unwrap_or_default();
+    xxh3_64_with_seed(name, u64::from_le_bytes(secret))
+}
+
+impl Queues {
+    async fn turn(self: &Arc<Self>, key: u64, left: Duration) -> Option<EntryTurn> {
+        let turn = match self.waiting.lock().entry(key) {
+            Entry::Vacant(free) => {
+                free.insert(VecDeque::new());
+                self.has_any.store(true, Ordering::Relaxed);
+                let queues = Some(Arc::clone(self));
+                return Some(EntryTurn { queues, key });
+            }
+            Entry::Occupied(mut held) => {
+                let (sender, turn) = oneshot::channel();
+                held.get_mut().push_back(sender);
+                turn
+            }
+        };
+        tokio::time::timeout(left.min(WAIT_MAX), turn)
+            .await
+            .ok()?
+            .ok()
+    }
+
+    /// Whether a request is an unconditional write of a key whose turn somebody has.
+    pub(super) fn delays(&self, Request { key, op, .. }: &Request) -> bool {
+        let (Op::Put { only_if, .. } | Op::Delete { only_if }) = op else {
+            return false;
+        };
+        self.has_any.load(Ordering::Relaxed)
+            && matches!(only_if, OnlyIf::Always | OnlyIf::Present)
+            && self
+                .waiting
+                .lock()
+                .contains_key(&hash(&key.domain, &key.name))
+    }
+
+    /// Waits until the turns ahead of a request have ended.
+    pub(super) async fn pass(self: &Arc<Self>, request: &Request, left: Duration) {
+        if self.delays(request) {
+            let key = hash(&request.key.domain, &request.key.name);
+            drop(Box::pin(self.turn(key, left)).await);
+        }
+    }
+}
+
+impl Drop for EntryTurn {
+    fn drop(&mut self) {
+        let key = self.key;
+        while let Some(queues) = self.queues.take() {
+            let mut waiting = queues.waiting.lock();
+            let Some(next) = waiting.get_mut(&key).and_then(VecDeque::pop_front) else {
+                waiting.remove(&key);
+                return queues.has_any.store(!waiting.is_empty(), Ordering::Relaxed);
+            };
+            drop(waiting);
+            let queues = Some(queues);
+            if let Err(mut unwanted) = next.send(Self { queues, key }) {
+                self.queues = unwanted.queues.take();
+            }
+        }
+    }
+}
+
+impl EntryRouter {
+    /// Waits for the turns on these keys, on this node. While the caller has them, it must wait for no further turn on this node or
+    /// on one with a lower id, and must write these keys only on the condition of their versions.
+    pub async fn wait_for_turns(
+        &self,
+        keys: &[(Domain, &[u8])],
+        deadline: Deadline,
+    ) -> Vec<EntryTurn> {
+        let hash_of = |(domain, name): &(Domain, &[u8])| hash(&Key::of(domain, &[]).domain, name);
+        let mut hashes = Vec::from_iter(keys.iter().map(hash_of));
+        hashes.sort_unstable();
+        hashes.dedup();
+        let (clock, mut turns) = (&self.inner.clock, Vec::with_capacity(hashes.len()));
+        let deadline = deadline.min(clock.deadline(WAIT_MAX));
+        for key in hashes {
+            turns.extend(self.inner.queues.turn(key, clock.remaining(deadline)).await);
+        }
+        turns
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn turns_pass_in_order_of_arrival_and_skip_those_who_left() {
+        let queues = Arc::new(Queues::default());
+        let first = queues.turn(1, WAIT_MAX).await.unwrap();
+        let [mut gone, mut second, mut third] =
+            [(); 3].map(|()| Box::pin(queues.turn(1, WAIT_MAX)));
+        for waiter in [&mut gone, &mut second, &mut third] {
+            assert!(waiter.now_or_never().is_none());
+        }
+        assert!(queues.turn(2, WAIT_MAX).now_or_never().is_some());
+        drop((gone, first));
+        assert!((&mut third).now_or_never().is_none());
+        assert!(second.await.is_some() && third.await.is_some());
+        assert!(queues.waiting.lock().is_empty());
+    }
+}
