@@ -18,6 +18,7 @@ use utoipa_axum::routes;
 
 use crate::KvState;
 use crate::name::{Name, Scope};
+use crate::resp::class_by_policy;
 use crate::store::{Content, Store, is_guarded};
 
 /// The header with an entry's class: `kept` or `cached`.
@@ -40,15 +41,8 @@ enum Class {
     Kept,
     /// An entry that can be evicted to free memory.
     Cached,
-}
-
-impl From<Class> for EntryClass {
-    fn from(class: Class) -> Self {
-        match class {
-            Class::Kept => Self::Kept,
-            Class::Cached => Self::Cached,
-        }
-    }
+    /// An entry that can be evicted if the service's Redis `maxmemory-policy` says so.
+    Policy,
 }
 
 /// When a write is acknowledged.
@@ -184,7 +178,7 @@ async fn get_entry(
         ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
         ("if-match" = Option<String>, Header, description = "`*`, or the version in quotes."),
         ("if-none-match" = Option<String>, Header, description = "`*`."),
-        ("class" = inline(Option<Class>), Query, description = "`kept` (default) is never evicted; `cached` can be."),
+        ("class" = inline(Option<Class>), Query, description = "`kept` (default) is never evicted; `cached` can be; `policy` follows the service's Redis `maxmemory-policy`."),
         ("parts" = Option<bool>, Query, description = "`true` takes a value of up to 64 MiB, for Redis clients to read. The response then has version 0 and no `etag`."),
         ("ttl_ms" = Option<u64>, Query, description = "TTL of the entry. Default: none."),
         ("ack" = inline(Option<Ack>), Query, description = "`all`, or `disk` to wait for the disk of every copy. Default: the service's `ack`, else `all`."),
@@ -221,7 +215,14 @@ async fn put_entry(
     };
     let (entries, key) = (state.cluster.entries(ack), name.as_bytes());
     let store = Store::new(&state, &entries, &caller.service, deadline);
-    let (class, ttl_ms) = (params.class.unwrap_or_default().into(), params.ttl_ms);
+    let ttl_ms = params.ttl_ms;
+    let class = match params.class.unwrap_or_default() {
+        Class::Kept => EntryClass::Kept,
+        Class::Cached => EntryClass::Cached,
+        Class::Policy => {
+            Box::pin(class_by_policy(&store, &caller.service, ttl_ms.is_some())).await?
+        }
+    };
     let version = if params.parts {
         let expires = ttl_ms.map(|ms| store.now_ms().saturating_add_unsigned(ms));
         let content = Content {

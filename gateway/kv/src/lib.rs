@@ -18,6 +18,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use crate::binary::BinaryProtocol;
 use crate::blocks::{HeldLeases, OpenChains};
+use crate::resp::Executor;
 pub use crate::resp::{RespProtocol, redis_entry};
 pub use crate::store::database_salt;
 use crate::upload::Pools;
@@ -35,6 +36,7 @@ pub struct KvParts {
     pools: Pools,
     open_chains: Mutex<OpenChains>,
     local_socket: Option<Arc<str>>,
+    redis: Executor,
 }
 
 impl std::ops::Deref for KvState {
@@ -54,7 +56,8 @@ impl KvState {
         local_socket: Option<&str>,
     ) -> Self {
         let clock = cluster.clock().clone();
-        Self(Arc::new(KvParts {
+        let state = Self(Arc::new(KvParts {
+            redis: Executor::new(&settings),
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),
             open_chains: Mutex::default(),
@@ -62,7 +65,9 @@ impl KvState {
             cluster,
             settings,
             clock,
-        }))
+        }));
+        Executor::start(&state);
+        state
     }
 
     /// The HTTP routes under `/v1/kv`.

@@ -6,6 +6,7 @@
 mod backup;
 mod commit;
 mod format;
+mod locks;
 mod plain;
 mod read;
 mod recover;
@@ -18,8 +19,10 @@ use ultrakv_cluster::{
     EntryAck, EntryCall, EntryError, EntryOptions, EntryReply, EntryRouter, OnlyIf,
 };
 
-pub(crate) use self::commit::{Change, Step, too_large};
-pub(crate) use self::format::{Parts, is_guarded};
+pub(crate) use self::commit::{Attempt, Change, Old, Step, Terms, Written, too_large};
+pub(crate) use self::format::{Id, Parts, is_guarded};
+pub(crate) use self::locks::{HEAD_BYTES_MAX, Locked, PARTS_GRACE_MS};
+pub(crate) use self::read::{READ_KEYS_MAX, is_present};
 pub(crate) use self::recover::sweep;
 use crate::KvState;
 
@@ -35,7 +38,7 @@ pub(crate) const SCRIPTS: u8 = DATABASES + 2;
 pub(crate) const OPTIONS: u8 = DATABASES + 3;
 
 /// The maximum number of entry calls in one batch.
-const BATCH_CALLS_MAX: usize = 64;
+const BATCH_CALLS_MAX: usize = 256;
 const BATCH_BYTES: usize = 2 << 20;
 
 /// A key space, and a key in it.
@@ -48,6 +51,8 @@ pub(crate) struct Store<'a> {
     pub(crate) entries: &'a EntryRouter,
     service: &'a str,
     pub(crate) deadline: Deadline,
+    /// The transaction whose locks are read as the values that they replaced.
+    pub(crate) holder: Option<Id>,
 }
 
 /// An entry's content.
@@ -82,6 +87,7 @@ impl<'a> Store<'a> {
             entries,
             service,
             deadline,
+            holder: None,
         }
     }
 

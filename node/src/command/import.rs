@@ -273,9 +273,9 @@ impl Import<'_> {
         loop {
             let ttl_ms = entry.expires.map(|at| self.clock.remaining(at).as_millis());
             let path = match ttl_ms {
-                None => format!("/v1/kv/entries/{name}?{parts}"),
+                None => format!("/v1/kv/entries/{name}?{parts}class=policy"),
                 Some(0) => return Ok(None),
-                Some(ms) => format!("/v1/kv/entries/{name}?{parts}ttl_ms={ms}"),
+                Some(ms) => format!("/v1/kv/entries/{name}?{parts}class=policy&ttl_ms={ms}"),
             };
             let put = self.target.put_bytes(&path, &headers, entry.value.clone());
             let response = put.await?;

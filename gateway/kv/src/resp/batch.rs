@@ -1,7 +1,7 @@
-//! Sends plain reads and writes of entries to their shards together.
+//! Sends commands that are one read or write of an entry to their shards together.
 //!
 //! The calls of a batch have no order, so it holds only reads or only writes, and one write of a key at most. A call that meets
-//! anything but a plain string is repeated as a transaction.
+//! anything but a plain string runs again as any other command.
 
 use bytes::Bytes;
 use ultrakv_cache::EntryClass;
@@ -9,157 +9,91 @@ use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 use ultrakv_cluster::{EntryCall, EntryError, EntryOptions, EntryReply, OnlyIf};
 
 use super::command::Command;
+use super::data::strings::set_reply;
 use super::error::failed;
 use super::memory::Budget;
 use super::options::{Condition, Options};
 use super::snapshot::wrong_type;
 use super::value::is_plain;
-use super::{Outcome, Reply, Scope, transaction};
+use super::{Outcome, Reply, Scope, owner};
 use crate::store::ttl_ms;
 
 /// The maximum number of entry operations per batch. With the largest entries, their replies fill one buffer.
 const CALLS_MAX: usize = 64;
 
-/// One entry operation on one key, into which a Redis command is translated.
-pub(super) struct Call {
-    name: Bytes,
-    call: EntryCall,
-    /// Whether the reply is 0 or 1, not a value or a status.
-    is_counted: bool,
-}
+/// A key, and an entry operation on it.
+pub(super) type Call = (Bytes, EntryCall);
 
-impl Call {
-    /// Returns the single call that implements this command, if there is one.
-    pub(super) fn of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Self>> {
-        let (name, arguments) = (command.name, command.arguments());
-        if let ("get" | "exists" | "del" | "unlink", [key]) = (name, arguments) {
-            return Ok(Some(Self::for_key(name, key)));
-        }
-        // The clock is read only for a command that can have an expiry time.
-        let now_ms = if arguments.len() > 2 {
-            scope.store().now_ms()
-        } else {
-            0
-        };
-        let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? else {
-            return Ok(None);
-        };
-        let only_if = match options.condition {
-            Condition::Always => OnlyIf::Always,
-            Condition::Absent => OnlyIf::Absent,
-            Condition::Present => OnlyIf::Present,
-            Condition::Equal(_) => return Ok(None),
-        };
-        let has_expired = options.expires.is_some_and(|at| at <= now_ms);
-        if options.keeps_ttl || options.returns_old || has_expired || !fits(key, value) {
-            return Ok(None);
-        }
-        let mut stored = EntryOptions::kept(ttl_ms(options.expires, now_ms));
-        stored.only_if = only_if;
-        Ok(Some(Self::put(
-            scope,
-            [key, value],
-            stored,
-            name == "setnx",
-        )))
+/// Returns the single call that does all that this command does, if there is one.
+pub(super) fn call_of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Call>> {
+    let (name, arguments, only_if) = (command.name, command.arguments(), OnlyIf::Always);
+    match (name, arguments) {
+        ("get" | "exists", [key]) => return Ok(Some((key.clone(), EntryCall::Get))),
+        ("del" | "unlink", [key]) => return Ok(Some((key.clone(), EntryCall::Delete { only_if }))),
+        _ => {}
     }
-
-    /// Returns the call that `GET`, `MGET`, `EXISTS`, `DEL` or `UNLINK` makes for one key.
-    fn for_key(command: &str, key: &Bytes) -> Self {
-        let call = match command {
-            "del" | "unlink" => EntryCall::Delete {
-                only_if: OnlyIf::Always,
-            },
-            _ => EntryCall::Get,
-        };
-        Self {
-            name: key.clone(),
-            call,
-            is_counted: command == "exists",
-        }
-    }
-
-    fn put(
-        scope: &Scope<'_>,
-        [key, value]: [&Bytes; 2],
-        mut options: EntryOptions,
-        is_counted: bool,
-    ) -> Self {
-        options.class = scope.policy.class(options.class, options.ttl_ms.is_some());
-        let value = value.clone();
-        Self {
-            name: key.clone(),
-            call: EntryCall::Put { value, options },
-            is_counted,
-        }
-    }
-}
-
-/// Whether a string can be stored unchanged as a single entry.
-fn fits(key: &[u8], value: &[u8]) -> bool {
-    key.len() + value.len() <= RECORD_BYTES_MAX && is_plain(value)
-}
-
-/// Runs a call again as the equivalent command, in a transaction.
-async fn repeat(
-    scope: &Scope<'_>,
-    (key, call): &(Bytes, EntryCall),
-    is_counted: bool,
-    budget: &mut Budget,
-) -> Outcome {
-    let name = match call {
-        EntryCall::Get if is_counted => "exists",
-        EntryCall::Get => "get",
-        EntryCall::Put { .. } if is_counted => "setnx",
-        EntryCall::Put { .. } => "set",
-        EntryCall::Delete { .. } => "del",
+    // The clock is read only for a command that can have an expiry time.
+    let now_ms = if arguments.len() > 2 {
+        scope.store().now_ms()
+    } else {
+        0
     };
-    let mut args = vec![name.into(), key.clone()];
-    if let EntryCall::Put { value, options } = call {
-        args.push(value.clone());
-        match options.only_if {
-            OnlyIf::Absent if !is_counted => args.push("nx".into()),
-            OnlyIf::Present => args.push("xx".into()),
-            _ => {}
-        }
-        args.extend(
-            options
-                .ttl_ms
-                .into_iter()
-                .flat_map(|ms| ["px".into(), ms.to_string().into()]),
-        );
+    let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? else {
+        return Ok(None);
+    };
+    let only_if = match options.condition {
+        Condition::Always => only_if,
+        Condition::Absent => OnlyIf::Absent,
+        Condition::Present => OnlyIf::Present,
+        Condition::Equal(_) => return Ok(None),
+    };
+    let has_expired = options.expires.is_some_and(|at| at <= now_ms);
+    let fits = key.len() + value.len() <= RECORD_BYTES_MAX && is_plain(value);
+    if options.keeps_ttl || options.returns_old || has_expired || !fits {
+        return Ok(None);
     }
-    transaction::run_one(scope, &Command::parse(args)?, budget).await
+    let options = EntryOptions {
+        class: scope
+            .policy
+            .class(EntryClass::Kept, options.expires.is_some()),
+        ttl_ms: ttl_ms(options.expires, now_ms),
+        only_if,
+    };
+    Ok(Some((
+        key.clone(),
+        EntryCall::Put {
+            value: value.clone(),
+            options,
+        },
+    )))
 }
 
 #[derive(Default)]
 pub(super) struct Batch {
-    calls: Vec<(Bytes, EntryCall)>,
-    /// For each reply, the index of its call and whether the reply is 0 or 1. Reads of one key share a call.
-    replies: Vec<(usize, bool)>,
+    calls: Vec<Call>,
+    /// The commands, each with the index of its call. Reads of one key share a call.
+    commands: Vec<(usize, Command)>,
 }
 
 impl Batch {
     pub(super) fn is_empty(&self) -> bool {
-        self.replies.is_empty()
+        self.commands.is_empty()
     }
 
-    /// Adds a call, or returns it if the batch must run first. An empty batch takes any call.
-    pub(super) fn push(&mut self, call: Call) -> Option<Call> {
-        let is_read = matches!(call.call, EntryCall::Get);
+    /// Adds a command with its call, or returns both if the batch must run first. An empty batch takes any.
+    pub(super) fn push(&mut self, (call, command): (Call, Command)) -> Option<(Call, Command)> {
+        let is_read = matches!(call.1, EntryCall::Get);
         let first = self.calls.first();
         let is_alike = first.is_none_or(|(_, first)| matches!(first, EntryCall::Get) == is_read);
         // Names of one client tend to differ at their ends.
-        let is_same = |name: &Bytes| name.last() == call.name.last() && *name == call.name;
+        let is_same = |name: &Bytes| name.last() == call.0.last() && *name == call.0;
         let same = self.calls.iter().position(|(name, _)| is_same(name));
-        if !is_alike || self.replies.len() >= CALLS_MAX || (same.is_some() && !is_read) {
-            return Some(call);
+        if !is_alike || self.commands.len() >= CALLS_MAX || (same.is_some() && !is_read) {
+            return Some((call, command));
         }
-        let index = same.unwrap_or(self.calls.len());
-        self.replies.push((index, call.is_counted));
-        if same.is_none() {
-            self.calls.push((call.name, call.call));
-        }
+        self.commands
+            .push((same.unwrap_or(self.calls.len()), command));
+        self.calls.extend(same.is_none().then_some(call));
         None
     }
 
@@ -173,108 +107,83 @@ impl Batch {
         let (service, mut lookups) = (scope.service, (0, 0));
         let results = service
             .entries
-            .run_all(&scope.domain, &self.calls, scope.deadline);
-        let results = results.await;
-        for &(index, is_counted) in &self.replies {
-            let is_plain = match results.get(index) {
-                Some(Ok(EntryReply::Found(Some(found)))) => is_plain(&found.value),
-                Some(Err(EntryError::Conflict { version })) => version.is_none(),
-                _ => true,
-            };
-            if !is_plain && let Some(call) = self.calls.get(index) {
-                let reply = Box::pin(repeat(scope, call, is_counted, budget)).await;
-                sink(reply.unwrap_or_else(|error| error));
-                continue;
-            }
-            if let Some(Ok(EntryReply::Found(found))) = results.get(index) {
-                *if found.is_some() {
-                    &mut lookups.0
-                } else {
-                    &mut lookups.1
-                } += 1;
-            }
-            let reply = match results.get(index) {
-                Some(Ok(EntryReply::Found(found))) if is_counted => Reply::flag(found.is_some()),
-                Some(Ok(EntryReply::Found(Some(found)))) => Reply::Bulk(found.value.clone()),
-                Some(Ok(EntryReply::Found(None))) => Reply::Null,
-                Some(Ok(EntryReply::Written(_))) if is_counted => Reply::flag(true),
-                Some(Ok(EntryReply::Written(_))) => Reply::OK,
-                Some(Ok(EntryReply::Deleted(existed))) => Reply::flag(*existed),
-                Some(Err(EntryError::Conflict { .. })) if is_counted => Reply::flag(false),
-                Some(Err(EntryError::Conflict { .. })) => Reply::Null,
-                Some(Err(error)) => failed(*error),
-                None => failed(EntryError::Unavailable),
+            .run_all(&scope.domain, &self.calls, scope.deadline)
+            .await;
+        self.calls.clear();
+        for (index, command) in self.commands.drain(..) {
+            let result = results.get(index).unwrap_or(&Err(EntryError::Unavailable));
+            let reply = match result {
+                Ok(EntryReply::Found(found))
+                    if found.as_ref().is_none_or(|it| is_plain(&it.value)) =>
+                {
+                    *if found.is_some() {
+                        &mut lookups.0
+                    } else {
+                        &mut lookups.1
+                    } += 1;
+                    match command.name {
+                        "exists" => Reply::flag(found.is_some()),
+                        _ => Reply::optional(found.as_ref().map(|it| it.value.clone())),
+                    }
+                }
+                Ok(EntryReply::Found(_)) | Err(EntryError::Conflict { version: Some(_) }) => {
+                    let reply = Box::pin(owner::run_one(scope, &command, budget)).await;
+                    sink(reply.unwrap_or_else(|error| error));
+                    continue;
+                }
+                Ok(EntryReply::Written(_)) | Err(EntryError::Conflict { .. }) => {
+                    set_reply(command.name, result.is_ok())
+                }
+                Ok(EntryReply::Deleted(existed)) => Reply::flag(*existed),
+                Err(error) => failed(*error),
             };
             let held = budget.add_soon(reply.held_bytes()).await;
             sink(held.err().unwrap_or(reply));
         }
         service.hits.add(lookups.0);
         service.misses.add(lookups.1);
-        self.calls.clear();
-        self.replies.clear();
     }
 }
 
-/// Runs `MSET`, `DEL` or `UNLINK` as a transaction, or key by key if no transaction can hold it, as version 0.1.0 always did.
-pub(super) async fn write_keys(
+/// Runs `MGET`, `EXISTS`, `MSET`, `DEL` or `UNLINK` as a transaction. It works key by key during an upgrade, as the older nodes do, and
+/// to delete from a node that has no memory left for locks.
+pub(super) async fn several_keys(
     scope: &Scope<'_>,
     command: &Command,
     budget: &mut Budget,
 ) -> Outcome {
-    let (is_set, arguments) = (command.name == "mset", command.arguments());
-    let is_several = if is_set {
-        arguments.len() > 2
-    } else {
-        arguments.len() <= CALLS_MAX
+    let (entries, arguments) = (&scope.service.entries, command.arguments());
+    let is_upgraded = entries.has_appends();
+    let (single, width, is_atomic) = match command.name {
+        "mget" => ("get", 1, is_upgraded),
+        "exists" => ("exists", 1, is_upgraded),
+        "mset" => (
+            "set",
+            command.pairs(0).map(|_| 2)?,
+            entries.has_guards() && arguments.len() > 2,
+        ),
+        _ => (
+            "del",
+            1,
+            is_upgraded || entries.has_guards() && arguments.len() <= CALLS_MAX,
+        ),
     };
-    if is_several && scope.service.entries.has_guards() {
-        // Locks cannot be evicted, so they can lack space where the keys do not.
-        let needs_no_space =
-            !is_set || scope.policy.class(EntryClass::Kept, false) == EntryClass::Cached;
+    if is_atomic {
         let is_beyond_limits = |text: &str| {
-            text.starts_with("ERR transaction_too_large")
-                || text.starts_with("ERR buffer_full")
-                || needs_no_space && text.starts_with("OOM")
+            !is_upgraded && text.starts_with("ERR transaction_too_large")
+                || single == "del" && text.starts_with("OOM")
         };
-        match transaction::run_one(scope, command, budget).await {
+        match owner::run_one(scope, command, budget).await {
             Ok(Reply::Error(text)) | Err(Reply::Error(text)) if is_beyond_limits(&text) => {}
             outcome => return outcome,
         }
     }
-    match is_set {
-        true => set_all(scope, command, budget).await,
-        false => for_keys(scope, command.name, arguments, budget).await,
-    }
-}
-
-/// Runs `MGET`, `EXISTS`, `DEL` or `UNLINK` with one call per key.
-pub(super) async fn for_keys(
-    scope: &Scope<'_>,
-    command: &str,
-    keys: &[Bytes],
-    budget: &mut Budget,
-) -> Outcome {
-    let calls = keys.iter().map(|key| Call::for_key(command, key)).collect();
-    let replies = run_all(scope, calls, budget).await?;
-    Ok(combine(command, replies))
-}
-
-/// Runs `MSET` with one call per key.
-async fn set_all(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
-    let mut calls = Vec::new();
-    for [key, value] in command.pairs(0)? {
-        if !fits(key, value) {
-            return transaction::run_one(scope, command, budget).await;
-        }
-        calls.push(Call::put(
-            scope,
-            [key, value],
-            EntryOptions::kept(None),
-            false,
-        ));
-    }
-    run_all(scope, calls, budget).await?;
-    Ok(Reply::OK)
+    let replies = key_by_key(scope, single, arguments.chunks(width), budget).await?;
+    Ok(if single == "set" {
+        Reply::OK
+    } else {
+        combine(command.name, replies)
+    })
 }
 
 /// Combines the per-key replies into the command's reply.
@@ -291,31 +200,44 @@ pub(super) fn combine(command: &str, mut replies: Vec<Reply>) -> Reply {
     }
 }
 
-/// Runs the calls in batches, and stops after the first batch with an error.
-async fn run_all(scope: &Scope<'_>, calls: Vec<Call>, budget: &mut Budget) -> Outcome<Vec<Reply>> {
-    budget.add(calls.len() * size_of::<Reply>())?;
-    let (mut batch, mut replies) = (Batch::default(), Vec::with_capacity(calls.len()));
-    let mut calls = calls.into_iter();
-    let mut next = calls.next();
-    while next.is_some() {
-        while let Some(call) = next.take() {
-            next = batch.push(call);
-            if next.is_some() {
-                break;
-            }
-            next = calls.next();
-        }
-        let mut error = None;
-        let mut sink = |reply: Reply| match reply {
-            // Only `MGET` can meet a key of another type.
-            Reply::Error(_) if reply == wrong_type() => replies.push(Reply::Null),
-            Reply::Error(_) => error = Some(reply),
-            _ => replies.push(reply),
+/// Runs a command once with each of these lists of arguments, and stops after the first batch with an error.
+pub(super) async fn key_by_key(
+    scope: &Scope<'_>,
+    name: &'static str,
+    each: std::slice::Chunks<'_, Bytes>,
+    budget: &mut Budget,
+) -> Outcome<Vec<Reply>> {
+    budget.add(each.len() * size_of::<Reply>())?;
+    let (mut batch, mut replies) = (Batch::default(), Vec::with_capacity(each.len()));
+    for arguments in each {
+        let command = Command::parse([&[name.into()], arguments].concat())?;
+        let Some(call) = call_of(&command, scope)? else {
+            run_into(&mut batch, scope, budget, &mut replies).await?;
+            replies.push(owner::run_one(scope, &command, budget).await?);
+            continue;
         };
-        batch.run(scope, budget, &mut sink).await;
-        if let Some(error) = error {
-            return Err(error);
+        if let Some(next) = batch.push((call, command)) {
+            run_into(&mut batch, scope, budget, &mut replies).await?;
+            batch.push(next);
         }
     }
+    run_into(&mut batch, scope, budget, &mut replies).await?;
     Ok(replies)
+}
+
+async fn run_into(
+    batch: &mut Batch,
+    scope: &Scope<'_>,
+    budget: &mut Budget,
+    replies: &mut Vec<Reply>,
+) -> Outcome<()> {
+    let mut error = None;
+    let mut sink = |reply: Reply| match reply {
+        // Only `MGET` can meet a key of another type.
+        Reply::Error(_) if reply == wrong_type() => replies.push(Reply::Null),
+        Reply::Error(_) => error = Some(reply),
+        _ => replies.push(reply),
+    };
+    batch.run(scope, budget, &mut sink).await;
+    error.map_or(Ok(()), Err)
 }

@@ -8,7 +8,7 @@ use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
 use ultrakv_cluster::block::Ack;
 
 use super::batch::combine;
-use super::command::Command;
+use super::command::{Command, check_key};
 use super::connection::Connection;
 use super::error::{failed, unsupported};
 use super::keyspace::check_flush;
@@ -32,7 +32,7 @@ pub(super) async fn run(
     budget: &mut Budget,
 ) -> Outcome {
     let (name, arguments) = (command.name, command.arguments());
-    let (cluster, now_ms) = (&scope.shared.state.cluster, scope.store().now_ms());
+    let (cluster, now_ms) = (&scope.state.cluster, scope.store().now_ms());
     if let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? {
         if options.condition != Condition::Always || options.returns_old {
             return Err(unsupported(name, "with a condition or GET on blocks"));
@@ -73,10 +73,7 @@ pub(super) async fn run(
 }
 
 async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
-    let (cluster, address) = (
-        &scope.shared.state.cluster,
-        name::address(&scope.domain, key),
-    );
+    let (cluster, address) = (&scope.state.cluster, name::address(&scope.domain, key));
     let addresses = [address];
     let found = cluster.lend(&scope.domain, &addresses, true, scope.deadline);
     let block = match found.await {
@@ -98,7 +95,7 @@ async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
 const fn ignore(_chunk: &[u8]) {}
 
 async fn exists(scope: &Scope<'_>, key: &[u8]) -> Result<bool, RequestError> {
-    let (state, addresses) = (&scope.shared.state, [name::address(&scope.domain, key)]);
+    let (state, addresses) = (&scope.state, [name::address(&scope.domain, key)]);
     let (cluster, domain) = (&state.cluster, &scope.domain);
     let ms = LEASE_MS.min(state.settings.cache.lease_ms_max);
     let local = cluster
@@ -115,7 +112,7 @@ async fn exists(scope: &Scope<'_>, key: &[u8]) -> Result<bool, RequestError> {
 async fn set(scope: &Scope<'_>, key: &[u8], value: &Bytes, ttl_ms: Option<u64>) -> Outcome {
     if let Some(mut upload) = begin(scope, key, value.len(), ttl_ms).await? {
         let mut source = value.clone();
-        let stall = scope.shared.state.settings.limits.header_timeout;
+        let stall = scope.state.settings.limits.header_timeout;
         let received = upload.receive(&mut source, false, stall).await;
         received.map_err(failed)?;
         commit(upload).await?;
@@ -130,12 +127,12 @@ pub(super) async fn stream(
     length: usize,
     connection: &mut Connection<'_>,
 ) -> Outcome {
-    name::check(key, "key").map_err(failed)?;
+    check_key(key)?;
     let Some(mut upload) = begin(scope, key, length, None).await? else {
         connection.end_value(length).await.map_err(failed)?;
         return Ok(Reply::OK);
     };
-    let stall = scope.shared.state.settings.limits.header_timeout;
+    let stall = scope.state.settings.limits.header_timeout;
     let received = upload.receive(&mut *connection, false, stall).await;
     received.map_err(failed)?;
     let ended = upload.wait_for(connection.end_value(0)).await;
@@ -151,7 +148,7 @@ async fn begin<'a>(
     length: usize,
     ttl_ms: Option<u64>,
 ) -> Outcome<Option<Upload<'a>>> {
-    let (state, domain) = (&scope.shared.state, &scope.domain);
+    let (state, domain) = (&scope.state, &scope.domain);
     let length = u64::try_from(length).unwrap_or(u64::MAX);
     let tokens = state.settings.cache.block_tokens;
     check_block(length, tokens, state.cluster.cache().block_bytes_max()).map_err(failed)?;

@@ -1,15 +1,33 @@
 //! A parsed command, and where its keys are.
 
 use std::ops::Range;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
+use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::resp::integer;
 
 use super::options::keyword;
+use super::script::Script;
 use super::service::Service;
 use super::table::{Run, TABLE};
 use super::{Outcome, Reply, error};
-use crate::name;
+
+/// The length limit of a key, which a transaction's record sets.
+pub(super) const KEY_BYTES_MAX: usize = 65_535;
+
+pub(super) fn check_key(key: &[u8]) -> Outcome<()> {
+    if key.len() <= KEY_BYTES_MAX {
+        return Ok(());
+    }
+    let detail = format!(
+        "a key is limited to {KEY_BYTES_MAX} bytes, this one has {}",
+        key.len()
+    );
+    Err(error::failed(
+        Problem::bad_request("name_invalid", detail).hint("use a digest of the name"),
+    ))
+}
 
 /// What a command does with stored data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,6 +68,8 @@ pub(super) struct Command {
     pub(super) run: Option<Run>,
     /// The command's name as it was sent, then its arguments.
     pub(super) argv: Vec<Bytes>,
+    /// The script that `EVAL` or one of its forms names, once it has been looked up.
+    pub(super) script: Option<Box<Outcome<Script>>>,
 }
 
 impl Command {
@@ -74,10 +94,7 @@ impl Command {
         if self.argv.len() < least || (self.arity > 0 && self.argv.len() > least) {
             return Err(error::arity(self.name));
         }
-        for key in self.keys() {
-            name::check(key, "key").map_err(error::failed)?;
-        }
-        Ok(())
+        self.keys().try_for_each(|key| check_key(key))
     }
 
     pub(super) fn arguments(&self) -> &[Bytes] {
@@ -131,6 +148,33 @@ impl Command {
         }
     }
 
+    /// Whether the command's time grows with the size of its collections, whatever its arguments.
+    pub(super) fn visits_all_elements(&self) -> bool {
+        const PREFIXES: [&str; 20] = [
+            "hgetall",
+            "hkeys",
+            "hvals",
+            "hscan",
+            "linsert",
+            "lpos",
+            "lrem",
+            "smembers",
+            "sscan",
+            "sdiff",
+            "sinter",
+            "sunion",
+            "zscan",
+            "zdiff",
+            "zinter",
+            "zunion",
+            "zrangestore",
+            "copy",
+            "move",
+            "rename",
+        ];
+        PREFIXES.iter().any(|it| self.name.starts_with(it))
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.argv.iter().map(Bytes::len).sum()
     }
@@ -181,11 +225,23 @@ pub(super) fn all() -> impl Iterator<Item = Command> {
             layout,
             run,
             argv: Vec::new(),
+            script: None,
         })
 }
 
 pub(super) fn find(name: &[u8]) -> Option<Command> {
-    all().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
+    static BY_LENGTH: LazyLock<Vec<Vec<Command>>> = LazyLock::new(|| {
+        let longest = all().map(|it| it.name.len()).max().unwrap_or(0);
+        let of_length = |length| all().filter(|it| it.name.len() == length).collect();
+        (0..=longest).map(of_length).collect()
+    });
+    let mut commands = BY_LENGTH.get(name.len())?.iter();
+    let found = commands.find(|it| name.eq_ignore_ascii_case(it.name.as_bytes()))?;
+    Some(Command {
+        argv: Vec::new(),
+        script: None,
+        ..*found
+    })
 }
 
 /// Runs `COMMAND`, from which cluster clients learn the key positions.

@@ -60,7 +60,7 @@ impl<'a> Connection<'a> {
             busy: None,
             parser: Parser::default(),
             input: BytesMut::new(),
-            input_budget: Budget::new(&shared.buffer_bytes),
+            input_budget: Budget::new(&shared.state.redis.buffer_bytes),
             has_ended: false,
             output: Output::default(),
             is_resp3: false,
@@ -110,7 +110,7 @@ impl<'a> Connection<'a> {
         let wait = async {
             tokio::select! {
                 () = sleep(time) => true,
-                () = until_scarce(&self.shared.buffer_bytes), if is_counted => false,
+                () = until_scarce(&self.shared.state.redis.buffer_bytes), if is_counted => false,
             }
         };
         let is_over = Box::pin(wait).await;
@@ -297,7 +297,7 @@ async fn unless_stalled<F: Future>(
     tokio::select! {
         biased;
         output = timeout(shared.state.settings.limits.header_timeout, progress) => output.ok(),
-        () = until_scarce(&shared.buffer_bytes), if is_counted => None,
+        () = until_scarce(&shared.state.redis.buffer_bytes), if is_counted => None,
     }
 }
 

@@ -10,6 +10,7 @@ pub(super) mod sorted;
 pub(super) mod strings;
 
 use bytes::Bytes;
+use indexmap::IndexSet;
 
 use super::error::syntax;
 use super::keyspace::{ScanOptions, is_match};
@@ -26,6 +27,13 @@ const MATCH_STEPS_MAX: usize = 1 << 28;
 /// negative.
 fn draw(count: i64, length: usize) -> Outcome<Vec<usize>> {
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    if count >= 0 && wanted < length / 2 {
+        let mut drawn = IndexSet::with_capacity(wanted);
+        while drawn.len() < wanted {
+            drawn.insert(random_below(length));
+        }
+        return Ok(drawn.into_iter().collect());
+    }
     if count >= 0 || length == 0 {
         return Ok(fastrand::choose_multiple(0..length, wanted.min(length)));
     }

@@ -8,15 +8,15 @@ use ultrakv_cluster::entry::EntrySlots;
 
 use super::server::REDIS_VERSION;
 use super::service::Service;
-use super::{Reply, Scope, command};
+use super::{Reply, Scope, Shared, command};
 use crate::store::{DATABASES, SCRIPTS};
 
 /// The timeout for counting keys: a health check must not wait for an unreachable node.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
+pub(super) async fn run(shared: &Shared, scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
     let is_requested = |title: &str| selects(arguments, title);
-    let (shared, service) = (scope.shared, scope.service);
+    let service = scope.service;
     let (version, port) = (env!("CARGO_PKG_VERSION"), shared.port);
     let (process, seconds) = (std::process::id(), shared.uptime.elapsed().as_secs());
     let server = format!(
@@ -31,14 +31,17 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
     );
     let [commands, hits, misses] =
         [&service.commands, &service.hits, &service.misses].map(|it| it.get());
-    let stats = format!(
-        "total_connections_received:{logins}\r\ntotal_commands_processed:{commands}\r\nkeyspace_hits:{hits}\r\n\
-         keyspace_misses:{misses}\r\n"
-    );
-    let (mut memory, keyspace) = match is_requested("memory") || is_requested("keyspace") {
+    let [mut memory, keyspace, removed] = match ["memory", "keyspace", "stats"]
+        .into_iter()
+        .any(is_requested)
+    {
         true => counts(scope).await.unwrap_or_default(),
         false => Default::default(),
     };
+    let stats = format!(
+        "total_connections_received:{logins}\r\ntotal_commands_processed:{commands}\r\n{removed}keyspace_hits:{hits}\r\n\
+         keyspace_misses:{misses}\r\n"
+    );
     let (bytes_max, policy) = (
         shared.state.settings.cache.entry_bytes_max,
         scope.policy.name(),
@@ -132,16 +135,13 @@ fn command_stats(service: &Service) -> String {
     lines
 }
 
-/// The lines of `INFO` on used memory and on keys; none while some slots cannot be counted.
-async fn counts(scope: &Scope<'_>) -> Option<(String, String)> {
+/// The lines of `INFO` on used memory, on keys and on removed keys; none while some slots cannot be counted.
+async fn counts(scope: &Scope<'_>) -> Option<[String; 3]> {
     let domains: Result<Vec<_>, _> = (0..DATABASES)
         .chain([SCRIPTS])
         .map(|it| scope.store().domain(it))
         .collect();
-    let (domains, deadline) = (
-        domains.ok()?,
-        scope.shared.state.clock.deadline(COUNT_TIMEOUT),
-    );
+    let (domains, deadline) = (domains.ok()?, scope.state.clock.deadline(COUNT_TIMEOUT));
     let counts = scope
         .service
         .entries
@@ -160,7 +160,10 @@ async fn counts(scope: &Scope<'_>) -> Option<(String, String)> {
         counts.bytes,
         human(counts.bytes)
     );
-    Some((memory, lines.collect()))
+    let removed = counts.removed.iter().take(databases.len());
+    let (evicted, expired) = removed.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+    let removed = format!("expired_keys:{expired}\r\nevicted_keys:{evicted}\r\n");
+    Some([memory, lines.collect(), removed])
 }
 
 fn human(bytes: u64) -> String {

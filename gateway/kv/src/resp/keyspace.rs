@@ -1,24 +1,22 @@
 //! Commands over all keys of a database: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use ultrakv_cluster::entry::EntrySlots;
 
-use super::command::Command;
+use super::collection::put_element;
+use super::command::{Command, check_key};
 use super::error::{failed, shown, syntax};
 use super::memory::Budget;
 use super::number::number;
 use super::options::keyword;
-use super::snapshot::Snapshot;
-use super::{Outcome, Reply, Scope, batch};
+use super::{Outcome, Reply, Scope, batch, owner};
 use crate::name;
 use crate::store::DATABASES;
 
 /// The maximum number of key names requested per page of a listing.
 const PAGE_NAMES_MAX: usize = 1_024;
-/// The memory overhead of a listed name, in addition to its bytes.
-const NAME_OVERHEAD_BYTES: usize = 96;
+/// What the reply to `KEYS` takes for each name, in addition to its bytes.
+const NAME_OVERHEAD_BYTES: usize = 10;
 /// The exclusive upper bound of `SCAN` cursors, which consist of a 14-bit slot and 48 further bits.
 const CURSOR_END: u64 = 1 << 62;
 const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
@@ -26,10 +24,7 @@ const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
 pub(super) async fn run(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
     match (command.name, command.arguments()) {
         ("scan", arguments) => budget.hold(scan(scope, arguments).await?),
-        ("keys", [pattern]) => {
-            let found = matching(scope, pattern, budget).await?;
-            Ok(Reply::Array(found.into_iter().map(Reply::Bulk).collect()))
-        }
+        ("keys", [pattern]) => matching(scope, pattern, budget).await.map(Reply::Packed),
         ("dbsize", _) => size(scope).await,
         ("randomkey", _) => random(scope).await,
         (name, options) => {
@@ -57,23 +52,23 @@ impl Pages<'_> {
     }
 }
 
+/// Returns the keys that match a pattern, as in [`Reply::Packed`].
 pub(super) async fn matching(
     scope: &Scope<'_>,
     pattern: &[u8],
     budget: &mut Budget,
-) -> Outcome<BTreeSet<Bytes>> {
-    let (pattern, mut pages, mut found) =
-        (checked(pattern)?, Pages(*scope, Some(0)), BTreeSet::new());
+) -> Outcome<Bytes> {
+    let (pattern, mut pages, mut found) = (checked(pattern)?, Pages(*scope, Some(0)), Vec::new());
     while let Some(names) = pages.next().await? {
         for name in names {
             if is_match(pattern, &name) {
                 budget.add(name.len() + NAME_OVERHEAD_BYTES)?;
-                found.insert(name);
+                put_element(&mut found, &name);
             }
             tokio::task::consume_budget().await;
         }
     }
-    Ok(found)
+    Ok(found.into())
 }
 
 /// Deletes the keys of all nodes, whichever listener received the command.
@@ -87,8 +82,7 @@ pub(super) async fn flush(scope: &Scope<'_>) -> Outcome {
     for slots in std::iter::once(EntrySlots::All).chain(copies) {
         let mut pages = Pages(Scope { slots, ..*scope }, Some(0));
         while let Some(names) = pages.next().await? {
-            let mut budget = Budget::new(&scope.shared.buffer_bytes);
-            batch::for_keys(scope, "del", &names, &mut budget).await?;
+            batch::key_by_key(scope, "del", names.chunks(1), &mut scope.budget()).await?;
         }
     }
     Ok(Reply::OK)
@@ -183,19 +177,15 @@ impl<'a> ScanOptions<'a> {
 pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     let options = ScanOptions::parse(arguments, "type")?;
     let (next, names) = page(scope, options.cursor, options.count.min(PAGE_NAMES_MAX)).await?;
-    let (store, mut found) = (scope.store(), Vec::new());
+    let mut found = Vec::new();
     for key in names {
         tokio::task::consume_budget().await;
         let mut is_wanted = is_match(options.pattern, &key);
         if let Some(kind) = options.kind.as_ref().filter(|_| is_wanted) {
-            let mut snapshot =
-                Snapshot::new(scope.database, 0, Budget::new(&scope.shared.buffer_bytes));
-            let name = snapshot.name(&key);
-            snapshot.read(&store, std::slice::from_ref(&name)).await?;
-            snapshot.load(&store, &name).await?;
-            is_wanted = snapshot
-                .value(&key)
-                .is_some_and(|it| it.data.type_name() == kind);
+            let command = Command::parse(vec!["type".into(), key.clone()])?;
+            let reply = Box::pin(owner::run_one(scope, &command, &mut scope.budget())).await?;
+            is_wanted = matches!(reply, Reply::Status(it) if it == kind)
+                || reply == Reply::Line(kind.clone());
         }
         found.extend(is_wanted.then_some(Reply::Bulk(key)));
     }
@@ -205,10 +195,11 @@ pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     ]))
 }
 
-/// Refuses a glob pattern that is longer than a key may be, which bounds the cost of matching.
+/// Refuses a glob pattern that goes on for long after its first star, which bounds the cost of matching.
 pub(super) fn checked(pattern: &[u8]) -> Outcome<&[u8]> {
-    if !pattern.is_empty() {
-        name::check(pattern, "pattern").map_err(failed)?;
+    check_key(pattern)?;
+    if let Some(star) = memchr::memchr(b'*', pattern) {
+        name::check(pattern.split_at(star).1, "pattern").map_err(failed)?;
     }
     Ok(pattern)
 }
@@ -218,7 +209,9 @@ pub(super) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
     // Backtracking to the last star is enough.
     let mut star = None;
     while let Some((byte, rest)) = text.split_first() {
-        if let [b'*', after @ ..] = pattern {
+        if pattern == b"*" {
+            return true;
+        } else if let [b'*', after @ ..] = pattern {
             (pattern, star) = (after, Some((after, rest)));
         } else if let Some(after) = match_one(pattern, *byte) {
             (pattern, text) = (after, rest);

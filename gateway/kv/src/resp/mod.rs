@@ -4,16 +4,22 @@
 
 mod batch;
 mod blocks;
+mod collection;
 mod command;
 mod connection;
 mod data;
+mod decoded;
 mod error;
+mod executor;
+mod forwarded;
 mod info;
 mod keyspace;
 mod memory;
 mod number;
 mod offload;
 mod options;
+mod owner;
+mod policy;
 mod reply;
 mod script;
 mod server;
@@ -28,28 +34,23 @@ mod transaction;
 mod value;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use ultrakv_actors::Domain;
-use ultrakv_actors::clock::{Deadline, Stopwatch};
+use ultrakv_actors::clock::Stopwatch;
 use ultrakv_cluster::entry::EntrySlots;
-use ultrakv_cluster::metadata::SERVICES_MAX;
 use ultrakv_gateway_core::gate::Gate;
-use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
 
+pub(crate) use self::executor::Executor;
+use self::executor::Scope;
+pub(crate) use self::policy::class_by_policy;
 use self::reply::Reply;
-use self::service::{Policy, Service};
 pub use self::value::redis_entry;
 use crate::KvState;
-use crate::store::{self, Store};
-
-const SWEEP_EVERY: Duration = Duration::from_secs(30);
 
 /// A reply, or the error reply that ended a command early.
 type Outcome<T = Reply> = Result<T, Reply>;
@@ -68,27 +69,12 @@ struct Shared {
     port: u16,
     /// Where cluster clients reach this node; the host may be a wildcard.
     address: SocketAddr,
-    /// The state of each service, in a fixed-size table that fills from the front as services first authenticate.
-    services: Vec<OnceLock<Box<Service>>>,
     /// Limits the batches of commands in progress. Redis clients do not retry, so they wait here,
     /// and leave half of the node's concurrency limit to HTTP.
     window_permits: Semaphore,
-    buffer_bytes: Arc<Semaphore>,
     next_client_id: AtomicI64,
     commands: metrics::Counter,
     uptime: Stopwatch,
-}
-
-/// The context of an admitted command.
-#[derive(Clone, Copy)]
-struct Scope<'a> {
-    shared: &'a Shared,
-    service: &'a Service,
-    policy: Policy,
-    database: u8,
-    domain: Domain,
-    slots: EntrySlots,
-    deadline: Deadline,
 }
 
 impl RespProtocol {
@@ -116,9 +102,7 @@ impl RespProtocol {
         }
         let window_permits = state.settings.limits.requests_concurrent_max.div_ceil(2);
         let shared = Arc::new(Shared {
-            services: (0..SERVICES_MAX).map(|_| OnceLock::new()).collect(),
             window_permits: Semaphore::new(usize::try_from(window_permits).unwrap_or(1)),
-            buffer_bytes: Arc::new(Semaphore::new(memory::TOTAL_BYTES_MAX)),
             next_client_id: AtomicI64::new(1),
             commands: metrics::counter!("ultrakv_resp_commands_total"),
             uptime: state.clock.stopwatch(),
@@ -127,9 +111,7 @@ impl RespProtocol {
             gate,
             address,
         });
-        if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(sweep(Arc::downgrade(&shared)));
-        }
+        shared.state.redis.set_listening();
         let slots = EntrySlots::All;
         Self { shared, slots }
     }
@@ -162,62 +144,5 @@ impl BinaryHandler for RespProtocol {
             transport,
             client,
         ))
-    }
-}
-
-/// Ends abandoned transactions, for as long as the listener exists.
-async fn sweep(shared: Weak<Shared>) {
-    loop {
-        tokio::time::sleep(SWEEP_EVERY).await;
-        let Some(shared) = shared.upgrade() else {
-            return;
-        };
-        store::sweep(&shared.state).await;
-    }
-}
-
-impl Shared {
-    fn service(&self, name: &str) -> Result<&Service, Problem> {
-        let new = || Box::new(Service::new(&self.state, name));
-        let mut services = self.services.iter().map(|it| &**it.get_or_init(new));
-        services
-            .find(|it| it.name == name)
-            .ok_or_else(|| Problem::busy("too many services use this listener"))
-    }
-
-    async fn scope<'a>(
-        &'a self,
-        service: &'a Service,
-        database: u8,
-        slots: EntrySlots,
-    ) -> Outcome<Scope<'a>> {
-        let (state, salt) = (&self.state, store::database_salt(database));
-        let deadline = state.clock.deadline(state.settings.limits.request_timeout);
-        let domain = state.cluster.domain(&service.name, salt.as_deref());
-        Ok(Scope {
-            shared: self,
-            service,
-            domain: domain.map_err(error::failed)?,
-            policy: service.policy(&service.store(state, deadline)).await,
-            database,
-            slots,
-            deadline,
-        })
-    }
-}
-
-impl<'a> Scope<'a> {
-    fn store(&self) -> Store<'a> {
-        self.service.store(&self.shared.state, self.deadline)
-    }
-
-    /// Returns the command's context for another database or key space.
-    fn in_space(&self, database: u8) -> Outcome<Self> {
-        let domain = self.store().domain(database).map_err(error::failed)?;
-        Ok(Self {
-            database,
-            domain,
-            ..*self
-        })
     }
 }

@@ -7,7 +7,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 
 /// Work on this many bytes or more gets a thread of its own.
-const INLINE_BYTES_MAX: usize = 64 << 10;
+pub(super) const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Work on this many bytes counts as one step of the task's scheduling budget.
 const STEP_BYTES: usize = 1 << 10;
 

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use bytes::Bytes;
 use ultrakv_wire::resp::Output;
 
+use super::collection::take_element;
 use super::number::format_float;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -29,6 +30,8 @@ pub(super) enum Reply {
     Null,
     NullArray,
     Array(Vec<Self>),
+    /// An array of strings that are packed as elements, which takes far less memory if they are short.
+    Packed(Bytes),
     Set(Vec<Self>),
     /// Alternating names and values; an array in RESP 2.
     Map(Vec<Self>),
@@ -72,9 +75,11 @@ impl Reply {
     /// The approximate memory that the reply's strings and lists hold, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         match self {
-            Self::Bulk(bytes) => bytes.len(),
+            Self::Bulk(bytes) | Self::Packed(bytes) => bytes.len(),
             Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
-            Self::Verbatim(text) | Self::Line(text) | Self::BigNumber(text) => text.len(),
+            Self::Verbatim(text) | Self::Line(text) | Self::BigNumber(text) | Self::Error(text) => {
+                text.len()
+            }
             Self::Array(items) | Self::Set(items) | Self::Map(items) | Self::Pairs(items) => items
                 .iter()
                 .map(|it| size_of::<Self>() + it.held_bytes())
@@ -96,6 +101,10 @@ impl Reply {
             Self::Double(number) => output.string(b'$', &[format_float(number).into()]),
             Self::Bulk(bytes) => output.string(b'$', &[bytes]),
             Self::Pieces(pieces) => output.string(b'$', &pieces),
+            Self::Packed(packed) => {
+                output.number(b'*', unpacked(&packed).count());
+                unpacked(&packed).for_each(|it| output.string(b'$', &[it]));
+            }
             Self::Verbatim(text) if is_resp3 => output.string(b'=', &["txt:".into(), text.into()]),
             Self::Verbatim(text) | Self::BigNumber(text) => output.string(b'$', &[text.into()]),
             Self::Null | Self::NullArray if is_resp3 => output.line(b'_', ""),
@@ -117,6 +126,11 @@ impl Reply {
             }
         }
     }
+}
+
+pub(super) fn unpacked(packed: &Bytes) -> impl Iterator<Item = Bytes> {
+    let mut rest = &**packed;
+    std::iter::from_fn(move || take_element(&mut rest).map(|it| packed.slice_ref(it)))
 }
 
 fn list(output: &mut Output, marker: u8, count: usize, items: Vec<Reply>, is_resp3: bool) {

@@ -1,39 +1,107 @@
-//! `EVAL` and `SCRIPT`. A script runs on a thread of its own, and its commands run here, on the transaction's snapshot. Only the
-//! snapshot's changes are replicated.
+//! `EVAL` and its forms. A script's commands run on the transaction's snapshot, and only the snapshot's changes are replicated.
+//!
+//! A script first runs on the caller's thread, with little time and memory and only the keys that were read for it. If it needs more,
+//! the transaction starts again, and the script gets a thread of its own.
 
 mod convert;
 mod decode;
 mod lua;
 mod pack;
 mod pattern;
+mod sources;
 
-use std::sync::mpsc::sync_channel;
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use axum::http::StatusCode;
 use bytes::Bytes;
-use tokio::sync::mpsc;
-use ultrakv_cluster::entry::{EntrySlots, RECORD_BYTES_MAX};
-use ultrakv_cluster::{EntryAck, EntryOptions};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use ultrakv_cluster::entry::EntrySlots;
 use ultrakv_gateway_core::problem::Problem;
 
+use self::lua::Limits;
+pub(super) use self::sources::{look_up, manage};
 use super::command::{Access, Command, find};
-use super::error::{arity, failed, unknown_subcommand};
-use super::keyspace::{self, check_flush, is_match};
+use super::error::{arity, failed};
+use super::executor::OwnedScope;
+use super::keyspace::{self, is_match};
 use super::number::number;
-use super::options::keyword;
-use super::snapshot::Snapshot;
+use super::reply::unpacked;
+use super::snapshot::{Restart, Snapshot};
 use super::{Outcome, Reply, Scope, transaction};
-use crate::store::SCRIPTS;
 
-/// How long a Lua script may run, including the commands that it calls.
-const TIME_MAX: Duration = Duration::from_secs(5);
 const MEMORY_BYTES_MAX: usize = 64 << 20;
+/// What a script may take, without the time that it waits for its keys.
+const LIMITS: Limits = Limits {
+    time: Duration::from_secs(5),
+    memory_bytes: MEMORY_BYTES_MAX,
+    source_bytes: usize::MAX,
+};
+/// What it may take on a thread that serves others too.
+const QUICK_LIMITS: Limits = Limits {
+    time: Duration::from_millis(2),
+    memory_bytes: 1 << 20,
+    source_bytes: 32 << 10,
+};
+/// The most threads that run one service's scripts.
+const THREADS_MAX: usize = 8;
+const SLOW_FLAGS: usize = 256;
+
+#[derive(Clone)]
+pub(super) struct Script {
+    /// The SHA-1 of the source, in hexadecimal.
+    pub(super) sha: Bytes,
+    pub(super) source: Bytes,
+}
+
+/// What a node keeps for the scripts of one service.
+pub(super) struct Scripts {
+    remembered: Mutex<sources::Remembered>,
+    threads: Arc<Semaphore>,
+    /// Whether a script needed a thread the last time. Scripts share these by their SHA-1.
+    slow: [AtomicBool; SLOW_FLAGS],
+}
+
+impl Default for Scripts {
+    fn default() -> Self {
+        Self {
+            remembered: Mutex::default(),
+            threads: Arc::new(Semaphore::new(THREADS_MAX)),
+            slow: [const { AtomicBool::new(false) }; SLOW_FLAGS],
+        }
+    }
+}
+
+/// One run of a script.
+struct Job {
+    snapshot: Snapshot,
+    is_read_only: bool,
+    /// The means to read further keys, which only a script on its own thread has.
+    reader: Option<(OwnedScope, Handle)>,
+    /// Whether a command needed them.
+    needs_reader: bool,
+    /// The time spent waiting for keys.
+    waited: Duration,
+    /// The error that ends the transaction.
+    failure: Option<Reply>,
+}
 
 fn sha1(bytes: &[u8]) -> String {
-    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
-    Vec::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}"))).concat()
+    let mut text = String::with_capacity(40);
+    for word in digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes)
+        .as_ref()
+        .as_chunks()
+        .0
+    {
+        let _ = write!(text, "{:08x}", u32::from_be_bytes(*word));
+    }
+    text
 }
 
 fn stopped() -> Reply {
@@ -44,169 +112,162 @@ fn stopped() -> Reply {
     )
 }
 
-fn no_script() -> Reply {
-    Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned())
-}
-
-/// Reads a script by its SHA-1. Scripts are stored as `cached` entries, so every node can read them.
-async fn stored(scope: &Scope<'_>, sha: &[u8]) -> Outcome<Option<Bytes>> {
-    let name = sha.get(..40).filter(|_| sha.len() == 40).unwrap_or(b"-");
-    let name = (SCRIPTS, name.to_ascii_lowercase().into());
-    let found = scope.store().read_one(&name).await.map_err(failed)?;
-    Ok(found.map(|found| found.value))
-}
-
-async fn store(scope: &Scope<'_>, source: &Bytes) -> Outcome<String> {
-    let sha = sha1(source);
-    if stored(scope, sha.as_bytes()).await?.is_none() {
-        let domain = scope.store().domain(SCRIPTS).map_err(failed)?;
-        let (entries, options) = (
-            scope.service.entries.with_ack(EntryAck::All),
-            EntryOptions::cached(None),
-        );
-        let put = entries.put(
-            &domain,
-            sha.as_bytes(),
-            source.clone(),
-            options,
-            scope.deadline,
-        );
-        put.await.map_err(failed)?;
-    }
-    Ok(sha)
-}
-
-fn checked(source: &Bytes) -> Outcome<Bytes> {
-    if source.len() + 40 > RECORD_BYTES_MAX {
-        return Err(failed(ultrakv_cluster::EntryRefusal::TooLarge));
-    }
-    Ok(source.clone())
-}
-
-/// Runs `SCRIPT`.
-pub(super) async fn manage(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
-    let (subcommand, rest) = arguments.split_first().ok_or_else(|| arity("script"))?;
-    match (keyword(subcommand).as_str(), rest) {
-        ("load", [source]) => {
-            let copy = checked(source)?;
-            let compiled = tokio::task::spawn_blocking(move || lua::check(&copy));
-            compiled.await.map_err(|_panic| stopped())??;
-            store(scope, source).await.map(Reply::text)
-        }
-        ("exists", [_, ..]) => {
-            let mut flags = Vec::new();
-            for sha in rest {
-                flags.push(Reply::flag(stored(scope, sha).await?.is_some()));
-            }
-            Ok(Reply::Array(flags))
-        }
-        ("show", [sha]) => stored(scope, sha)
-            .await?
-            .map(Reply::Bulk)
-            .ok_or_else(no_script),
-        ("flush", options) => {
-            check_flush(options)?;
-            keyspace::flush(&scope.in_space(SCRIPTS)?).await
-        }
-        // No script blocks the node, and each ends by its time limit.
-        ("kill", []) => Err(Reply::Error(
-            "NOTBUSY No scripts in execution right now.".to_owned(),
-        )),
-        (name @ ("load" | "exists" | "show" | "kill"), _) => Err(arity(&format!("script|{name}"))),
-        _ => Err(unknown_subcommand("script", subcommand)),
-    }
-}
-
-/// Runs `EVAL` or one of its forms. A script's error is an `Ok` reply; an `Err` ends the whole transaction.
-pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Command) -> Outcome {
-    let ([script, count], args) = command
+/// Splits the arguments of `EVAL` after the script into `KEYS` and `ARGV`.
+fn split(command: &Command) -> Outcome<(&[Bytes], &[Bytes])> {
+    let ([_, count], args) = command
         .arguments()
         .split_first_chunk()
         .ok_or_else(|| arity(command.name))?;
-    let key_count = match number(count).map(usize::try_from) {
-        Ok(Ok(count)) if count <= args.len() => count,
-        Ok(Ok(_)) => {
-            return Ok(Reply::error(
-                "Number of keys can't be greater than number of args",
-            ));
-        }
-        Ok(Err(_)) => return Ok(Reply::error("Number of keys can't be negative")),
-        Err(error) => return Ok(error),
-    };
-    let is_sha = command.name.starts_with("evalsha");
-    let source = if is_sha {
-        stored(scope, script).await?
-    } else {
-        Some(checked(script)?)
-    };
-    let Some(source) = source else {
-        return Ok(no_script());
-    };
-    let is_read_only =
-        command.access == Access::Read || lua::parse_header(&source).is_ok_and(|it| it.0);
-    let (clock, database) = (&scope.shared.state.clock, snapshot.database);
-    let ((calls, mut called), (reply_sender, replies)) = (mpsc::channel(1), sync_channel(1));
-    let job = lua::Job {
-        source,
-        args: args.to_vec(),
-        key_count,
-        clock: clock.clone(),
-        deadline: clock.deadline(TIME_MAX),
-        calls,
-        replies,
-    };
-    let thread = tokio::task::spawn_blocking(move || job.run());
-    let served = async {
-        while let Some(args) = called.recv().await {
-            let _unless_stopped =
-                reply_sender.try_send(call(scope, snapshot, args, is_read_only).await?);
-        }
-        thread
-            .await
-            .map_err(|_panic| stopped())?
-            .ok_or_else(stopped)
-    };
-    let ended = tokio::time::timeout(TIME_MAX, served).await;
-    snapshot.database = database;
-    let (reply, has_compiled) = ended.map_err(|_elapsed| stopped())??;
-    if has_compiled && !is_sha {
-        // If the script cannot be stored, the next `EVALSHA` gets `NOSCRIPT`.
-        let _best_effort = store(scope, script).await;
-    }
-    Ok(reply)
+    let count = usize::try_from(number(count)?)
+        .map_err(|_negative| Reply::error("Number of keys can't be negative"))?;
+    args.split_at_checked(count)
+        .ok_or_else(|| Reply::error("Number of keys can't be greater than number of args"))
 }
 
-/// Runs a command for `redis.call`.
-async fn call(
-    scope: &Scope<'_>,
-    snapshot: &mut Snapshot,
-    args: Vec<Bytes>,
-    is_read_only: bool,
-) -> Outcome {
-    let Some(name) = args.first().and_then(|name| find(name)).map(|it| it.name) else {
-        return Ok(Reply::error("Unknown command called from script"));
+/// Runs `EVAL` or one of its forms, after [`look_up`]. A script's error is an `Ok` reply; an `Err` ends the whole transaction.
+pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Command) -> Outcome {
+    let ((keys, arguments), script) = match (
+        split(command),
+        command.script.as_deref().ok_or_else(stopped)?,
+    ) {
+        (Ok(args), Ok(script)) => (args, script),
+        (Err(error), _) => return Ok(error),
+        (_, Err(error)) => return Ok(error.clone()),
     };
-    let command = match Command::parse(args) {
-        Ok(command) => command,
-        Err(error) if error == arity(name) => {
-            return Ok(Reply::error(
-                "Wrong number of args calling command from script",
+    let (service, clock, database) = (scope.service, &scope.state.clock, snapshot.database);
+    let flag = script
+        .sha
+        .iter()
+        .fold(0, |sum, it| (sum * 31 + usize::from(*it)) % SLOW_FLAGS);
+    let slow = service.scripts.slow.get(flag).ok_or_else(stopped)?;
+    let is_slow = snapshot.is_slow || slow.load(Ordering::Relaxed);
+    let job = Job {
+        snapshot: std::mem::replace(snapshot, Snapshot::new(database, 0, scope.budget())),
+        is_read_only: command.access == Access::Read
+            || lua::parse_header(&script.source).is_ok_and(|it| it.0),
+        reader: is_slow.then(|| (scope.owned(), Handle::current())),
+        needs_reader: false,
+        waited: Duration::ZERO,
+        failure: None,
+    };
+    let (reply, job, needs_thread) = match is_slow {
+        true => {
+            Box::pin(on_thread(
+                scope,
+                script,
+                [keys, arguments].map(<[_]>::to_vec),
+                job,
+            ))
+            .await?
+        }
+        false => {
+            let ran = lua::run(
+                service.index,
+                clock,
+                QUICK_LIMITS,
+                script,
+                [keys, arguments],
+                job,
+            )
+            .ok_or_else(stopped)?;
+            let has_given_up = ran.reply.is_none() && ran.job.failure.is_none();
+            (ran.reply, ran.job, has_given_up)
+        }
+    };
+    if needs_thread != is_slow {
+        slow.store(needs_thread, Ordering::Relaxed);
+    }
+    *snapshot = job.snapshot;
+    snapshot.database = database;
+    if needs_thread && !is_slow {
+        snapshot.restart = Some(Restart::Slow);
+    }
+    job.failure.map_or_else(|| reply.ok_or_else(stopped), Err)
+}
+
+/// Runs a script on a thread of its own. Returns its reply, its job, and whether it needed the thread.
+async fn on_thread(
+    scope: &Scope<'_>,
+    script: &Script,
+    args: [Vec<Bytes>; 2],
+    job: Job,
+) -> Outcome<(Option<Reply>, Job, bool)> {
+    let (service, clock, script) = (
+        scope.service.index,
+        scope.state.clock.clone(),
+        script.clone(),
+    );
+    let permit = Arc::clone(&scope.service.scripts.threads).acquire_owned();
+    let permit = tokio::time::timeout(clock.remaining(scope.deadline), permit).await;
+    let permit = permit.map_err(|_elapsed| failed(Problem::deadline()))?;
+    let thread = tokio::task::spawn_blocking(move || {
+        let (_permit, [keys, arguments]) = (permit, &args);
+        let ran = lua::run(service, &clock, LIMITS, &script, [keys, arguments], job)?;
+        let needs_thread = ran.job.needs_reader
+            || ran.time > QUICK_LIMITS.time / 2
+            || script.source.len() > QUICK_LIMITS.source_bytes;
+        Some((ran.reply, ran.job, needs_thread))
+    });
+    thread.await.ok().flatten().ok_or_else(stopped)
+}
+
+impl Job {
+    /// Runs a command for `redis.call`. Returns `None` if the script must stop.
+    fn call(&mut self, args: Vec<Bytes>) -> Option<Reply> {
+        let command = match self.parse(args) {
+            Ok(command) => command,
+            Err(error) => return Some(error),
+        };
+        let outcome = match command
+            .run
+            .map(|_| transaction::try_execute(&mut self.snapshot, &command))
+        {
+            Some(Ok(None)) | None => self.read_and_execute(&command),
+            Some(outcome) => outcome,
+        };
+        outcome.map_err(|error| self.failure = Some(error)).ok()?
+    }
+
+    fn parse(&self, args: Vec<Bytes>) -> Outcome<Command> {
+        let name = args.first().and_then(|name| find(name)).map(|it| it.name);
+        let name = name.ok_or_else(|| Reply::error("Unknown command called from script"))?;
+        let command = Command::parse(args).map_err(|error| match error == arity(name) {
+            true => Reply::error("Wrong number of args calling command from script"),
+            false => error,
+        })?;
+        if command.run.is_none() && !matches!(name, "keys" | "randomkey" | "scan")
+            || name == "unwatch"
+        {
+            return Err(Reply::error("This command is not allowed from script"));
+        }
+        if self.is_read_only && command.access == Access::Write {
+            return Err(Reply::error(
+                "Write commands are not allowed from read-only scripts.",
             ));
         }
-        Err(error) => return Ok(error),
-    };
-    if matches!(name, "keys" | "randomkey" | "scan") {
-        return list(scope, snapshot, &command).await;
+        Ok(command)
     }
-    if command.run.is_none() || name == "unwatch" {
-        return Ok(Reply::error("This command is not allowed from script"));
+
+    fn read_and_execute(&mut self, command: &Command) -> Outcome<Option<Reply>> {
+        self.needs_reader = true;
+        let Some((scope, runtime)) = &self.reader else {
+            return Ok(None);
+        };
+        let (scope, snapshot) = (scope.scope()?, &mut self.snapshot);
+        let served = async {
+            if command.run.is_none() {
+                return list(&scope, snapshot, command).await;
+            }
+            let watch = scope.state.clock.stopwatch();
+            let names = transaction::names(command, snapshot.database);
+            if !names.iter().all(|it| snapshot.has(it)) {
+                snapshot.read(&scope, &names).await?;
+                self.waited += watch.elapsed();
+            }
+            transaction::execute(&scope, snapshot, command).await
+        };
+        runtime.block_on(served).map(Some)
     }
-    if is_read_only && command.access == Access::Write {
-        return Ok(Reply::error(
-            "Write commands are not allowed from read-only scripts.",
-        ));
-    }
-    transaction::execute(scope, snapshot, &command).await
 }
 
 /// Runs `KEYS`, `RANDOMKEY` or `SCAN`. `SCAN` does not show the script's own writes.
@@ -219,7 +280,11 @@ async fn list(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Command) -> 
             .or_else(Ok);
     }
     let pattern: &[u8] = command.arguments().first().map_or(b"*", |it| it);
-    let mut found = keyspace::matching(&scope, pattern, &mut snapshot.budget).await?;
+    let packed = keyspace::matching(&scope, pattern, &mut snapshot.budget).await?;
+    snapshot
+        .budget
+        .add(unpacked(&packed).count() * 2 * size_of::<Reply>())?;
+    let mut found = BTreeSet::from_iter(unpacked(&packed));
     for (key, exists) in snapshot.known() {
         found.remove(key);
         if exists && is_match(pattern, key) {

@@ -7,7 +7,7 @@ use super::command::Command;
 use super::error::{arity, failed, shown, unknown_subcommand, unsupported};
 use super::keyspace::{checked, is_match};
 use super::options::{database, keyword};
-use super::service::{POLICY, Policy};
+use super::policy::{self, POLICY, Policy};
 use super::session::Session;
 use super::snapshot::Snapshot;
 use super::{Outcome, Reply, Scope};
@@ -18,10 +18,10 @@ pub(super) const REDIS_VERSION: &str = "7.2.4";
 
 /// Runs a command that has no keys, inside a transaction or a script.
 pub(super) fn on_snapshot(snapshot: &mut Snapshot, command: &Command) -> Outcome {
-    stateless(command, &mut snapshot.database, snapshot.now_ms)
+    stateless(command, &mut snapshot.database, snapshot.now_us)
 }
 
-pub(super) fn stateless(command: &Command, selected: &mut u8, now_ms: i64) -> Outcome {
+pub(super) fn stateless(command: &Command, selected: &mut u8, now_us: u64) -> Outcome {
     match (command.name, command.arguments()) {
         ("ping", []) => Ok(Reply::Status("PONG")),
         ("ping" | "echo", [text]) => Ok(Reply::Bulk(text.clone())),
@@ -30,7 +30,7 @@ pub(super) fn stateless(command: &Command, selected: &mut u8, now_ms: i64) -> Ou
             Ok(Reply::OK)
         }
         ("time", []) => {
-            let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
+            let parts = [now_us / 1_000_000, now_us % 1_000_000];
             Ok(Reply::Array(
                 parts.map(|it| Reply::text(it.to_string())).into(),
             ))
@@ -65,7 +65,7 @@ pub(super) async fn config_set(scope: &Scope<'_>, command: &Command) -> Outcome 
             "CONFIG SET failed - {POLICY} must be one of: {names}"
         )));
     };
-    let set = scope.service.set_policy(&scope.store(), policy).await;
+    let set = policy::set(scope, policy).await;
     set.map(|()| Reply::OK).map_err(failed)
 }
 
@@ -77,7 +77,7 @@ pub(super) fn config(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     if patterns.is_empty() {
         return Err(arity("config|get"));
     }
-    let settings = &scope.shared.state.settings;
+    let settings = &scope.state.settings;
     let is_logged = settings.persistence_path().is_some();
     let mut remaining = vec![
         (

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -13,19 +14,24 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, Transport};
 use ultrakv_wire::resp::Frame;
 
-use super::batch::{self, Batch, Call};
+use super::batch::{self, Batch};
 use super::command::{self, Access, Command, Keys};
 use super::connection::Connection;
 use super::error::{failed, unsupported, value_too_large};
 use super::memory::{Budget, until_scarce};
 use super::service::Service;
 use super::transaction::{self, Queue, Watched};
-use super::{Outcome, Reply, Scope, Shared, blocks, info, keyspace, script, server, topology};
+use super::{
+    Outcome, Reply, Scope, Shared, blocks, executor, info, keyspace, owner, script, server,
+    topology,
+};
 use crate::store::VALUE_BYTES_MAX;
 
 /// The most commands in a window: a group of pipelined commands that are admitted together, and whose replies are flushed together.
 const WINDOW_COMMANDS_MAX: u32 = 256;
 const WINDOW_REPLY_BYTES: usize = 256 << 10;
+/// A script that takes longer ends its window.
+const WINDOW_SCRIPT_TIME: Duration = Duration::from_millis(10);
 /// The size limit of one command from an authenticated client, in bytes.
 const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
@@ -46,7 +52,7 @@ struct WindowAdmission<'a> {
 }
 
 /// Counts a connection among its service's clients.
-struct Login<'a>(&'a Service);
+struct Login<'a>(&'a Arc<Service>);
 
 impl Drop for Login<'_> {
     fn drop(&mut self) {
@@ -71,7 +77,7 @@ pub(super) struct Session<'a> {
     reply_budget: Budget,
     queue: Option<Queue>,
     watched: Watched,
-    /// Whether the current group of pipelined commands must end: set after a script, which may have used up the group's time.
+    /// Whether the current group of pipelined commands must end: set after a slow script, which may have used up the group's time.
     ends_window: bool,
     is_closing: bool,
 }
@@ -103,7 +109,7 @@ pub(super) async fn serve(
         slots,
         admission: None,
         batch: Batch::default(),
-        reply_budget: Budget::new(&shared.buffer_bytes),
+        reply_budget: Budget::new(&shared.state.redis.buffer_bytes),
         queue: None,
         watched: Watched::new(),
         ends_window: false,
@@ -155,7 +161,10 @@ impl<'a> Session<'a> {
 
     /// Reads more input; false if the connection must end.
     async fn receive(&mut self) -> bool {
-        let (total, is_counted) = (&self.shared.buffer_bytes, self.has_large_queue());
+        let (total, is_counted) = (
+            &self.shared.state.redis.buffer_bytes,
+            self.has_large_queue(),
+        );
         tokio::select! {
             biased;
             is_open = self.connection.receive() => is_open,
@@ -242,7 +251,7 @@ impl<'a> Session<'a> {
 
     /// Runs a command and returns its reply, or `None` if the command was added to the batch.
     async fn dispatch(&mut self, args: Vec<Bytes>) -> Outcome<Option<Reply>> {
-        let command = Command::parse_counted(args, self.login.as_ref().map(|it| it.0))?;
+        let command = Command::parse_counted(args, self.login.as_ref().map(|it| &**it.0))?;
         if self.account.is_none() && !matches!(command.name, "auth" | "hello" | "quit") {
             return Err(not_authenticated());
         }
@@ -267,14 +276,14 @@ impl<'a> Session<'a> {
             return outcome.map(Some);
         }
         if command.layout == Keys::Script || command.name == "script" {
-            return Box::pin(self.script(&command)).await.map(Some);
+            return Box::pin(self.script(command)).await.map(Some);
         }
         let scope = self.admit(std::slice::from_ref(&command), false).await?;
-        let Some(call) = Call::of(&command, &scope)? else {
+        let Some(call) = batch::call_of(&command, &scope)? else {
             self.run_batch().await;
             return Box::pin(self.on_entries(&scope, &command)).await.map(Some);
         };
-        if let Some(call) = self.batch.push(call) {
+        if let Some(call) = self.batch.push((call, command)) {
             self.run_batch().await;
             self.batch.push(call);
         }
@@ -296,32 +305,42 @@ impl<'a> Session<'a> {
         let (name, arguments) = (command.name, command.arguments());
         let budget = &mut self.reply_budget;
         match name {
-            "mget" | "exists" => batch::for_keys(scope, name, arguments, budget).await,
-            "mset" | "del" | "unlink" => batch::write_keys(scope, command, budget).await,
+            "mget" | "exists" | "mset" | "del" | "unlink" => {
+                batch::several_keys(scope, command, budget).await
+            }
             "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" => {
                 keyspace::run(scope, command, budget).await
             }
-            "cluster" => budget.hold(topology::run(scope, arguments).await?),
+            "cluster" => budget.hold(topology::run(scope, self.shared.address, arguments).await?),
             "watch" => transaction::watch(scope, arguments, &mut self.watched).await,
             "script" => script::manage(scope, arguments).await,
-            _ => transaction::run_one(scope, command, budget).await,
+            _ => owner::run_one(scope, command, budget).await,
         }
     }
 
-    async fn script(&mut self, command: &Command) -> Outcome {
-        let _permit = self.script_permit().await?;
-        let scope = self.admit(std::slice::from_ref(command), false).await?;
-        self.on_entries(&scope, command).await
+    async fn script(&mut self, mut command: Command) -> Outcome {
+        let (watch, _permit) = (
+            self.shared.state.clock.stopwatch(),
+            self.script_permit().await?,
+        );
+        let scope = self.admit(std::slice::from_ref(&command), false).await?;
+        script::look_up(&scope, &mut command).await?;
+        let outcome = self.on_entries(&scope, &command).await;
+        self.ends_window |= watch.elapsed() > WINDOW_SCRIPT_TIME;
+        outcome
     }
 
     /// Waits until the service may run another script, and holds nothing meanwhile that other services need.
     async fn script_permit(&mut self) -> Outcome<SemaphorePermit<'a>> {
         self.run_batch().await;
+        let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
+        if let Ok(permit) = service.script_calls.try_acquire() {
+            return Ok(permit);
+        }
         self.settle().await;
         self.ends_window = true;
-        let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
         let wait_max = self.shared.state.settings.limits.request_timeout;
-        let permit = tokio::time::timeout(wait_max, service.scripts.acquire()).await;
+        let permit = tokio::time::timeout(wait_max, service.script_calls.acquire()).await;
         permit
             .ok()
             .and_then(Result::ok)
@@ -359,7 +378,7 @@ impl<'a> Session<'a> {
                 self.queue = Some(Queue {
                     commands: Vec::new(),
                     is_aborted: false,
-                    budget: Budget::new(&self.shared.buffer_bytes),
+                    budget: Budget::new(&self.shared.state.redis.buffer_bytes),
                 });
                 Reply::OK
             }
@@ -381,14 +400,14 @@ impl<'a> Session<'a> {
                 reply
             }
             "config" => server::config(&self.unadmitted().await?, arguments)?,
-            "info" => info::run(&self.unadmitted().await?, arguments).await,
+            "info" => info::run(self.shared, &self.unadmitted().await?, arguments).await,
             "select" if self.has_blocks && arguments != ["0"] => {
                 return Err(Reply::error("DB index is out of range"));
             }
             _ => {
                 let mut database = self.database;
-                let now_ms = self.shared.state.clock.unix().0.cast_signed();
-                let reply = server::stateless(command, &mut database, now_ms)?;
+                let reply =
+                    server::stateless(command, &mut database, self.shared.state.clock.unix_us())?;
                 self.select(database)?;
                 reply
             }
@@ -397,7 +416,7 @@ impl<'a> Session<'a> {
     }
 
     async fn exec(&mut self) -> Outcome {
-        let Some(queue) = self.queue.take() else {
+        let Some(mut queue) = self.queue.take() else {
             return Err(Reply::error("EXEC without MULTI"));
         };
         let watched = std::mem::take(&mut self.watched);
@@ -405,13 +424,17 @@ impl<'a> Session<'a> {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(Reply::Error(text.to_owned()));
         }
-        let commands = &queue.commands;
-        let _permit = match commands.iter().any(|it| it.layout == Keys::Script) {
+        let commands = &mut queue.commands;
+        let permit = match commands.iter().any(|it| it.layout == Keys::Script) {
             true => Some(self.script_permit().await?),
             false => None,
         };
         let scope = self.admit(commands, false).await?;
-        let replies = transaction::run(&scope, commands, &watched, &mut self.reply_budget);
+        self.ends_window |= permit.is_some();
+        for command in commands.iter_mut() {
+            script::look_up(&scope, command).await?;
+        }
+        let replies = owner::run(&scope, commands, &watched, &mut self.reply_budget);
         let Some(replies) = replies.await? else {
             return Ok(Reply::NullArray);
         };
@@ -435,7 +458,7 @@ impl<'a> Session<'a> {
     /// Returns a command context without admission, for commands that health checks send and rate limits must not delay.
     async fn unadmitted(&mut self) -> Outcome<Scope<'a>> {
         let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
-        self.shared.scope(service, self.database, self.slots).await
+        Scope::new(&self.shared.state, service, self.database, self.slots).await
     }
 
     /// Checks the credential and the limits for `commands`. `is_write` requires write access even if none of them writes.
@@ -468,8 +491,8 @@ impl<'a> Session<'a> {
         }
         let permit = shared.window_permits.acquire().await.ok();
         let admitted = shared.gate.admit(account).await.map_err(failed)?;
-        let service = shared.service(&account.caller().service).map_err(failed)?;
-        let scope = shared.scope(service, self.database, self.slots).await?;
+        let service = executor::service(state, &account.caller().service).map_err(failed)?;
+        let scope = Scope::new(state, service, self.database, self.slots).await?;
         self.admission = Some(WindowAdmission {
             scope,
             may_write: is_write,
@@ -525,7 +548,7 @@ impl<'a> Session<'a> {
     fn log_in(&mut self, credential: Credential) -> Result<(), Problem> {
         let shared = self.shared;
         let caller = shared.gate.authorize(&credential, Verb::Read, OPERATION)?;
-        let service = shared.service(&caller.service)?;
+        let service = executor::service(&shared.state, &caller.service)?;
         service.logins.add(1);
         (self.login, self.has_blocks) = (Some(Login(service)), service.has_blocks);
         if service.has_blocks {

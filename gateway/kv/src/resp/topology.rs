@@ -33,20 +33,17 @@ pub(super) fn advertised(state: &KvState, mut bound: SocketAddr) -> SocketAddr {
     }
 }
 
-pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
+pub(super) async fn run(scope: &Scope<'_>, own: SocketAddr, arguments: &[Bytes]) -> Outcome {
     let (subcommand, rest) = arguments.split_first().ok_or_else(|| arity("cluster"))?;
-    let (me, name) = (
-        id(scope.shared.state.cluster.node_id()),
-        keyword(subcommand),
-    );
+    let (me, name) = (id(scope.state.cluster.node_id()), keyword(subcommand));
     match (name.as_str(), rest) {
         ("keyslot", [key]) => Ok(Reply::Integer(i64::from(entry_slot(key)))),
         ("myid", []) => Ok(Reply::text(me)),
-        ("slots", []) => Ok(slots(&owners(scope).await)),
-        ("shards", []) => Ok(shards(&owners(scope).await)),
-        ("nodes", []) => Ok(nodes(&owners(scope).await, &me)),
+        ("slots", []) => Ok(slots(&owners(scope, own).await)),
+        ("shards", []) => Ok(shards(&owners(scope, own).await)),
+        ("nodes", []) => Ok(nodes(&owners(scope, own).await, &me)),
         ("info", []) => {
-            let count = owners(scope).await.len();
+            let count = owners(scope, own).await.len();
             Ok(Reply::Verbatim(format!(
                 "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n"
             )))
@@ -58,16 +55,16 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     }
 }
 
-async fn owners(scope: &Scope<'_>) -> Owners {
-    let (cluster, mut owners) = (&scope.shared.state.cluster, Owners::new());
+async fn owners(scope: &Scope<'_>, own: SocketAddr) -> Owners {
+    let (cluster, mut owners) = (&scope.state.cluster, Owners::new());
     let ranges = cluster.slot_owners(scope.deadline).await;
     for range in ranges {
         let owner = match range.address {
             Some(address) => (id(range.node), address),
-            None => (id(cluster.node_id()), scope.shared.address),
+            None => (id(cluster.node_id()), own),
         };
-        let own = owners.entry(owner).or_default();
-        own.push((range.first, range.last));
+        let ranges = owners.entry(owner).or_default();
+        ranges.push((range.first, range.last));
     }
     owners
 }

@@ -1,26 +1,24 @@
-//! Runs commands atomically: reads their keys, executes them on the snapshot, and writes on the condition that nothing changed.
+//! Runs commands atomically on this node: reads their keys, executes them on the snapshot, and writes on the condition that nothing
+//! changed.
 //!
 //! Only a conflict, which guarantees that nothing was written, is retried.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::MutexGuard;
-use ultrakv_cache::entry_slot;
 use ultrakv_gateway_core::problem::Problem;
 
+use super::collection::ELEMENT_OVERHEAD_BYTES;
 use super::command::{Access, Command, Keys};
 use super::data::keys::target;
 use super::error::{failed, unsupported};
 use super::memory::Budget;
-use super::offload;
+use super::offload::{self, INLINE_BYTES_MAX};
 use super::options::database;
-use super::service::LOCKS;
-use super::snapshot::Snapshot;
-use super::value::ELEMENT_OVERHEAD_BYTES;
+use super::snapshot::{Restart, Snapshot};
 use super::{Outcome, Reply, Scope, script};
-use crate::store::{Name, too_large};
+use crate::store::{Attempt, Change, Locked, Name, Step, Terms, Written, is_present, too_large};
 
 const WATCHED_KEYS_MAX: usize = 512;
 /// The memory overhead of a queued argument, in addition to its bytes.
@@ -29,9 +27,46 @@ const ARG_OVERHEAD_BYTES: usize = 64;
 /// up to a limit.
 const CONFLICTS_WITHOUT_DELAY: u32 = 2;
 const DELAY_DOUBLINGS_MAX: u32 = 6;
+/// The most keys for which a transaction waits in line. Among more, one is likely to change before the commit in any case.
+pub(super) const QUEUED_KEYS_MAX: usize = 1_024;
 
-/// Keys and the versions that they must still have; none for a key that was absent.
+/// Keys and the versions that they must still have; none for a key that was absent during an upgrade.
 pub(super) type Watched = BTreeMap<Name, Option<u64>>;
+
+/// Commands that run together.
+pub(super) struct Transaction<'a> {
+    pub(super) commands: &'a [Command],
+    pub(super) watched: &'a Watched,
+    /// The keys that the commands name, and the watched ones.
+    pub(super) names: Vec<Name>,
+    /// Further keys that its scripts were seen to use.
+    pub(super) undeclared: Vec<Name>,
+}
+
+/// How a transaction ended, other than with an error.
+#[derive(Debug, PartialEq)]
+pub(super) enum Ended {
+    /// It was committed. `lookups` has the numbers of hits and misses.
+    Replies {
+        replies: Vec<Reply>,
+        lookups: (u64, u64),
+    },
+    /// A watched key has changed.
+    Cancelled,
+    /// Its replies are larger than allowed, and nothing was written.
+    TooLarge,
+    /// It has conflicts, and its scripts use these undeclared keys. Nothing was written.
+    Undeclared(Vec<Name>),
+}
+
+/// What the attempts of one transaction have learned.
+#[derive(Default)]
+pub(super) struct Attempts {
+    conflicts: u32,
+    is_slow: bool,
+    /// Whether an append was refused. Written whole, a collection may take less memory than before.
+    is_full: bool,
+}
 
 /// The commands that a Redis client has queued since `MULTI`.
 pub(super) struct Queue {
@@ -71,73 +106,234 @@ pub(super) async fn watch(scope: &Scope<'_>, keys: &[Bytes], watched: &mut Watch
         if watched.len() >= WATCHED_KEYS_MAX {
             return Err(failed(too_large().hint("watch at most 512 keys")));
         }
-        let found = scope.store().read_one(&name).await.map_err(failed)?;
-        watched.insert(name, found.map(|found| found.version));
+        let (store, names) = (scope.store(), std::slice::from_ref(&name));
+        let version = match store.read_one(&name).await.map_err(failed)? {
+            Some(found) => Some(found.version),
+            None => store.versions(names).await.map_err(failed)?.pop().flatten(),
+        };
+        watched.insert(name, version);
     }
     Ok(Reply::OK)
 }
 
-pub(super) async fn run_one(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
-    let (commands, watched) = (std::slice::from_ref(command), Watched::new());
-    let replies = run(scope, commands, &watched, budget).await?;
-    Ok(replies.and_then(|mut it| it.pop()).unwrap_or(Reply::Null))
-}
-
-/// Runs the commands atomically and returns their replies, or `None` if a watched key has changed.
-pub(super) async fn run(
-    scope: &Scope<'_>,
-    commands: &[Command],
-    watched: &Watched,
-    budget: &mut Budget,
-) -> Outcome<Option<Vec<Reply>>> {
-    let (store, mut database) = (scope.store(), scope.database);
-    let mut all: Vec<Name> = watched.keys().cloned().collect();
-    for command in commands {
-        database = selected(database, command);
-        all.extend(names(command, database));
-    }
-    // Several keys that are only read can conflict too.
-    let can_conflict = all.len() > 1 || commands.iter().any(|it| it.access == Access::Write);
-    let _guards = lock(scope, if can_conflict { &all } else { &[] }).await?;
-    for conflicts in 0_u32.. {
-        let total = &scope.shared.buffer_bytes;
-        let mut snapshot = Snapshot::new(scope.database, store.now_ms(), Budget::new(total));
-        snapshot.read(&store, &all).await?;
-        if watched
-            .iter()
-            .any(|(name, seen)| snapshot.version(name) != *seen)
-        {
-            return Ok(None);
-        }
-        // Counted before the write, so that a lack of memory never hides a change.
-        let (mut replies, mut held) = (Vec::with_capacity(commands.len()), Budget::new(total));
+impl<'a> Transaction<'a> {
+    pub(super) fn new(mut database: u8, commands: &'a [Command], watched: &'a Watched) -> Self {
+        let mut all: Vec<Name> = watched.keys().cloned().collect();
         for command in commands {
+            database = selected(database, command);
+            all.extend(names(command, database));
+        }
+        Self {
+            commands,
+            watched,
+            names: all,
+            undeclared: Vec::new(),
+        }
+    }
+
+    /// Runs the transaction until it has no conflict. `budget` gets its replies, which may take `reply_bytes_max`.
+    pub(super) async fn run(
+        &self,
+        scope: &Scope<'_>,
+        reply_bytes_max: usize,
+        budget: &mut Budget,
+    ) -> Outcome<Ended> {
+        let mut attempts = Attempts::default();
+        loop {
+            if let Some(ended) = self
+                .attempt(scope, &mut attempts, reply_bytes_max, budget)
+                .await?
+            {
+                return Ok(ended);
+            }
+            if let Some(doublings) = attempts.conflicts.checked_sub(CONFLICTS_WITHOUT_DELAY + 1) {
+                let longest_ms = 2 << doublings.min(DELAY_DOUBLINGS_MAX);
+                tokio::time::sleep(Duration::from_millis(fastrand::u64(..longest_ms))).await;
+            }
+            if scope.store().is_late() {
+                return Err(failed(Problem::deadline()));
+            }
+        }
+    }
+
+    /// Tries the transaction once. Returns `None` if it must be tried again.
+    pub(super) async fn attempt(
+        &self,
+        scope: &Scope<'_>,
+        attempts: &mut Attempts,
+        reply_bytes_max: usize,
+        budget: &mut Budget,
+    ) -> Outcome<Option<Ended>> {
+        let mut snapshot =
+            Snapshot::new(scope.database, scope.state.clock.unix_us(), scope.budget());
+        snapshot.is_slow = attempts.is_slow;
+        let may_append = scope.service.entries.has_appends() && !attempts.is_full;
+        let (mut held, mut written) = (scope.budget(), Written::new());
+        let tried = async {
+            let ended = self
+                .execute(scope, &mut snapshot, reply_bytes_max, &mut held)
+                .await?;
+            if !matches!(ended, Ended::Replies { .. }) {
+                return Ok(Some(ended));
+            }
+            let steps = self.steps(scope, &snapshot, may_append).await?;
+            let has_appends = steps
+                .iter()
+                .any(|it| matches!(it.change, Change::Append(_) | Change::PutInParts(_)));
+            let terms = self.terms(scope, attempts, steps.len());
+            match scope.store().attempt(steps, terms).await {
+                Ok(Attempt::Committed(versions)) => written = versions,
+                Ok(Attempt::Conflict) => return Ok(None),
+                Ok(Attempt::Locked(locked)) => {
+                    held.clear();
+                    return Box::pin(self.repeat(
+                        scope,
+                        locked,
+                        &mut snapshot,
+                        reply_bytes_max,
+                        &mut held,
+                    ))
+                    .await;
+                }
+                Err(problem) if has_appends && problem.code() == "entry_quota_full" => {
+                    attempts.is_full = true;
+                    return Ok(None);
+                }
+                Err(problem) => return Err(failed(problem)),
+            }
+            Ok(Some(ended))
+        };
+        let outcome = match (tried.await, snapshot.restart) {
+            (_, Some(Restart::Slow)) => {
+                attempts.is_slow = true;
+                Ok(None)
+            }
+            (Ok(None), _) | (_, Some(Restart::Conflict)) => {
+                attempts.conflicts += 1;
+                Ok(self.undeclared_in(&snapshot).map(Ended::Undeclared))
+            }
+            (outcome, None) => outcome,
+        };
+        snapshot.finish(scope, may_append, &written);
+        if let Ok(Some(Ended::Replies { .. })) = outcome {
+            budget.absorb(held);
+        }
+        outcome
+    }
+
+    fn terms(&self, scope: &Scope<'_>, attempts: &Attempts, keys: usize) -> Terms {
+        // A lock changes a key's version, which a watched key must keep.
+        let may_lock = keys > 1 && self.watched.is_empty() && scope.service.entries.has_appends();
+        let locks_reads = may_lock && attempts.conflicts > CONFLICTS_WITHOUT_DELAY;
+        let may_repeat = locks_reads || may_lock && keys > QUEUED_KEYS_MAX;
+        Terms {
+            may_repeat,
+            locks_reads,
+        }
+    }
+
+    /// The undeclared keys of a snapshot, unless they are known already or too many.
+    fn undeclared_in(&self, snapshot: &Snapshot) -> Option<Vec<Name>> {
+        let is_new = self.undeclared.is_empty()
+            && snapshot.names().len() + self.names.len() <= QUEUED_KEYS_MAX;
+        let names = is_new.then(|| {
+            snapshot
+                .names()
+                .filter(|it| !self.names.contains(it))
+                .cloned()
+        });
+        names.map(Vec::from_iter).filter(|it| !it.is_empty())
+    }
+
+    /// Runs the commands again under the locks that their first run took, and commits if they change the same.
+    async fn repeat(
+        &self,
+        scope: &Scope<'_>,
+        locked: Box<Locked>,
+        snapshot: &mut Snapshot,
+        reply_bytes_max: usize,
+        held: &mut Budget,
+    ) -> Outcome<Option<Ended>> {
+        let holding = Scope {
+            holder: Some(locked.id),
+            ..*scope
+        };
+        *snapshot = Snapshot::new(scope.database, snapshot.now_us, scope.budget());
+        snapshot.is_slow = true;
+        let (ended, steps) = match self
+            .execute(&holding, snapshot, reply_bytes_max, held)
+            .await
+        {
+            Ok(ended @ Ended::Replies { .. }) => {
+                (Some(ended), self.steps(scope, snapshot, false).await.ok())
+            }
+            _ => (None, None),
+        };
+        let attempt = scope.store().resume(locked, steps).await.map_err(failed)?;
+        Ok(ended.filter(|_| matches!(attempt, Attempt::Committed(_))))
+    }
+
+    /// Runs the commands on an empty snapshot. The replies are counted before any write, so that a lack of memory never hides a change.
+    async fn execute(
+        &self,
+        scope: &Scope<'_>,
+        snapshot: &mut Snapshot,
+        reply_bytes_max: usize,
+        held: &mut Budget,
+    ) -> Outcome<Ended> {
+        snapshot.keeps_values = self.commands.iter().any(|it| it.name == "mget");
+        snapshot.read(scope, &self.names).await?;
+        if !self.watched.is_empty() && !self.is_unchanged(scope, snapshot).await? {
+            return Ok(Ended::Cancelled);
+        }
+        let mut replies = Vec::with_capacity(self.commands.len());
+        for command in self.commands {
             let reply = match command.layout {
-                Keys::Script if store.is_late() => return Err(failed(Problem::deadline())),
-                Keys::Script => Box::pin(script::run(scope, &mut snapshot, command)).await?,
-                _ => execute(scope, &mut snapshot, command).await?,
+                Keys::Script if scope.store().is_late() => return Err(failed(Problem::deadline())),
+                Keys::Script => script::run(scope, snapshot, command).await?,
+                _ => execute(scope, snapshot, command).await?,
             };
             replies.push(held.hold(reply)?);
         }
-        let (hits, misses) = snapshot.lookups;
-        let bytes = snapshot.budget.bytes();
-        let (steps, _counted) =
-            offload::run(bytes, || snapshot.steps(&store, scope.policy)).await?;
-        if store.commit(steps).await.map_err(failed)? {
-            scope.service.hits.add(hits);
-            scope.service.misses.add(misses);
-            budget.absorb(held);
-            return Ok(Some(replies));
+        if held.bytes() + replies.len() * size_of::<Reply>() > reply_bytes_max {
+            return Ok(Ended::TooLarge);
         }
-        if let Some(doublings) = conflicts.checked_sub(CONFLICTS_WITHOUT_DELAY) {
-            let longest_ms = 2 << doublings.min(DELAY_DOUBLINGS_MAX);
-            tokio::time::sleep(Duration::from_millis(fastrand::u64(..longest_ms))).await;
-        }
-        if store.is_late() {
-            break;
-        }
+        Ok(Ended::Replies {
+            replies,
+            lookups: snapshot.lookups,
+        })
     }
-    Err(failed(Problem::deadline()))
+
+    async fn is_unchanged(&self, scope: &Scope<'_>, snapshot: &Snapshot) -> Outcome<bool> {
+        let (mut absent, mut seen) = (Vec::new(), Vec::new());
+        for (name, version) in self.watched {
+            if snapshot.version(name) != version.filter(|_| is_present(*version)) {
+                return Ok(false);
+            }
+            if version.is_some() && !is_present(*version) {
+                absent.push(name.clone());
+                seen.push(*version);
+            }
+        }
+        Ok(scope.store().versions(&absent).await.map_err(failed)? == seen)
+    }
+
+    async fn steps(
+        &self,
+        scope: &Scope<'_>,
+        snapshot: &Snapshot,
+        may_append: bool,
+    ) -> Outcome<Vec<Step>> {
+        let mut steps = snapshot.steps(scope, may_append).await?;
+        for step in &mut steps {
+            step.version = self
+                .watched
+                .get(&step.name)
+                .copied()
+                .unwrap_or(step.version);
+        }
+        Ok(steps)
+    }
 }
 
 /// Runs a command's handler on the snapshot. A command's error is an `Ok` reply; an `Err` ends the whole transaction.
@@ -151,27 +347,57 @@ pub(super) async fn execute(
     if store.is_late() {
         return Err(failed(Problem::deadline()));
     }
-    snapshot.read(&store, &names).await?;
-    let needs_values = command.needs_values();
-    for name in &names {
-        if needs_values {
+    if !names.iter().all(|it| snapshot.has(it)) {
+        Box::pin(snapshot.read(scope, &names)).await?;
+    }
+    if command.needs_values() {
+        for name in &names {
             snapshot.load(&store, name).await?;
         }
-        match (command.access, snapshot.value_of(name)) {
-            (Access::Read, Some(_)) => snapshot.lookups.0 += 1,
-            (Access::Read, None) => snapshot.lookups.1 += 1,
-            _ => {}
+    }
+    offload::run(work_bytes(snapshot, command, &names), || {
+        handle(snapshot, command, &names)
+    })
+    .await
+}
+
+/// As [`execute`], if the snapshot has the command's keys and it takes no time worth mentioning.
+pub(super) fn try_execute(snapshot: &mut Snapshot, command: &Command) -> Outcome<Option<Reply>> {
+    let (names, needs_values) = (names(command, snapshot.database), command.needs_values());
+    for name in &names {
+        if !if needs_values {
+            snapshot.try_load(name)?
+        } else {
+            snapshot.has(name)
+        } {
+            return Ok(None);
+        }
+    }
+    let is_quick = work_bytes(snapshot, command, &names) < INLINE_BYTES_MAX;
+    is_quick
+        .then(|| handle(snapshot, command, &names))
+        .transpose()
+}
+
+fn work_bytes(snapshot: &Snapshot, command: &Command, names: &[Name]) -> usize {
+    let argument_bytes = command.bytes() + command.argv.len() * ELEMENT_OVERHEAD_BYTES;
+    argument_bytes + snapshot.work_bytes(names, || command.visits_all_elements())
+}
+
+fn handle(snapshot: &mut Snapshot, command: &Command, names: &[Name]) -> Outcome {
+    for name in names.iter().filter(|_| command.access == Access::Read) {
+        match snapshot.value_of(name) {
+            Some(_) => snapshot.lookups.0 += 1,
+            None => snapshot.lookups.1 += 1,
         }
     }
     let run = command
         .run
         .ok_or_else(|| unsupported(command.name, "here"))?;
     let edits = snapshot.edits;
-    let bytes = snapshot.held_bytes(&names) + command.bytes();
-    let reply = offload::run(bytes, || run(snapshot, command)).await;
-    let reply = reply.unwrap_or_else(|error| error);
+    let reply = run(snapshot, command).unwrap_or_else(|error| error);
     if snapshot.edits > edits {
-        let bytes = command.bytes() + command.argv.len() * ELEMENT_OVERHEAD_BYTES;
+        let bytes = 2 * command.bytes() + command.argv.len() * ELEMENT_OVERHEAD_BYTES;
         snapshot.budget.add(bytes)?;
     }
     snapshot.failure.take().map_or(Ok(reply), Err)
@@ -185,34 +411,11 @@ pub(super) fn selected(current: u8, command: &Command) -> u8 {
     }
 }
 
-fn names(command: &Command, database: u8) -> Vec<Name> {
+pub(super) fn names(command: &Command, database: u8) -> Vec<Name> {
     let mut names = Vec::from_iter(command.keys().map(|key| (database, key.clone())));
     if matches!(command.name, "copy" | "move") {
         names.truncate(1);
         names.extend(target(command, database).map(|target| target.0));
     }
     names
-}
-
-/// Takes the locks of the keys' slots, in ascending order.
-async fn lock<'a>(scope: &Scope<'a>, names: &[Name]) -> Outcome<Vec<MutexGuard<'a, ()>>> {
-    let indexes = BTreeSet::from_iter(
-        names
-            .iter()
-            .map(|it| usize::from(entry_slot(&it.1)) % LOCKS),
-    );
-    let (locks, mut guards) = (&scope.service.locks, Vec::with_capacity(indexes.len()));
-    for index in indexes {
-        let Some(lock) = locks.get(index) else {
-            continue;
-        };
-        if let Ok(guard) = lock.try_lock() {
-            guards.push(guard);
-            continue;
-        }
-        let left = scope.shared.state.clock.remaining(scope.deadline);
-        let locked = tokio::time::timeout(left, lock.lock()).await;
-        guards.push(locked.map_err(|_elapsed| failed(Problem::deadline()))?);
-    }
-    Ok(guards)
 }

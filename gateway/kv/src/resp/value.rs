@@ -3,99 +3,99 @@
 //! A string is stored as it is. Any other value is the type mark, a letter for the type, and its elements. Each element is its
 //! length, in one byte or as 255 and four big-endian bytes, and then its bytes. A score is an element of eight bytes. A string that
 //! begins with the mark is stored as the mark, `t` and the string.
+//!
+//! Format 2 adds edits after the elements. Each is four bytes of 255, the letter of an [`Edit`], and its arguments as elements.
 
-use std::collections::VecDeque;
+use bytes::{Buf as _, Bytes};
 
-use bytes::{Buf as _, BufMut as _, Bytes};
-use indexmap::{IndexMap, IndexSet};
-
+use super::collection::{
+    Collection, EDIT_MARK, Edit, Elements, Fields, Items, Members, Ranked, Size, put_element,
+    score, take_element,
+};
 use super::number::parse_float;
 use crate::store::is_guarded;
 
 const TYPE_MARK: &[u8; 16] = b"\xffultrakv:typed\x9c\x01";
-
-/// The maximum encoded size of a collection, since each command reads all of it.
-pub(super) const COLLECTION_BYTES_MAX: usize = 4 << 20;
-
-/// The memory overhead of an element, in addition to its bytes.
-pub(super) const ELEMENT_OVERHEAD_BYTES: usize = 48;
-
-pub(super) type Hash = IndexMap<Bytes, Bytes>;
-pub(super) type List = VecDeque<Bytes>;
-pub(super) type Set = IndexSet<Bytes>;
-/// A Redis sorted set: members with their scores, ordered by score and then by member.
-pub(super) type SortedSet = IndexMap<Bytes, f64>;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Data {
     /// A value that has not been decoded, because no command has needed it yet.
     Unread,
     String(Bytes),
-    Hash(Hash),
-    List(List),
-    Set(Set),
-    SortedSet(SortedSet),
+    Hash(Collection<Fields>),
+    List(Collection<Elements>),
+    Set(Collection<Members>),
+    SortedSet(Collection<Ranked>),
 }
 
-/// A type of Redis value that has elements, such as a list or a hash. A key never holds an empty collection.
-pub(super) trait Collection: Clone + Default {
-    fn of(data: &Data) -> Option<&Self>;
-    fn of_mut(data: &mut Data) -> Option<&mut Self>;
-    fn into_data(self) -> Data;
+/// The items of one type of collection. A key never holds an empty collection.
+pub(super) trait Kind: Items {
+    fn of(data: &Data) -> Option<&Collection<Self>>;
+    fn of_mut(data: &mut Data) -> Option<&mut Collection<Self>>;
+    fn empty() -> Data;
 }
 
-macro_rules! collection {
-    ($($name:ident)*) => {$(
-        impl Collection for $name {
-            fn of(data: &Data) -> Option<&Self> {
+macro_rules! kind {
+    ($($items:ident $name:ident),*) => {$(
+        impl Kind for $items {
+            fn of(data: &Data) -> Option<&Collection<Self>> {
                 if let Data::$name(it) = data { Some(it) } else { None }
             }
 
-            fn of_mut(data: &mut Data) -> Option<&mut Self> {
+            fn of_mut(data: &mut Data) -> Option<&mut Collection<Self>> {
                 if let Data::$name(it) = data { Some(it) } else { None }
             }
 
-            fn into_data(self) -> Data {
-                Data::$name(self)
+            fn empty() -> Data {
+                Data::$name(Collection::default())
             }
         }
     )*};
 }
 
-collection!(Hash List Set SortedSet);
+kind!(Fields Hash, Elements List, Members Set, Ranked SortedSet);
 
 /// Whether an entry's value is a plain string, and not marked as a Redis collection, a transaction's lock or a value in parts.
 pub(super) fn is_plain(value: &[u8]) -> bool {
     !value.starts_with(TYPE_MARK) && !is_guarded(value)
 }
 
-pub(super) fn sort(members: &mut SortedSet) {
-    // Adding zero makes -0 equal to 0.
-    members
-        .sort_by(|one, a, other, b| (a + 0.0).total_cmp(&(b + 0.0)).then_with(|| one.cmp(other)));
-}
-
 /// The entry for a Redis value of this `TYPE`, from the reply to `GET`, `HGETALL`, `LRANGE`, `SMEMBERS` or `ZRANGE WITHSCORES`.
 /// None for another type.
 #[must_use]
 pub fn redis_entry(kind: &str, elements: Vec<Vec<u8>>) -> Option<Vec<u8>> {
-    let mut elements = elements.into_iter().map(Bytes::from);
+    let mut elements = Vec::from_iter(elements.into_iter().map(Bytes::from));
     let data = match kind {
-        "string" => Data::String(elements.next()?),
-        "hash" => Data::Hash(pairs(elements).collect()),
-        "list" => Data::List(elements.collect()),
-        "set" => Data::Set(elements.collect()),
+        "string" => Data::String(elements.into_iter().next()?),
+        "hash" => Data::Hash(Collection::of(&elements)),
+        "list" => Data::List(Collection::of(&elements)),
+        "set" => Data::Set(Collection::of(&elements)),
         "zset" => {
-            let scored = pairs(elements).map(|(member, it)| Some((member, parse_float(&it)?)));
-            Data::SortedSet(scored.collect::<Option<_>>()?)
+            for [_, text] in elements.as_chunks_mut().0 {
+                *text = score(parse_float(text)?);
+            }
+            Data::SortedSet(Collection::of(&elements))
         }
         _ => return None,
     };
     Some(data.encode().into())
 }
 
-fn pairs(mut elements: impl Iterator<Item = Bytes>) -> impl Iterator<Item = (Bytes, Bytes)> {
-    std::iter::from_fn(move || elements.next().zip(elements.next()))
+/// Builds a collection from its stored elements and edits. `rest` is a part of `value`.
+fn replay<T: Items>(value: &Bytes, mut rest: &[u8]) -> Option<Collection<T>> {
+    let (mut collection, mut edit, mut elements) =
+        (Collection::<T>::default(), Edit::Add, Vec::new());
+    loop {
+        while !rest.is_empty() && !rest.starts_with(EDIT_MARK) {
+            elements.push(value.slice_ref(take_element(&mut rest)?));
+        }
+        collection.apply(edit, &elements)?;
+        elements.clear();
+        if rest.split_off(..EDIT_MARK.len()).is_none() {
+            return Some(collection);
+        }
+        edit = Edit::with_letter(rest.try_get_u8().ok()?)?;
+    }
 }
 
 impl Data {
@@ -105,30 +105,13 @@ impl Data {
     }
 
     fn typed(value: &Bytes) -> Option<Self> {
-        let (kind, mut rest) = value.strip_prefix(TYPE_MARK)?.split_first()?;
-        if *kind == b't' {
-            return Some(Self::String(value.slice_ref(rest)));
-        }
-        let mut elements = Vec::new();
-        while let Ok(short) = rest.try_get_u8() {
-            let length = match short {
-                u8::MAX => usize::try_from(rest.try_get_u32().ok()?).ok()?,
-                _ => usize::from(short),
-            };
-            elements.push(value.slice_ref(rest.split_off(..length)?));
-        }
-        let elements = elements.into_iter();
+        let (kind, rest) = value.strip_prefix(TYPE_MARK)?.split_first()?;
         let data = match kind {
-            b'h' => Self::Hash(pairs(elements).collect()),
-            b'l' => Self::List(elements.collect()),
-            b's' => Self::Set(elements.collect()),
-            b'z' => {
-                let score = |mut it: Bytes| it.try_get_f64().ok().filter(|it| !it.is_nan());
-                let scored = pairs(elements).map(|(member, it)| Some((member, score(it)?)));
-                let mut members = scored.collect::<Option<_>>()?;
-                sort(&mut members);
-                Self::SortedSet(members)
-            }
+            b't' => Self::String(value.slice_ref(rest)),
+            b'h' => Self::Hash(replay(value, rest)?),
+            b'l' => Self::List(replay(value, rest)?),
+            b's' => Self::Set(replay(value, rest)?),
+            b'z' => Self::SortedSet(replay(value, rest)?),
             _ => return None,
         };
         (!data.is_empty()).then_some(data)
@@ -145,49 +128,51 @@ impl Data {
             Self::SortedSet(_) => b"z",
         };
         let mut out = [TYPE_MARK.as_slice(), kind].concat();
-        self.for_each(|element| {
-            let short = u8::try_from(element.len()).unwrap_or(u8::MAX);
-            out.put_u8(short);
-            if short == u8::MAX {
-                out.put_u32(u32::try_from(element.len()).unwrap_or(u32::MAX));
-            }
-            out.put_slice(element);
-        });
-        out.into()
-    }
-
-    fn for_each(&self, mut visit: impl FnMut(&[u8])) {
+        out.reserve_exact(self.encoded_bytes() - out.len());
+        let mut put = |element: &[u8]| put_element(&mut out, element);
         match self {
-            Self::Unread => {}
-            Self::String(it) => visit(it),
-            Self::Hash(it) => it.iter().flat_map(<[_; 2]>::from).for_each(|it| visit(it)),
-            Self::List(it) => it.iter().for_each(|it| visit(it)),
-            Self::Set(it) => it.iter().for_each(|it| visit(it)),
+            Self::Unread | Self::String(_) => {}
+            Self::Hash(it) => it.iter().flat_map(<[_; 2]>::from).for_each(|it| put(it)),
+            Self::List(it) => it.iter().for_each(|it| put(it)),
+            Self::Set(it) => it.iter().for_each(|it| put(it)),
             Self::SortedSet(it) => {
-                for (member, score) in it {
-                    visit(member);
-                    visit(&score.to_be_bytes());
+                for (member, score) in it.range(0..it.len()) {
+                    put(member);
+                    put(&score.to_be_bytes());
                 }
             }
         }
+        out.into()
+    }
+
+    /// The size of a collection; none for a string.
+    pub(super) const fn size(&self) -> Option<Size> {
+        match self {
+            Self::Unread | Self::String(_) => None,
+            Self::Hash(it) => Some(it.size()),
+            Self::List(it) => Some(it.size()),
+            Self::Set(it) => Some(it.size()),
+            Self::SortedSet(it) => Some(it.size()),
+        }
+    }
+
+    /// The length of [`Self::encode`], without the mark that a string rarely needs.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        let size = self.size().map(|it| TYPE_MARK.len() + 1 + it.encoded_bytes);
+        size.unwrap_or_else(|| self.held_bytes())
     }
 
     /// The approximate memory that the Redis value holds, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
-        let mut bytes = 0;
-        self.for_each(|element| bytes += element.len() + ELEMENT_OVERHEAD_BYTES);
-        bytes
+        match self {
+            Self::String(it) => it.len(),
+            _ => self.size().map_or(0, Size::held_bytes),
+        }
     }
 
     /// Whether the Redis value is a collection without elements.
     pub(super) fn is_empty(&self) -> bool {
-        match self {
-            Self::Unread | Self::String(_) => false,
-            Self::Hash(it) => it.is_empty(),
-            Self::List(it) => it.is_empty(),
-            Self::Set(it) => it.is_empty(),
-            Self::SortedSet(it) => it.is_empty(),
-        }
+        self.size() == Some(Size::default())
     }
 
     pub(super) const fn type_name(&self) -> &'static str {
@@ -206,6 +191,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::resp::collection::{Editor, position};
 
     const GOLDEN: &str = include_str!("value-v1.txt");
 
@@ -230,12 +216,61 @@ mod tests {
         }
     }
 
+    /// Applies edits to a value, and returns its entry with them appended.
+    fn edited<T: Kind>(mut data: Data, edits: &[(Edit, &[Bytes])]) -> (Data, Bytes) {
+        let mut entry = data.encode().to_vec();
+        let mut editor = Editor {
+            collection: T::of_mut(&mut data).unwrap(),
+            edits: &mut entry,
+        };
+        for (edit, arguments) in edits {
+            editor.apply(*edit, arguments);
+        }
+        (data, entry.into())
+    }
+
+    #[test]
+    fn format_2_is_encoded_as_its_golden_file() {
+        let ([a, b, c], [zero, one, two]) =
+            (["a", "b", "c"].map(Bytes::from), [0, 1, 2].map(position));
+        let list = edited::<Elements>(
+            Data::List(Collection::of(&[a.clone(), b.clone()])),
+            &[
+                (Edit::Add, std::slice::from_ref(&a)),
+                (Edit::Insert, &[zero.clone(), b.clone(), c.clone()]),
+                (Edit::RemoveEqual, &[one.clone(), two, a.clone()]),
+                (Edit::Replace, &[one.clone(), a.clone()]),
+                (Edit::RemoveRange, &[zero, one]),
+            ],
+        );
+        let sorted = edited::<Ranked>(
+            Data::SortedSet(Collection::of(&[a.clone(), score(2.0)])),
+            &[
+                (Edit::Add, &[c.clone(), score(2.0)]),
+                (Edit::Remove, std::slice::from_ref(&a)),
+            ],
+        );
+        assert_eq!(list.0, Data::List(Collection::of(&[a.clone(), a, b])));
+        assert_eq!(sorted.0, Data::SortedSet(Collection::of(&[c, score(2.0)])));
+        let mut golden = include_str!("value-v2.txt").lines();
+        for (data, entry) in [list, sorted] {
+            assert_eq!(golden.next(), Some(&*entry.escape_ascii().to_string()));
+            assert_eq!(Data::decode(&entry), data);
+            assert_eq!(data.encoded_bytes(), data.encode().len());
+        }
+    }
+
     proptest! {
         #[test]
         fn any_entry_decodes_to_a_value_that_survives_encoding(
             kind in prop::sample::select(b"thlszx".to_vec()),
-            rest in prop::collection::vec(prop_oneof![0..9_u8, any::<u8>()], 0..24),
+            pieces in prop::collection::vec(prop_oneof![
+                prop_oneof![0..9_u8, any::<u8>()].prop_map(|it| vec![it]),
+                prop::sample::select(b"adreis".to_vec()).prop_map(|it| vec![255, 255, 255, 255, it]),
+                (0..3_u8).prop_map(|it| vec![4, 0, 0, 0, it]),
+            ], 0..24),
         ) {
+            let rest = pieces.concat();
             let data = Data::decode(&[TYPE_MARK.as_slice(), &[kind], &rest].concat().into());
             prop_assert_eq!(Data::decode(&data.encode()), data);
         }

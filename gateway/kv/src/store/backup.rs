@@ -7,7 +7,7 @@ use ultrakv_cluster::entry::Key;
 use ultrakv_cluster::{EntryAck, EntryFound};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{DATABASES, Name, PARTS, Parts, RECORDS, Store};
+use super::{DATABASES, Name, OPTIONS, PARTS, Parts, RECORDS, Store};
 use crate::KvState;
 
 impl GuardedValues for KvState {
@@ -44,7 +44,7 @@ impl Store<'_> {
             self.domain(*space)
                 .is_ok_and(|it| Key::of(&it, &[]).domain == key.domain)
         };
-        let Some(space) = (0..DATABASES).find(is_domain) else {
+        let Some(space) = (0..DATABASES).chain([OPTIONS]).find(is_domain) else {
             return Ok(Vec::new());
         };
         let name: Name = (space, key.name.to_vec().into());

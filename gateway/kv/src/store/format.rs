@@ -1,7 +1,7 @@
 //! Guarded values and transaction records, format 1. Numbers are big-endian.
 //!
 //! ```text
-//! parts    guard mark · 'P' · reference
+//! parts    guard mark · 'P' · reference · bytes that were appended to the value
 //! lock     guard mark · 'L' · id 16 · old content · new content
 //! record   1 · state u8 · began u64 · (space u8 · length u16 · key · old parts · new parts)*
 //!
@@ -10,20 +10,27 @@
 //! ```
 //!
 //! The locks and the record of a transaction that adds no data have the reserve mark in front, so a full store accepts them.
+//!
+//! The record of a large transaction has one key, in the space of records, which is the number of its keys as a u32. They are in
+//! further records, its *lists*, whose names are its id and their index as a u32.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::entry::{GUARD_MARK, RESERVE_MARK};
 
-use super::{Content, Name, PARTS, VALUE_BYTES_MAX};
+use super::{Content, Name, PARTS, RECORDS, VALUE_BYTES_MAX};
 
 /// The size of the parts into which a large value is split; the last part may be shorter.
 pub(super) const PART_BYTES: usize = 512 << 10;
 
 const RECORD_FORMAT: u8 = 1;
+/// The size from which a record's keys go into lists, and that of each list. Whoever meets a lock reads the record repeatedly.
+const LIST_BYTES: usize = 128 << 10;
+/// The most bytes of a key in a record, besides its name.
+const KEY_BYTES_MAX: usize = 53;
 
 /// Identifies one attempt of a transaction.
-pub(super) type Id = [u8; 16];
+pub(crate) type Id = [u8; 16];
 
 pub(crate) fn is_guarded(value: &[u8]) -> bool {
     value.starts_with(GUARD_MARK)
@@ -71,13 +78,19 @@ impl Parts {
         Self::take(&mut body(value, b'P')?)
     }
 
+    /// The bytes that follow the reference in an entry's value.
+    pub(super) fn appended(value: &Bytes) -> Option<Bytes> {
+        let mut rest = body(value, b'P')?;
+        Self::take(&mut rest).map(|_| rest)
+    }
+
     pub(super) fn encode(self) -> Bytes {
         let mut out = [GUARD_MARK.as_slice(), b"P"].concat();
         self.put(&mut out);
         out.into()
     }
 
-    pub(super) fn names(self) -> impl Iterator<Item = Name> {
+    pub(crate) fn names(self) -> impl Iterator<Item = Name> {
         (0..self.length.div_ceil(PART_BYTES)).map(move |number| {
             let mut name = self.id.to_vec();
             put_length(&mut name, self.index);
@@ -141,7 +154,44 @@ impl Lock {
     }
 }
 
+pub(super) fn list_name(id: &Id, index: usize) -> Name {
+    let mut name = id.to_vec();
+    put_length(&mut name, index);
+    (RECORDS, name.into())
+}
+
 impl Record {
+    /// Moves the keys of a large record into lists, and returns those.
+    pub(super) fn split(&mut self) -> Vec<Self> {
+        let (keys, mut bytes) = (std::mem::take(&mut self.keys), 0);
+        let mut is_in_same_list = |name: &Name| {
+            let list = bytes / LIST_BYTES;
+            bytes += KEY_BYTES_MAX + name.1.len();
+            bytes / LIST_BYTES == list
+        };
+        let lists = keys.chunk_by(|key, _| is_in_same_list(&key.0));
+        let lists = Vec::from_iter(lists.map(|keys| Self {
+            keys: keys.to_vec(),
+            ..*self
+        }));
+        if lists.len() <= 1 {
+            self.keys = keys;
+            return Vec::new();
+        }
+        let mut count = Vec::new();
+        put_length(&mut count, keys.len());
+        self.keys = vec![((RECORDS, count.into()), [None, None])];
+        lists
+    }
+
+    /// The number of keys in the record's lists, if it has any.
+    pub(super) fn listed_keys(&self) -> Option<usize> {
+        match &*self.keys {
+            [((RECORDS, count), _)] => take_length(&mut count.clone()),
+            _ => None,
+        }
+    }
+
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
         let (uses_reserve, mut input) = (value.starts_with(RESERVE_MARK), unmarked(value));
         let state = match *take(&mut input, 2)? {
@@ -265,5 +315,26 @@ mod tests {
         for length in 0..samples[1].len() {
             assert_eq!(Lock::of(&samples[1].slice(..length)), None);
         }
+    }
+
+    #[test]
+    fn a_large_record_is_split_as_its_golden_file() {
+        let key = |number: u32| ((2, Bytes::from(format!("{number:0200}"))), [None, None]);
+        let keys = Vec::from_iter((0..2_000).map(key));
+        let mut record = Record {
+            state: State::Pending,
+            began: 9,
+            uses_reserve: false,
+            keys: keys.clone(),
+        };
+        let lists = record.split();
+        let samples = [record.encode(), list_name(b"0123456789abcdef", 1).1];
+        let lines = samples.map(|it| it.escape_ascii().to_string());
+        assert_eq!(Vec::from_iter(include_str!("lists-v1.txt").lines()), lines);
+        assert_eq!((record.listed_keys(), lists.len()), (Some(2_000), 4));
+        assert_eq!(
+            Vec::from_iter(lists.into_iter().flat_map(|it| it.keys)),
+            keys
+        );
     }
 }

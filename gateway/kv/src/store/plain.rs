@@ -5,7 +5,9 @@ use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 use ultrakv_cluster::{EntryError, EntryFound, EntryRefusal, EntryRouter, OnlyIf};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{Change, Content, DATABASES, Name, Parts, Step, Store, VALUE_BYTES_MAX, is_guarded};
+use super::{
+    Change, Content, DATABASES, Name, Old, Parts, Step, Store, VALUE_BYTES_MAX, is_guarded,
+};
 
 impl Store<'_> {
     /// Returns the key's name if the domain is a Redis database. No other domain has locked values or values in parts.
@@ -38,7 +40,8 @@ impl Store<'_> {
             return Err(Problem::from(EntryError::from(EntryRefusal::TooLarge))
                 .hint("read it with a Redis client"));
         }
-        let Some(value) = Box::pin(self.assemble(&name, &found, parts)).await? else {
+        let head = Old::of(found.clone(), 0);
+        let Some((value, _)) = Box::pin(self.assemble(&name, &head, parts)).await? else {
             let is_evicted = Box::pin(self.read_one(&name))
                 .await?
                 .is_none_or(|it| it.version == found.version);
@@ -80,19 +83,9 @@ impl Store<'_> {
             if !holds {
                 return Err(EntryError::Conflict { version: None }.into());
             }
-            let old = old.map(|old| {
-                let expires = old.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms));
-                (
-                    old.version,
-                    Content {
-                        bytes: old.value,
-                        class: old.class,
-                        expires,
-                    },
-                )
-            });
-            let (name, change) = (name.clone(), Change::Put(content.clone()));
-            if self.commit(vec![Step { name, old, change }]).await? {
+            let old = old.map(|old| Old::of(old, now_ms));
+            let step = Step::new(name.clone(), old, Change::Put(content.clone()));
+            if self.commit(step).await? {
                 return Ok(());
             }
         }

@@ -3,14 +3,20 @@
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use ultrakv_cache::EntryClass;
+use ultrakv_cluster::entry::Version;
 use ultrakv_cluster::{EntryCall, EntryError, EntryFound, EntryReply};
 use ultrakv_gateway_core::problem::Problem;
 
 use super::format::{Lock, Parts};
-use super::{Name, Store};
+use super::{BATCH_CALLS_MAX, Name, Old, Store, ttl_ms};
 
 /// The most entries that are read together, before their sizes are known.
-pub(super) const READ_KEYS_MAX: usize = 16;
+pub(crate) const READ_KEYS_MAX: usize = 64;
+
+/// Whether a result of [`Store::versions`] is that of an entry.
+pub(crate) fn is_present(version: Option<u64>) -> bool {
+    version.is_some_and(|it| !Version(it).is_absent())
+}
 
 impl Store<'_> {
     /// Reads the raw entries without resolving locks.
@@ -24,6 +30,21 @@ impl Store<'_> {
         results.into_iter().map(found).collect()
     }
 
+    /// Reads the versions of the raw entries. An absent key has one too, except during an upgrade.
+    pub(crate) async fn versions(&self, names: &[Name]) -> Result<Vec<Option<u64>>, EntryError> {
+        let mut versions = Vec::with_capacity(names.len());
+        let by_space = names.chunk_by(|one, other| one.0 == other.0);
+        for names in by_space
+            .flat_map(|it| it.chunks(BATCH_CALLS_MAX))
+            .collect::<Vec<_>>()
+        {
+            let domain = self.domain(names.first().map_or(0, |it| it.0))?;
+            let keys = Vec::from_iter(names.iter().map(|it| it.1.clone()));
+            versions.extend(self.entries.versions(&domain, &keys, self.deadline).await?);
+        }
+        Ok(versions)
+    }
+
     /// Reads the entries, each at a moment when it was not locked. Their TTLs count from the start of the call.
     pub(crate) async fn read(&self, names: &[Name]) -> Result<Vec<Option<EntryFound>>, Problem> {
         let began_ms = self.now_ms();
@@ -32,6 +53,15 @@ impl Store<'_> {
             while let Some(entry) = found
                 && let Some(lock) = Lock::of(&entry.value)
             {
+                if self.holder == Some(lock.id) {
+                    *found = lock.old.map(|old| EntryFound {
+                        value: old.bytes,
+                        version: entry.version,
+                        class: old.class,
+                        ttl_ms: ttl_ms(old.expires, began_ms),
+                    });
+                    break;
+                }
                 Box::pin(self.resolve(name, entry.version, lock)).await?;
                 let waited_ms = self.now_ms() - began_ms;
                 *found = self.peek(std::slice::from_ref(name)).await?.pop().flatten();
@@ -47,24 +77,31 @@ impl Store<'_> {
         Ok(self.read(std::slice::from_ref(name)).await?.pop().flatten())
     }
 
-    /// Reads and joins the parts of the large value that `head` refers to. `None` if it was replaced since, or a part was evicted.
+    /// Reads and joins the parts of the large value that `head` refers to, and returns it with their expiry time. `None` if
+    /// it was replaced since, or a part was evicted.
     pub(crate) async fn assemble(
         &self,
         name: &Name,
-        head: &EntryFound,
+        head: &Old,
         parts: Parts,
-    ) -> Result<Option<Bytes>, Problem> {
-        let mut value = BytesMut::with_capacity(parts.length);
+    ) -> Result<Option<(Bytes, Option<i64>)>, Problem> {
+        let appended = Parts::appended(&head.content.bytes).unwrap_or_default();
+        let mut value = BytesMut::with_capacity(parts.length + appended.len());
+        let (now_ms, mut expires) = (self.now_ms(), None);
         for names in Vec::from_iter(parts.names()).chunks(READ_KEYS_MAX) {
             for part in self.peek(names).await?.iter().flatten() {
                 value.extend_from_slice(&part.value);
+                expires = part.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms));
             }
         }
         if value.len() == parts.length {
-            return Ok(Some(value.freeze()));
+            value.extend_from_slice(&appended);
+            return Ok(Some((value.freeze(), expires)));
         }
         let now = self.read_one(name).await?;
-        if head.class == EntryClass::Cached || now.is_none_or(|it| it.version != head.version) {
+        if head.content.class == EntryClass::Cached
+            || now.is_none_or(|it| it.version != head.version)
+        {
             return Ok(None);
         }
         let detail = "a part of this value is missing";

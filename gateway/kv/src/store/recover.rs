@@ -5,26 +5,36 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ultrakv_cluster::entry::EntrySlots;
-use ultrakv_cluster::{EntryAck, EntryCall, EntryError, EntryFound, EntryOptions, OnlyIf};
+use ultrakv_cluster::{EntryAck, EntryCall, EntryError, EntryOptions, EntryReply, OnlyIf};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::format::{Id, Lock, Parts, Record, State};
+use super::format::{Id, Lock, Parts, Record, State, list_name};
 use super::read::READ_KEYS_MAX;
-use super::{Name, RECORDS, Store};
+use super::{Content, Name, RECORDS, Store, Written, is_present};
 use crate::KvState;
 
 /// How long a reader waits for a lock before it aborts the lock's transaction; `LOCK_TIMEOUT_PER_KEY` is added for each of its keys.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_PER_KEY: Duration = Duration::from_millis(1);
+const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// The shortest interval between two polls of a pending transaction record.
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(32);
-/// A transaction of this age is considered abandoned by its node.
+/// A transaction of this age is considered abandoned by its node. One with lists gets four times as long.
 const ABANDONED_MS: i64 = 30_000;
 const SWEEP_RECORDS_MAX: usize = 256;
 
-/// A lock, with its key and its entry's version.
-pub(super) type HeldLock = (Name, u64, Lock);
+/// A locked key, the version of its lock, and the content that replaces it.
+type Release = (Name, u64, Option<Content>);
+
+impl Lock {
+    fn into_content(self, state: State) -> Option<Content> {
+        match state {
+            State::Committed => self.new,
+            _ => self.old,
+        }
+    }
+}
 
 impl Store<'_> {
     /// Waits until a lock's transaction is decided, and releases the lock.
@@ -44,8 +54,10 @@ impl Store<'_> {
                 self.await_disks(&lock.id, version).await?;
                 break record.state;
             }
-            let keys = u32::try_from(record.keys.len()).unwrap_or(u32::MAX);
-            if watch.elapsed() > LOCK_TIMEOUT + LOCK_TIMEOUT_PER_KEY * keys {
+            let keys = record.listed_keys().unwrap_or(record.keys.len());
+            let timeout =
+                LOCK_TIMEOUT + LOCK_TIMEOUT_PER_KEY * u32::try_from(keys).unwrap_or(u32::MAX);
+            if watch.elapsed() > timeout.min(LOCK_TIMEOUT_MAX) {
                 self.decide(&lock.id, version, record, State::Aborted)
                     .await?;
             } else if self.is_late() {
@@ -55,8 +67,8 @@ impl Store<'_> {
                 poll = POLL_MAX.min(poll * 2);
             }
         };
-        let released = self.release(vec![(name.clone(), version, lock)], state);
-        match released.await {
+        let release = (name.clone(), version, lock.into_content(state));
+        match self.release(vec![release], &mut Written::new()).await {
             // The caller reads the key again.
             Ok(_) | Err(EntryError::OutcomeUnknown(_)) => Ok(()),
             Err(error) => Err(error.into()),
@@ -81,7 +93,7 @@ impl Store<'_> {
         }
     }
 
-    async fn record(&self, id: &Id) -> Result<Option<(u64, Record)>, EntryError> {
+    async fn record(&self, id: &[u8]) -> Result<Option<(u64, Record)>, EntryError> {
         let domain = self.domain(RECORDS)?;
         let Some(found) = self.entries.get(&domain, id, self.deadline).await? else {
             return Ok(None);
@@ -113,18 +125,23 @@ impl Store<'_> {
         }
     }
 
-    /// Releases a transaction's locks. Returns false if another caller had already released one of them.
-    async fn release(&self, locks: Vec<HeldLock>, state: State) -> Result<bool, EntryError> {
-        let call = |(name, version, lock): HeldLock| {
-            let content = match state {
-                State::Committed => lock.new,
-                _ => lock.old,
-            };
-            (name, self.write(content, OnlyIf::Version(version)))
+    /// Releases locks, and adds the new versions to `written`. Returns false if another caller had already released one of them.
+    pub(super) async fn release(
+        &self,
+        locks: Vec<Release>,
+        written: &mut Written,
+    ) -> Result<bool, EntryError> {
+        let call = |(name, version, content): Release| {
+            (
+                name.clone(),
+                (name, self.write(content, OnlyIf::Version(version))),
+            )
         };
+        let (names, calls): (Vec<_>, Vec<_>) = locks.into_iter().map(call).unzip();
         let mut is_first = true;
-        for result in self.each(locks.into_iter().map(call).collect()).await {
+        for (name, result) in names.into_iter().zip(self.each(calls).await) {
             match result {
+                Ok(EntryReply::Written(version)) => _ = written.insert(name, version),
                 Ok(_) => {}
                 Err(EntryError::Conflict { .. }) => is_first = false,
                 Err(error) => return Err(error),
@@ -133,17 +150,31 @@ impl Store<'_> {
         Ok(is_first)
     }
 
-    /// Cleans up after a committed or aborted transaction, and releases `locks`. If it may hold other locks, its record stays for the
-    /// sweep.
-    pub(super) async fn finish(
+    /// Reads keys, and releases a transaction's locks on them. Returns whether it released one on each.
+    pub(super) async fn release_found(
         &self,
         id: &Id,
-        version: u64,
-        record: &Record,
-        locks: Vec<HeldLock>,
-        may_have_others: bool,
-    ) -> Result<(), EntryError> {
-        let is_first = self.release(locks, record.state).await?;
+        names: &[Name],
+        state: State,
+    ) -> Result<bool, EntryError> {
+        let mut is_first = true;
+        for names in names.chunks(READ_KEYS_MAX) {
+            let mut locks = Vec::new();
+            for (name, found) in names.iter().zip(self.peek(names).await?) {
+                let lock = found.and_then(|it| Some((it.version, Lock::of(&it.value)?)));
+                let lock = lock.filter(|it| it.1.id == *id);
+                locks.extend(
+                    lock.map(|(version, lock)| (name.clone(), version, lock.into_content(state))),
+                );
+            }
+            is_first &= locks.len() == names.len();
+            is_first &= self.release(locks, &mut Written::new()).await?;
+        }
+        Ok(is_first)
+    }
+
+    /// Deletes the parts that lost in a decided transaction: those of the old values, or of the new ones.
+    pub(super) async fn discard_unused(&self, record: &Record) -> Result<(), EntryError> {
         for (_, [old, new]) in &record.keys {
             if let Some(unused) = if record.state == State::Committed {
                 old
@@ -153,32 +184,70 @@ impl Store<'_> {
                 self.discard(*unused).await?;
             }
         }
-        // Another caller's release may not be synced yet.
-        if may_have_others || (!is_first && self.is_durable()) {
-            return Ok(());
+        Ok(())
+    }
+
+    /// Removes the record of a transaction that holds no lock any more, and then its lists.
+    pub(super) async fn remove_record(
+        &self,
+        id: &Id,
+        version: u64,
+        record: &Record,
+    ) -> Result<(), EntryError> {
+        // If a reader has aborted the transaction meanwhile, the sweep needs the lists.
+        if self.expire(id, version).await? && record.listed_keys().is_some() {
+            let mut index = 0;
+            while self.remove_list(list_name(id, index)).await? {
+                index += 1;
+            }
         }
-        // A deletion would wait for the disks.
+        Ok(())
+    }
+
+    async fn remove_list(&self, name: Name) -> Result<bool, EntryError> {
+        match *self.versions(std::slice::from_ref(&name)).await? {
+            [Some(version)] if is_present(Some(version)) => self.expire(&name.1, version).await,
+            _ => Ok(false),
+        }
+    }
+
+    /// Lets a record of this version expire, since a deletion would wait for the disks. Returns whether it had the version.
+    async fn expire(&self, name: &[u8], version: u64) -> Result<bool, EntryError> {
         let (entries, domain) = (self.entries.with_ack(EntryAck::All), self.domain(RECORDS)?);
-        let expired = entries.touch(
-            &domain,
-            id,
-            Some(1),
-            OnlyIf::Version(version),
-            self.deadline,
-        );
-        match expired.await {
-            // A reader has aborted the transaction, or another node has ended it.
-            Ok(_) | Err(EntryError::Conflict { .. }) => Ok(()),
+        match entries
+            .touch(
+                &domain,
+                name,
+                Some(1),
+                OnlyIf::Version(version),
+                self.deadline,
+            )
+            .await
+        {
+            Ok(_) => Ok(true),
+            Err(EntryError::Conflict { .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
     /// Deletes the parts of a value that no key has any more.
     pub(crate) async fn discard(&self, parts: Parts) -> Result<(), EntryError> {
-        let only_if = OnlyIf::Always;
-        let calls = parts.names().map(|it| (it, EntryCall::Delete { only_if }));
-        let results = self.each(calls.collect()).await;
-        results.into_iter().try_for_each(|result| result.map(drop))
+        let delete = |name, only_if| (name, EntryCall::Delete { only_if });
+        let calls = parts.names().map(|it| delete(it, OnlyIf::Always)).collect();
+        let mut guarded = Vec::new();
+        for (name, result) in parts.names().zip(self.each(calls).await) {
+            match result {
+                // A part can begin with the guard mark.
+                Err(EntryError::Conflict { version: Some(it) }) => {
+                    guarded.push(delete(name, OnlyIf::Version(it)))
+                }
+                other => drop(other?),
+            }
+        }
+        self.each(guarded)
+            .await
+            .into_iter()
+            .try_for_each(|it| it.map(drop))
     }
 
     async fn sweep(&self) -> Result<(), EntryError> {
@@ -190,8 +259,12 @@ impl Store<'_> {
                 .scan(scope, cursor, SWEEP_RECORDS_MAX, self.deadline);
             let (next, ids): (u64, Vec<Bytes>) = page.await?;
             for id in ids {
-                if let Ok(id) = Id::try_from(&*id) {
-                    self.end_if_abandoned(&id).await?;
+                match id.split_first_chunk::<{ size_of::<Id>() }>() {
+                    Some((id, [])) => self.end_if_abandoned(id).await?,
+                    Some((own, _)) if self.record(own).await?.is_none() => {
+                        _ = self.remove_list((RECORDS, id.clone())).await?
+                    }
+                    _ => {}
                 }
             }
             cursor = next;
@@ -205,7 +278,9 @@ impl Store<'_> {
         let Some((mut version, mut record)) = self.record(id).await? else {
             return Ok(());
         };
-        if self.now_ms().saturating_sub(record.began) < ABANDONED_MS {
+        let has_lists = record.listed_keys().is_some();
+        if self.now_ms().saturating_sub(record.began) < ABANDONED_MS * if has_lists { 4 } else { 1 }
+        {
             return Ok(());
         }
         if record.state == State::Pending {
@@ -218,18 +293,27 @@ impl Store<'_> {
                 None => return Ok(()),
             }
         }
-        let names: Vec<Name> = record.keys.iter().map(|key| key.0.clone()).collect();
-        for names in names.chunks(READ_KEYS_MAX) {
-            let held = |(name, found): (&Name, Option<EntryFound>)| {
-                let found = found?;
-                let lock = Lock::of(&found.value).filter(|lock| lock.id == *id)?;
-                Some((name.clone(), found.version, lock))
-            };
-            let locks = names.iter().zip(self.peek(names).await?).filter_map(held);
-            let locks = locks.collect();
-            self.release(locks, record.state).await?;
+        self.end(id, &record).await?;
+        let mut index = 0;
+        while has_lists && let Some((_, list)) = self.record(&list_name(id, index).1).await? {
+            self.end(
+                id,
+                &Record {
+                    state: record.state,
+                    ..list
+                },
+            )
+            .await?;
+            index += 1;
         }
-        self.finish(id, version, &record, Vec::new(), false).await
+        self.remove_record(id, version, &record).await
+    }
+
+    /// Releases the keys of a decided transaction's record or list.
+    async fn end(&self, id: &Id, record: &Record) -> Result<(), EntryError> {
+        let names = Vec::from_iter(record.keys.iter().map(|key| key.0.clone()));
+        self.release_found(id, &names, record.state).await?;
+        self.discard_unused(record).await
     }
 }
 

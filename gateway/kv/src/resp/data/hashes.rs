@@ -1,21 +1,19 @@
-//! Hashes, whose fields keep the order in which they were added.
-
-use std::collections::BTreeSet;
+//! Hashes.
 
 use bytes::Bytes;
 use ultrakv_wire::resp::integer;
 
 use super::{random_pairs, scan};
+use crate::resp::collection::{Edit, Editor, Fields};
 use crate::resp::command::Command;
 use crate::resp::error::syntax;
 use crate::resp::number::{add_floats, add_integers, float, number, parse_float};
 use crate::resp::snapshot::Snapshot;
-use crate::resp::value::Hash;
 use crate::resp::{Outcome, Reply};
 
 pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let (key, arguments) = command.arguments().split_first().ok_or_else(syntax)?;
-    let hash = snapshot.get::<Hash>(key)?;
+    let hash = snapshot.get::<Fields>(key)?;
     let value = |field: &Bytes| Reply::optional(hash.get(field).cloned());
     match (command.name, arguments) {
         ("hget", [field]) => Ok(value(field)),
@@ -41,17 +39,13 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
 
 pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let (key, arguments) = command.arguments().split_first().ok_or_else(syntax)?;
-    let edit = |hash: &mut Hash| {
+    let edit = |hash: &mut Editor<'_, Fields>| {
         let before = hash.len();
         match (command.name, arguments) {
-            ("hset" | "hmset", _) => {
-                hash.extend(command.pairs(1)?.iter().cloned().map(<(_, _)>::from))
-            }
-            ("hsetnx", [field, value]) => _ = hash.entry(field.clone()).or_insert(value.clone()),
-            ("hdel", fields) => {
-                let fields = BTreeSet::from_iter(fields);
-                hash.retain(|field, _| !fields.contains(field));
-            }
+            ("hset" | "hmset", _) => hash.apply(Edit::Add, command.pairs(1)?.as_flattened()),
+            ("hsetnx", [field, _]) if hash.contains_key(field) => {}
+            ("hsetnx", _) => hash.apply(Edit::Add, arguments),
+            ("hdel", fields) => hash.apply(Edit::Remove, fields),
             ("hincrby", [field, by]) => {
                 let (by, old) = (
                     number(by)?,
@@ -59,7 +53,7 @@ pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outc
                 );
                 let old = old.ok_or_else(|| Reply::error("hash value is not an integer"))?;
                 let sum = add_integers(old, by)?;
-                hash.insert(field.clone(), sum.to_string().into());
+                hash.apply(Edit::Add, &[field.clone(), sum.to_string().into()]);
                 return Ok(Reply::Integer(sum));
             }
             ("hincrbyfloat", [field, by]) => {
@@ -68,7 +62,7 @@ pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outc
                 let old = hash.get(field).map_or(Some(0.0), |it| parse_float(it));
                 let old = old.ok_or_else(|| Reply::error("hash value is not a float"))?;
                 let sum = Bytes::from(add_floats(old, by)?);
-                hash.insert(field.clone(), sum.clone());
+                hash.apply(Edit::Add, &[field.clone(), sum.clone()]);
                 return Ok(Reply::Bulk(sum));
             }
             _ => return Err(syntax()),

@@ -31,7 +31,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
         ("ttl" | "pttl" | "expiretime" | "pexpiretime", [key]) => {
             Ok(Reply::Integer(snapshot.time(key, Unit::of(name))))
         }
-        ("persist", [key]) => snapshot.set_expiry(key, None).map(Reply::flag),
+        ("persist", [key]) => Ok(Reply::flag(snapshot.set_expiry(key, None))),
         ("expire" | "pexpire" | "expireat" | "pexpireat", [key, time, flags @ ..]) => {
             snapshot.expire(name, key, time, flags)
         }
@@ -63,7 +63,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
         }
         ("memory", [arg, key, ..]) if keyword(arg) == "usage" => {
             let overhead = usize::try_from(ENTRY_OVERHEAD_BYTES).unwrap_or(0) + key.len();
-            let bytes = snapshot.value(key).map(|it| it.data.encode().len());
+            let bytes = snapshot.value(key).map(|it| it.data.encoded_bytes());
             Ok(bytes.map_or(Reply::Null, |bytes| Reply::count(overhead + bytes)))
         }
         ("memory", [arg, ..]) => Err(unknown_subcommand(name, arg)),
@@ -110,19 +110,6 @@ impl Snapshot {
         }
     }
 
-    /// Sets or removes the expiry time. Returns whether that changed anything.
-    pub(super) fn set_expiry(&mut self, key: &Bytes, expires: Option<i64>) -> Outcome<bool> {
-        if self
-            .value(key)
-            .is_none_or(|it| it.expires.is_none() && expires.is_none())
-        {
-            return Ok(false);
-        }
-        let mut value = self.remove(key);
-        value.iter_mut().for_each(|value| value.expires = expires);
-        self.write(self.name(key), value).map(|()| true)
-    }
-
     fn expire(&mut self, name: &str, key: &Bytes, time: &[u8], flags: &[Bytes]) -> Outcome {
         let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
         for arg in flags {
@@ -148,6 +135,6 @@ impl Snapshot {
             None => xx || gt,
             Some(old) => nx || (gt && at <= old) || (lt && at >= old),
         };
-        Ok(Reply::flag(!is_refused && self.set_expiry(key, Some(at))?))
+        Ok(Reply::flag(!is_refused && self.set_expiry(key, Some(at))))
     }
 }

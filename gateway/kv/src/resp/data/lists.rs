@@ -3,17 +3,19 @@
 use bytes::Bytes;
 
 use super::multi_pop;
+use crate::resp::collection::{self, Edit, Editor, Elements};
 use crate::resp::command::Command;
 use crate::resp::error::{arity, syntax};
 use crate::resp::number::{at_least, number, pop_count, position, range};
 use crate::resp::options::keyword;
 use crate::resp::snapshot::Snapshot;
-use crate::resp::value::List;
 use crate::resp::{Outcome, Reply};
+
+type List<'a> = Editor<'a, Elements>;
 
 pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let (key, arguments) = command.arguments().split_first().ok_or_else(syntax)?;
-    let list = snapshot.get::<List>(key)?;
+    let list = snapshot.get::<Elements>(key)?;
     match (command.name, arguments) {
         ("llen", []) => Ok(Reply::count(list.len())),
         ("lindex", [index]) => {
@@ -53,13 +55,11 @@ pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outc
     }
 }
 
-fn edit(list: &mut List, name: &str, arguments: &[Bytes]) -> Outcome {
+fn edit(list: &mut List<'_>, name: &str, arguments: &[Bytes]) -> Outcome {
     let is_left = name.starts_with('l');
     match (name, arguments) {
         ("lpushx" | "rpushx" | "linsert", _) if list.is_empty() => {}
-        ("lpush" | "rpush" | "lpushx" | "rpushx", elements) => {
-            elements.iter().for_each(|it| push(list, is_left, it));
-        }
+        ("lpush" | "rpush" | "lpushx" | "rpushx", elements) => push(list, is_left, elements),
         ("lpop" | "rpop", []) => return Ok(Reply::optional(pop(list, is_left, 1).pop())),
         ("lpop" | "rpop", [count]) => {
             let (count, is_absent) = (pop_count(count)?, list.is_empty());
@@ -74,18 +74,22 @@ fn edit(list: &mut List, name: &str, arguments: &[Bytes]) -> Outcome {
             let Some(at) = list.iter().position(|it| it == pivot) else {
                 return Ok(Reply::Integer(-1));
             };
-            list.insert(at + offset, element.clone());
+            list.apply(
+                Edit::Insert,
+                &[collection::position(at + offset), element.clone()],
+            );
         }
         ("lset", _) if list.is_empty() => return Err(Reply::error("no such key")),
         ("lset", [index, element]) => {
-            let old = position(number(index)?, list.len()).and_then(|at| list.get_mut(at));
-            *old.ok_or_else(|| Reply::error("index out of range"))? = element.clone();
+            let at = position(number(index)?, list.len())
+                .ok_or_else(|| Reply::error("index out of range"))?;
+            list.apply(Edit::Replace, &[collection::position(at), element.clone()]);
             return Ok(Reply::OK);
         }
         ("ltrim", [start, stop]) => {
             let kept = range(number(start)?, number(stop)?, list.len());
-            list.truncate(kept.end);
-            list.drain(..kept.start);
+            list.remove_range(kept.end..list.len());
+            list.remove_range(0..kept.start);
             return Ok(Reply::OK);
         }
         ("lrem", [count, element]) => {
@@ -96,8 +100,8 @@ fn edit(list: &mut List, name: &str, arguments: &[Bytes]) -> Outcome {
             let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
             let removed = if count == 0 { found } else { wanted.min(found) };
             let first = if count < 0 { found - removed } else { 0 };
-            let mut is_kept = (0..).map(|seen| !(first..first + removed).contains(&seen));
-            list.retain(|it| it != element || is_kept.next() == Some(true));
+            let [start, end] = [first, first + removed].map(collection::position);
+            list.apply(Edit::RemoveEqual, &[start, end, element.clone()]);
             return Ok(Reply::count(removed));
         }
         _ => return Err(arity(name)),
@@ -112,24 +116,34 @@ fn is_left(arg: &str) -> Outcome<bool> {
     }
 }
 
-fn push(list: &mut List, is_left: bool, element: &Bytes) {
-    list.insert(if is_left { 0 } else { list.len() }, element.clone());
+fn push(list: &mut List<'_>, is_left: bool, elements: &[Bytes]) {
+    match is_left {
+        true => list.apply(
+            Edit::Insert,
+            &[&[collection::position(0)], elements].concat(),
+        ),
+        false => list.apply(Edit::Add, elements),
+    }
 }
 
-fn pop(list: &mut List, is_left: bool, count: usize) -> Vec<Bytes> {
-    let one = || {
-        if is_left {
-            list.pop_front()
-        } else {
-            list.pop_back()
-        }
+fn pop(list: &mut List<'_>, is_left: bool, count: usize) -> Vec<Bytes> {
+    let (count, length) = (count.min(list.len()), list.len());
+    let range = if is_left {
+        0..count
+    } else {
+        length - count..length
     };
-    std::iter::from_fn(one).take(count).collect()
+    let mut popped = Vec::from_iter(list.range(range.clone()).cloned());
+    list.remove_range(range);
+    if !is_left {
+        popped.reverse();
+    }
+    popped
 }
 
 /// Moves one element between lists. Each key is paired with whether to use its left end.
 fn transfer(snapshot: &mut Snapshot, from: (&Bytes, bool), to: (&Bytes, bool)) -> Outcome {
-    let source = snapshot.get::<List>(from.0)?;
+    let source = snapshot.get::<Elements>(from.0)?;
     let Some(element) = if from.1 {
         source.front()
     } else {
@@ -140,14 +154,14 @@ fn transfer(snapshot: &mut Snapshot, from: (&Bytes, bool), to: (&Bytes, bool)) -
     };
     // In this order, a list that is its own target never becomes empty and keeps its TTL.
     snapshot.edit(to.0, |list| {
-        push(list, to.1, &element);
+        push(list, to.1, std::slice::from_ref(&element));
         Ok(())
     })?;
     snapshot.edit(from.0, |list| Ok(pop(list, from.1, 1)))?;
     Ok(Reply::Bulk(element))
 }
 
-fn find(list: &List, element: &Bytes, options: &[Bytes]) -> Outcome {
+fn find(list: &Elements, element: &Bytes, options: &[Bytes]) -> Outcome {
     let (mut rank, mut count, mut compared) = (1, None, 0);
     for option in options.chunks(2) {
         let [arg, value] = option else {

@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::resp::collection::Ranked;
 use crate::resp::error::syntax;
 use crate::resp::number::{number, parse_float, range};
 use crate::resp::options::keyword;
-use crate::resp::value::SortedSet;
 use crate::resp::{Outcome, Reply};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Parses a range over a sorted set from `arguments`: two bounds and the options. The command's name may imply options.
-    pub(super) fn parse(members: &SortedSet, name: &str, arguments: &[Bytes]) -> Outcome<Self> {
+    pub(super) fn parse(members: &Ranked, name: &str, arguments: &[Bytes]) -> Outcome<Self> {
         let ([from, to], options) = arguments.split_first_chunk().ok_or_else(syntax)?;
         let mut by = match name {
             _ if name.ends_with("score") || name == "zcount" => By::Score,
@@ -70,8 +70,8 @@ impl Selection {
     }
 
     /// Returns the selected members and their scores, in the requested order.
-    pub(super) fn of<'a>(&self, members: &'a SortedSet) -> Vec<(&'a Bytes, &'a f64)> {
-        let mut found = Vec::from_iter(members.get_range(self.ranks.clone()).into_iter().flatten());
+    pub(super) fn of<'a>(&self, members: &'a Ranked) -> Vec<&'a (Bytes, f64)> {
+        let mut found = Vec::from_iter(members.range(self.ranks.clone()));
         if self.is_reversed {
             found.reverse();
         }
@@ -80,7 +80,7 @@ impl Selection {
 }
 
 fn select(
-    members: &SortedSet,
+    members: &Ranked,
     by: By,
     (from, to): (&Bytes, &Bytes),
     is_reversed: bool,
@@ -127,21 +127,21 @@ fn limited(ranks: Range<usize>, (offset, count): (i64, i64), is_reversed: bool) 
 }
 
 /// Converts a score bound, such as `5` or `(5`, to the rank at which the range starts, or ends if `is_max`.
-fn score_rank(members: &SortedSet, bound: &[u8], is_max: bool) -> Outcome<usize> {
+fn score_rank(members: &Ranked, bound: &[u8], is_max: bool) -> Outcome<usize> {
     let excluded = bound.strip_prefix(b"(");
     let bound = parse_float(excluded.unwrap_or(bound));
     let bound = bound.ok_or_else(|| Reply::error("min or max is not a float"))?;
     let cuts_after = is_max != excluded.is_some();
     Ok(members.partition_point(|_, score| {
         if cuts_after {
-            *score <= bound
+            score <= bound
         } else {
-            *score < bound
+            score < bound
         }
     }))
 }
 
-fn member_rank(members: &SortedSet, bound: &[u8], is_max: bool) -> Outcome<usize> {
+fn member_rank(members: &Ranked, bound: &[u8], is_max: bool) -> Outcome<usize> {
     let (bound, cuts_after) = match bound {
         b"-" => return Ok(0),
         b"+" => return Ok(members.len()),
@@ -149,11 +149,5 @@ fn member_rank(members: &SortedSet, bound: &[u8], is_max: bool) -> Outcome<usize
         [b'(', bound @ ..] => (bound, !is_max),
         _ => return Err(Reply::error("min or max not valid string range item")),
     };
-    Ok(members.partition_point(|it, _| {
-        if cuts_after {
-            **it <= *bound
-        } else {
-            **it < *bound
-        }
-    }))
+    Ok(members.partition_point(|it, _| if cuts_after { it <= bound } else { it < bound }))
 }

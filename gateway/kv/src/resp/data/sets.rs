@@ -1,16 +1,16 @@
 //! Sets.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::{counted, draw, limit, scan};
+use crate::resp::collection::{Collection, Edit, Editor, Members};
 use crate::resp::command::Command;
 use crate::resp::error::syntax;
 use crate::resp::number::{at_least, number, pop_count, random_below};
 use crate::resp::snapshot::Snapshot;
-use crate::resp::value::{Data, Set};
+use crate::resp::value::Data;
 use crate::resp::{Outcome, Reply};
 
 pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outcome {
@@ -34,7 +34,7 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
         }
         _ => {}
     }
-    let set = snapshot.get::<Set>(key)?;
+    let set = snapshot.get::<Members>(key)?;
     let is_member = |member: &Bytes| Reply::flag(set.contains(member));
     match (command.name, arguments) {
         ("scard", []) => Ok(Reply::count(set.len())),
@@ -57,62 +57,81 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
 
 pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let (key, arguments) = command.arguments().split_first().ok_or_else(syntax)?;
-    let pop = |set: &mut Set| set.swap_remove_index(random_below(set.len()));
     match (command.name, arguments) {
-        ("sadd", members) => snapshot.edit(key, |set: &mut Set| {
-            Ok(Reply::count(
-                members
-                    .iter()
-                    .filter(|it| set.insert((*it).clone()))
-                    .count(),
-            ))
-        }),
-        ("srem", members) => snapshot.edit(key, |set: &mut Set| {
-            Ok(Reply::count(
-                members.iter().filter(|it| set.swap_remove(*it)).count(),
-            ))
-        }),
-        ("spop", []) => snapshot.edit(key, |set| Ok(Reply::optional(pop(set)))),
-        ("spop", [count]) => {
-            let count = pop_count(count)?;
-            snapshot.edit(key, |set| {
-                let popped = std::iter::from_fn(|| pop(set)).take(count);
-                Ok(Reply::Set(popped.map(Reply::Bulk).collect()))
-            })
-        }
+        ("sadd", members) => change(snapshot, key, Edit::Add, members),
+        ("srem", members) => change(snapshot, key, Edit::Remove, members),
+        ("spop", []) => Ok(Reply::optional(pop(snapshot, key, 1)?.pop())),
+        ("spop", [count]) => Ok(Reply::Set(Reply::strings(&pop(
+            snapshot,
+            key,
+            pop_count(count)?,
+        )?))),
         ("smove", [target, member]) => {
-            let source = snapshot.get::<Set>(key)?;
+            let source = snapshot.get::<Members>(key)?;
             if !source.is_empty() {
-                snapshot.get::<Set>(target)?;
+                snapshot.get::<Members>(target)?;
             }
             let is_member = source.contains(member);
             if is_member && key != target {
-                snapshot.edit(target, |set: &mut Set| Ok(set.insert(member.clone())))?;
-                snapshot.edit(key, |set: &mut Set| Ok(set.swap_remove(member)))?;
+                change(snapshot, target, Edit::Add, std::slice::from_ref(member))?;
+                change(snapshot, key, Edit::Remove, std::slice::from_ref(member))?;
             }
             Ok(Reply::flag(is_member))
         }
         (name @ ("sinterstore" | "sunionstore" | "sdiffstore"), keys) => {
             let result = combine(snapshot, name.trim_end_matches("store"), keys)?;
             let count = Reply::count(result.len());
-            snapshot.put(key, Data::Set(result), None).map(|()| count)
+            snapshot
+                .put(key, Data::Set(Collection::of(&result)), None)
+                .map(|()| count)
         }
         _ => Err(syntax()),
     }
 }
 
-fn combine(snapshot: &Snapshot, operation: &str, keys: &[Bytes]) -> Outcome<Set> {
+/// Adds or removes members, and returns how many.
+fn change(snapshot: &mut Snapshot, key: &Bytes, edit: Edit, members: &[Bytes]) -> Outcome {
+    snapshot.edit(key, |set: &mut Editor<'_, Members>| {
+        let before = set.len();
+        set.apply(edit, members);
+        Ok(Reply::count(set.len().abs_diff(before)))
+    })
+}
+
+fn pop(snapshot: &mut Snapshot, key: &Bytes, count: usize) -> Outcome<Vec<Bytes>> {
+    snapshot.edit(key, |set: &mut Editor<'_, Members>| {
+        let drawn = draw(i64::try_from(count).unwrap_or(i64::MAX), set.len())?;
+        let popped = Vec::from_iter(
+            drawn
+                .into_iter()
+                .filter_map(|at| set.get_index(at))
+                .cloned(),
+        );
+        set.apply(Edit::Remove, &popped);
+        Ok(popped)
+    })
+}
+
+fn combine(snapshot: &Snapshot, operation: &str, keys: &[Bytes]) -> Outcome<Vec<Bytes>> {
     let (first, others) = keys.split_first().ok_or_else(syntax)?;
-    let mut result = Cow::into_owned(snapshot.get::<Set>(first)?);
-    for key in BTreeSet::from_iter(others) {
-        let other = snapshot.get::<Set>(key)?;
+    let mut first = snapshot.get::<Members>(first)?;
+    let others = BTreeSet::from_iter(others)
+        .into_iter()
+        .map(|key| snapshot.get::<Members>(key));
+    let mut others = others.collect::<Outcome<Vec<_>>>()?;
+    let smallest = others.iter_mut().min_by_key(|it| it.len());
+    if let Some(smallest) = smallest.filter(|it| operation == "sinter" && it.len() < first.len()) {
+        std::mem::swap(&mut first, smallest);
+    }
+    let mut result = Members::clone(&first);
+    for other in &others {
         match operation {
             "sunion" => result.extend(other.iter().cloned()),
-            "sinter" => result.retain(|member| other.contains(member)),
-            _ => other
-                .iter()
-                .for_each(|member| _ = result.swap_remove(member)),
+            "sdiff" if other.len() < result.len() => {
+                other.iter().for_each(|it| _ = result.swap_remove(it))
+            }
+            _ => result.retain(|member| other.contains(member) == (operation == "sinter")),
         }
     }
-    Ok(result)
+    Ok(result.into_iter().collect())
 }

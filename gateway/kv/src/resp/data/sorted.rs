@@ -1,19 +1,24 @@
 //! Sorted sets.
 
 use bytes::Bytes;
+use indexmap::IndexMap;
 
 use super::ranges::Selection;
 use super::{counted, limit, multi_pop, random_pairs, scan};
+use crate::resp::collection::{self, Collection, Edit, Editor, Ranked};
 use crate::resp::command::Command;
 use crate::resp::error::{arity, syntax};
 use crate::resp::number::{float, format_float, number, parse_float, pop_count};
 use crate::resp::options::keyword;
 use crate::resp::snapshot::{Snapshot, wrong_type};
-use crate::resp::value::{Data, SortedSet, sort};
+use crate::resp::value::Data;
 use crate::resp::{Outcome, Reply};
 
 /// The maximum number of input members for one union, intersection or difference.
 const COMBINED_MAX: usize = 4 << 20;
+
+type SortedSet<'a> = Editor<'a, Ranked>;
+type Scores = IndexMap<Bytes, f64>;
 
 pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let (name, (key, arguments)) = (
@@ -24,12 +29,13 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
         let (members, options) = combine(snapshot, name, command.arguments())?;
         return match name {
             "zintercard" => Ok(Reply::count(members.len().min(options.limit))),
-            _ => Ok(listed(&members, options.has_scores)),
+            _ => Ok(listed(members.range(0..members.len()), options.has_scores)),
         };
     }
-    let members = snapshot.get::<SortedSet>(key)?;
+    let members = snapshot.get::<Ranked>(key)?;
     let score = |member: &Bytes| {
         members
+            .scores()
             .get(member)
             .copied()
             .map_or(Reply::Null, Reply::Double)
@@ -39,7 +45,7 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
         ("zscore", [member]) => Ok(score(member)),
         ("zmscore", names) => Ok(Reply::Array(names.iter().map(score).collect())),
         ("zrank" | "zrevrank", [member, options @ ..]) => {
-            let rank = members.get_index_of(member);
+            let rank = members.rank(member);
             let rank = rank.map(|at| {
                 Reply::count(if name == "zrank" {
                     at
@@ -57,11 +63,14 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
             }
         }
         ("zrandmember", options) => random_pairs(options, "withscores", members.len(), |index| {
-            members.get_index(index).map(pair)
+            members
+                .scores()
+                .get_index(index)
+                .map(|it| pair(it.0, *it.1))
         }),
         ("zscan", options) => {
             let scored = members
-                .iter()
+                .range(0..members.len())
                 .map(|(it, score)| (it, Some(format_float(*score).into())));
             scan(options, "noscores", scored)
         }
@@ -83,12 +92,9 @@ pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outc
     let stored = match (name, arguments) {
         ("zunionstore" | "zinterstore" | "zdiffstore", _) => combine(snapshot, name, arguments)?.0,
         ("zrangestore", [source, arguments @ ..]) => {
-            let members = snapshot.get::<SortedSet>(source)?;
+            let members = snapshot.get::<Ranked>(source)?;
             let ranks = Selection::parse(&members, name, arguments)?.ranks;
-            let selected = members.get_range(ranks).into_iter().flatten();
-            selected
-                .map(|(member, score)| (member.clone(), *score))
-                .collect()
+            collect(members.range(ranks).cloned())
         }
         ("zmpop", _) => return pop_first(snapshot, command.arguments()),
         ("zpopmin" | "zpopmax", [count]) => {
@@ -107,17 +113,14 @@ pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outc
         .map(|()| count)
 }
 
-fn edit(members: &mut SortedSet, name: &str, arguments: &[Bytes]) -> Outcome {
+fn edit(members: &mut SortedSet<'_>, name: &str, arguments: &[Bytes]) -> Outcome {
     match (name, arguments) {
         ("zadd", _) => add(members, arguments),
         ("zincrby", [by, member]) => add(members, &["incr".into(), by.clone(), member.clone()]),
         ("zrem", names) => {
-            let removed = names
-                .iter()
-                .filter_map(|it| members.swap_remove(it))
-                .count();
-            sort(members);
-            Ok(Reply::count(removed))
+            let before = members.len();
+            members.apply(Edit::Remove, names);
+            Ok(Reply::count(before - members.len()))
         }
         ("zpopmin" | "zpopmax", []) => {
             Ok(Reply::Array(pop(members, name == "zpopmin", 1).concat()))
@@ -125,29 +128,48 @@ fn edit(members: &mut SortedSet, name: &str, arguments: &[Bytes]) -> Outcome {
         ("zpopmin" | "zpopmax", _) => Err(syntax()),
         _ => {
             let ranks = Selection::parse(members, name, arguments)?.ranks;
-            Ok(Reply::count(members.drain(ranks).count()))
+            members.remove_range(ranks.clone());
+            Ok(Reply::count(ranks.len()))
         }
     }
 }
 
-fn pair((member, score): (&Bytes, &f64)) -> [Reply; 2] {
-    [Reply::Bulk(member.clone()), Reply::Double(*score)]
+fn collect(members: impl IntoIterator<Item = (Bytes, f64)>) -> Collection<Ranked> {
+    let elements = members
+        .into_iter()
+        .flat_map(|it| [it.0, collection::score(it.1)]);
+    Collection::of(&Vec::from_iter(elements))
 }
 
-fn listed<'a>(members: impl IntoIterator<Item = (&'a Bytes, &'a f64)>, has_scores: bool) -> Reply {
+fn pair(member: &Bytes, score: f64) -> [Reply; 2] {
+    [Reply::Bulk(member.clone()), Reply::Double(score)]
+}
+
+fn listed<'a>(members: impl IntoIterator<Item = &'a (Bytes, f64)>, has_scores: bool) -> Reply {
     if has_scores {
-        return Reply::Pairs(members.into_iter().flat_map(pair).collect());
+        return Reply::Pairs(
+            members
+                .into_iter()
+                .flat_map(|it| pair(&it.0, it.1))
+                .collect(),
+        );
     }
-    Reply::Array(Reply::strings(members.into_iter().map(|it| it.0)))
+    Reply::Array(Reply::strings(members.into_iter().map(|it| &it.0)))
 }
 
-fn pop(members: &mut SortedSet, is_min: bool, count: usize) -> Vec<[Reply; 2]> {
+fn pop(members: &mut SortedSet<'_>, is_min: bool, count: usize) -> Vec<[Reply; 2]> {
     let (count, length) = (count.min(members.len()), members.len());
-    let pair = |(member, score)| pair((&member, &score));
-    if is_min {
-        return members.drain(..count).map(pair).collect();
+    let ranks = if is_min {
+        0..count
+    } else {
+        length - count..length
+    };
+    let mut popped = Vec::from_iter(members.range(ranks.clone()).map(|it| pair(&it.0, it.1)));
+    members.remove_range(ranks);
+    if !is_min {
+        popped.reverse();
     }
-    members.drain(length - count..).rev().map(pair).collect()
+    popped
 }
 
 /// Runs `ZMPOP`.
@@ -172,7 +194,7 @@ fn pop_first(snapshot: &mut Snapshot, arguments: &[Bytes]) -> Outcome {
     Ok(Reply::NullArray)
 }
 
-fn add(members: &mut SortedSet, mut arguments: &[Bytes]) -> Outcome {
+fn add(members: &mut SortedSet<'_>, mut arguments: &[Bytes]) -> Outcome {
     const FLAGS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
     let mut given = Vec::new();
     while let Some((arg, rest)) = arguments.split_first()
@@ -203,7 +225,7 @@ fn add(members: &mut SortedSet, mut arguments: &[Bytes]) -> Outcome {
     let scores: Outcome<Vec<f64>> = pairs.iter().map(|[score, _]| float(score)).collect();
     let (mut count, mut last) = (0, Reply::Null);
     for (score, [_, member]) in scores?.into_iter().zip(pairs) {
-        let old = members.get(member).copied();
+        let old = members.scores().get(member).copied();
         let new = score + old.filter(|_| incr).unwrap_or(0.0);
         if old.map_or(xx, |old| nx || (gt && new <= old) || (lt && new >= old)) {
             continue;
@@ -212,10 +234,9 @@ fn add(members: &mut SortedSet, mut arguments: &[Bytes]) -> Outcome {
             return Err(Reply::error("resulting score is not a number (NaN)"));
         }
         count += usize::from(old.is_none() || (ch && old != Some(new)));
-        members.insert(member.clone(), new);
+        members.apply(Edit::Add, &[member.clone(), collection::score(new)]);
         last = Reply::Double(new);
     }
-    sort(members);
     Ok(if incr { last } else { Reply::count(count) })
 }
 
@@ -268,7 +289,7 @@ fn combine(
     snapshot: &Snapshot,
     name: &str,
     arguments: &[Bytes],
-) -> Outcome<(SortedSet, Combination)> {
+) -> Outcome<(Collection<Ranked>, Combination)> {
     if number(arguments.first().ok_or_else(syntax)?)? < 1 {
         return Err(Reply::error(format!(
             "at least 1 input key is needed for '{name}' command"
@@ -277,11 +298,11 @@ fn combine(
     let (keys, options) = counted(arguments)?;
     let options = Combination::parse(name, keys.len(), options)?;
     let or_zero = |score: f64| if score.is_nan() { 0.0 } else { score };
-    let (mut result, mut seen) = (SortedSet::new(), 0);
+    let (mut result, mut seen) = (Scores::new(), 0);
     for (index, (key, weight)) in keys.iter().zip(&options.weights).enumerate() {
-        let input: SortedSet = match snapshot.value(key).map(|value| &value.data) {
-            None => SortedSet::new(),
-            Some(Data::SortedSet(it)) => it.clone(),
+        let input: Scores = match snapshot.value(key).map(|value| &value.data) {
+            None => Scores::new(),
+            Some(Data::SortedSet(it)) => it.scores().clone(),
             Some(Data::Set(it)) => it.iter().map(|member| (member.clone(), 1.0)).collect(),
             Some(_) => return Err(wrong_type()),
         };
@@ -307,6 +328,5 @@ fn combine(
             }
         }
     }
-    sort(&mut result);
-    Ok((result, options))
+    Ok((collect(result), options))
 }

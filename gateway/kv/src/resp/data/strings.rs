@@ -22,9 +22,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
         let is_written = snapshot.set(key, value, options)?;
         return Ok(match old {
             Some(old) => Reply::optional(old),
-            None if name == "setnx" => Reply::flag(is_written),
-            None if is_written => Reply::OK,
-            None => Reply::Null,
+            None => set_reply(name, is_written),
         });
     }
     match (name, arguments) {
@@ -45,7 +43,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
                 snapshot.string(key)?,
             );
             if !options.keeps_ttl {
-                snapshot.set_expiry(key, options.expires)?;
+                snapshot.set_expiry(key, options.expires);
             }
             Ok(Reply::optional(old))
         }
@@ -78,6 +76,15 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
             Ok(Reply::Bulk(sum))
         }
         _ => Err(arity(name)),
+    }
+}
+
+/// The reply of `SET` or one of its older forms, unless it returns the old value.
+pub(in crate::resp) fn set_reply(name: &str, is_written: bool) -> Reply {
+    match name {
+        "setnx" => Reply::flag(is_written),
+        _ if is_written => Reply::OK,
+        _ => Reply::Null,
     }
 }
 

@@ -1,6 +1,6 @@
 -- The `cjson` library. Its options last for one script.
 
-local native = ...
+local native, on_change = ...
 local gsub, concat = string.gsub, table.concat
 
 local options = {
@@ -58,6 +58,7 @@ end
 
 for name, values in pairs(options) do
   cjson[name] = function(...)
+    on_change()
     for index = 1, #values do
       local value = select(index, ...)
       if value == "on" or value == "off" then value = value == "on" end

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
 
-use super::MEMORY_BYTES_MAX;
 use crate::resp::number::format_float;
+use crate::resp::reply::unpacked;
 use crate::resp::{Outcome, Reply};
 
 const DEPTH_MAX: usize = 64;
@@ -12,13 +12,12 @@ const DEPTH_MAX: usize = 64;
 const LINE_BYTES_MAX: usize = 4 << 10;
 
 /// Converts the Lua arguments of `redis.call` to bytes, one at a time: Rust can refer to fewer Lua values than a call can have.
-pub(super) fn to_args(values: &Table, count: usize) -> Outcome<Vec<Bytes>> {
+pub(super) fn to_args(values: &Table, count: usize, mut left: usize) -> Outcome<Vec<Bytes>> {
     if count == 0 {
         return Err(Reply::error(
             "Please specify at least one argument for this call",
         ));
     }
-    let mut left = MEMORY_BYTES_MAX;
     let to_arg = |index: usize| match values.raw_get(index).unwrap_or_default() {
         Value::String(text) => {
             // One string can be passed many times, so the total is limited.
@@ -59,6 +58,9 @@ pub(super) fn to_lua(
         Reply::Double(number) => string(format_float(number).as_bytes()),
         Reply::Bulk(bytes) => string(&bytes),
         Reply::Pieces(pieces) => string(&pieces.concat()),
+        Reply::Packed(packed) => {
+            convert(Reply::Array(unpacked(&packed).map(Reply::Bulk).collect()))
+        }
         Reply::Verbatim(text) | Reply::BigNumber(text) => string(text.as_bytes()),
         Reply::Null | Reply::NullArray if is_resp3 => Ok(Value::Nil),
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
@@ -93,9 +95,9 @@ pub(super) fn to_lua(
 }
 
 /// Converts a Lua value to a reply. Returns `None` if it would exceed the memory limit, which can happen when tables share elements.
-pub(super) fn to_reply(value: &Value, is_resp3: bool) -> Option<Reply> {
+pub(super) fn to_reply(value: &Value, is_resp3: bool, bytes_max: usize) -> Option<Reply> {
     Converter {
-        left: MEMORY_BYTES_MAX,
+        left: bytes_max,
         is_resp3,
     }
     .reply(value, 0)

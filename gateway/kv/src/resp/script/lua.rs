@@ -1,19 +1,20 @@
-//! Runs one script in a new Lua 5.1 interpreter, so that nothing passes from one script to the next.
+//! Runs scripts in Lua 5.1. Each thread keeps an interpreter for each of a few services, with their scripts compiled. The sandbox lets
+//! nothing pass from one call to the next.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::mpsc::Receiver;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{
     Error, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState,
 };
-use tokio::sync::mpsc::Sender;
-use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_actors::clock::{Clock, Stopwatch};
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 
-use super::{MEMORY_BYTES_MAX, convert, decode, pack, pattern, sha1};
+use super::{Job, MEMORY_BYTES_MAX, Script, convert, decode, pack, pattern, sha1, stopped};
 use crate::resp::error::shown;
 use crate::resp::{Outcome, Reply};
 
@@ -41,16 +42,48 @@ const INSTRUCTIONS_PER_CHECK: u32 = 100;
 /// square of the jumps in one expression or statement.
 const JUMPS_MAX: usize = 20_000;
 
-pub(super) struct Job {
-    pub(super) source: Bytes,
-    /// The script's arguments: its `KEYS`, followed by its `ARGV`.
-    pub(super) args: Vec<Bytes>,
-    pub(super) key_count: usize,
-    pub(super) clock: Clock,
-    pub(super) deadline: Deadline,
-    /// Sends the script's commands. Each gets one reply, unless the transaction has ended.
-    pub(super) calls: Sender<Vec<Bytes>>,
-    pub(super) replies: Receiver<Reply>,
+/// The limits on the interpreters that a thread keeps, and on the scripts and the memory of each.
+const INTERPRETERS_MAX: usize = 8;
+const COMPILED_MAX: usize = 256;
+const KEPT_BYTES_MAX: usize = 2 << 20;
+
+thread_local! {
+    /// By the service's number, the most recently used last.
+    static INTERPRETERS: RefCell<Vec<(usize, Interpreter)>> = const { RefCell::new(Vec::new()) };
+}
+
+/// What one run may take.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Limits {
+    pub(super) time: Duration,
+    pub(super) memory_bytes: usize,
+    /// The longest source that it may compile.
+    pub(super) source_bytes: usize,
+}
+
+pub(super) struct Ran {
+    /// `None` if the script reached a limit, or a command stopped it.
+    pub(super) reply: Option<Reply>,
+    pub(super) job: Job,
+    pub(super) time: Duration,
+}
+
+/// The run in progress, as the native functions see it.
+#[derive(Default)]
+struct Context {
+    job: RefCell<Option<Job>>,
+    watch: Cell<Option<Stopwatch>>,
+    limits: Cell<Limits>,
+    waited: Cell<Duration>,
+    is_abandoned: Cell<bool>,
+}
+
+struct Interpreter {
+    /// The sandbox's function that runs a script.
+    run: Function,
+    compiled: BTreeMap<Bytes, Function>,
+    context: Rc<Context>,
+    lua: Lua,
 }
 
 /// Parses a first line such as `#!lua flags=no-writes`. Returns whether it has that flag, and the rest of the script.
@@ -116,53 +149,104 @@ pub(super) fn check(source: &[u8]) -> Outcome<()> {
     compile(&interpreter().map_err(Reply::error)?, source).map(drop)
 }
 
-impl Job {
-    /// Compiles and runs the script. Returns its reply and whether it compiled, or `None` if it reached a time or memory limit.
-    pub(super) fn run(self) -> Option<(Reply, bool)> {
-        let lua = interpreter().ok()?;
-        let script = match compile(&lua, &self.source) {
-            Ok(script) => script,
-            Err(error) => return Some((error, false)),
-        };
-        let sha = sha1(&self.source);
-        let (status, value, is_resp3) = self.call(&lua, script).ok()?;
-        let reply = match (&*status, convert::to_reply(&value, is_resp3)?) {
-            ("returned", reply) => reply,
-            ("failed", Reply::Error(text)) => Reply::Error(format!("{text} script: {sha}")),
-            _ => return None,
-        };
-        Some((reply, true))
+/// Runs a script with its `KEYS` and `ARGV`. Returns `None` if no interpreter could be created.
+pub(super) fn run(
+    service: usize,
+    clock: &Clock,
+    limits: Limits,
+    script: &Script,
+    args: [&[Bytes]; 2],
+    job: Job,
+) -> Option<Ran> {
+    let kept = INTERPRETERS.with_borrow_mut(|all| {
+        all.iter()
+            .position(|it| it.0 == service)
+            .map(|at| all.remove(at).1)
+    });
+    let mut interpreter = kept.or_else(|| Interpreter::new().ok())?;
+    let context = Rc::clone(&interpreter.context);
+    context.job.replace(Some(job));
+    context.limits.set(limits);
+    context.waited.take();
+    context.is_abandoned.take();
+    context.watch.set(Some(clock.stopwatch()));
+    let reply = interpreter
+        .run(script, args)
+        .filter(|_| !context.is_abandoned.get());
+    let time = context.watch.take()?.elapsed();
+    if interpreter.lua.used_memory() <= KEPT_BYTES_MAX {
+        INTERPRETERS.with_borrow_mut(|all| {
+            all.drain(..all.len().saturating_sub(INTERPRETERS_MAX - 1));
+            all.push((service, interpreter));
+        });
+    }
+    context.job.take().map(|job| Ran { reply, job, time })
+}
+
+impl Context {
+    fn elapsed(&self) -> Duration {
+        self.watch.get().map(|it| it.elapsed()).unwrap_or_default()
     }
 
-    fn call(self, lua: &Lua, script: Function) -> mlua::Result<(String, Value, bool)> {
-        let (clock, deadline, calls, replies) =
-            (self.clock, self.deadline, self.calls, self.replies);
-        let watch = clock.stopwatch();
-        let is_abandoned = Rc::new(Cell::new(false));
-        let abandoned = Rc::clone(&is_abandoned);
-        let is_stopped = move || is_abandoned.get() || deadline.passed(clock.now());
-        let native = lua.create_table()?;
-        let check = is_stopped.clone();
-        let call = move |lua: &Lua, (args, count, is_resp3): (Table, usize, bool)| {
-            let reply = match convert::to_args(&args, count) {
-                Ok(args) => calls
-                    .blocking_send(args)
-                    .ok()
-                    .and_then(|()| replies.recv().ok()),
-                Err(error) => Some(error),
-            };
-            abandoned.set(reply.is_none());
-            convert::to_lua(lua, reply.ok_or_else(stop)?, is_resp3, &check)
+    fn is_stopped(&self) -> bool {
+        self.is_abandoned.get() || self.elapsed() > self.limits.get().time + self.waited.get()
+    }
+
+    fn abandon(&self) -> Error {
+        self.is_abandoned.set(true);
+        stop()
+    }
+
+    fn call(
+        &self,
+        lua: &Lua,
+        (args, count, is_resp3): (Table, usize, bool),
+    ) -> mlua::Result<Value> {
+        let reply = match convert::to_args(&args, count, self.limits.get().memory_bytes) {
+            Ok(args) => self.job.borrow_mut().as_mut().and_then(|job| {
+                let reply = job.call(args);
+                self.waited.set(job.waited);
+                reply
+            }),
+            Err(error) => Some(error).filter(|it| *it != stopped()),
         };
-        native.set("call", lua.create_function(call)?)?;
-        let seconds = move |_: &Lua, ()| Ok(watch.elapsed().as_secs_f64());
-        native.set("clock", lua.create_function(seconds)?)?;
-        add_slow_functions(lua, &native, is_stopped.clone())?;
-        add_pure_functions(lua, &native)?;
-        let strings =
-            |args| convert::to_lua(lua, Reply::Array(Reply::strings(args)), false, &is_stopped);
-        let (keys, arguments) = self.args.split_at(self.key_count);
-        let (keys, arguments) = (strings(keys)?, strings(arguments)?);
+        convert::to_lua(lua, reply.ok_or_else(|| self.abandon())?, is_resp3, &|| {
+            self.is_stopped()
+        })
+    }
+}
+
+impl Interpreter {
+    fn new() -> mlua::Result<Self> {
+        let (lua, context) = (interpreter()?, Rc::new(Context::default()));
+        let (native, own) = (lua.create_table()?, Rc::clone(&context));
+        native.set(
+            "call",
+            lua.create_function(move |lua, args| own.call(lua, args))?,
+        )?;
+        let own = Rc::clone(&context);
+        native.set(
+            "clock",
+            lua.create_function(move |_, ()| Ok(own.elapsed().as_secs_f64()))?,
+        )?;
+        let own = Rc::clone(&context);
+        let load_string = move |lua: &Lua, (source, name): (LuaString, Option<String>)| {
+            if source.as_bytes().len() > own.limits.get().source_bytes {
+                return Err(own.abandon());
+            }
+            let loaded = load(
+                lua,
+                &source.as_bytes(),
+                name.as_deref().unwrap_or("=loadstring"),
+            );
+            Ok((loaded.clone().ok(), loaded.err()))
+        };
+        native.set("load", lua.create_function(load_string)?)?;
+        let own = Rc::clone(&context);
+        let is_stopped = move || own.is_stopped();
+        add_slow_functions(&lua, &native, is_stopped.clone())?;
+        add_pure_functions(&lua, &native)?;
+        let run = lua.load(SANDBOX).set_name("=sandbox").call(native)?;
         let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK);
         lua.set_hook(triggers, move |_, _| {
             if is_stopped() {
@@ -171,8 +255,53 @@ impl Job {
                 Ok(VmState::Continue)
             }
         })?;
-        let sandbox = lua.load(SANDBOX).set_name("=sandbox");
-        sandbox.call((native, script, keys, arguments))
+        Ok(Self {
+            run,
+            compiled: BTreeMap::new(),
+            context,
+            lua,
+        })
+    }
+
+    fn run(&mut self, script: &Script, args: [&[Bytes]; 2]) -> Option<Reply> {
+        let (lua, limits) = (&self.lua, self.context.limits.get());
+        lua.set_memory_limit(lua.used_memory() + limits.memory_bytes)
+            .ok()?;
+        if !self.compiled.contains_key(&script.sha) {
+            if script.source.len() > limits.source_bytes {
+                return None;
+            }
+            if self.compiled.len() >= COMPILED_MAX {
+                self.compiled.clear();
+            }
+            // It has compiled before, so only a limit can be in the way.
+            let function = compile(lua, &script.source).ok()?;
+            self.compiled
+                .insert(Bytes::copy_from_slice(&script.sha), function);
+        }
+        let is_stopped = || self.context.is_stopped();
+        let [keys, arguments] = args.map(|it| {
+            convert::to_lua(lua, Reply::Array(Reply::strings(it)), false, &is_stopped).ok()
+        });
+        let given = (
+            self.compiled.get(&script.sha)?,
+            keys?,
+            arguments?,
+            fastrand::u32(..),
+        );
+        let (has_returned, value, is_resp3): (Option<bool>, Value, bool) =
+            self.run.call(given).ok()?;
+        match (
+            has_returned?,
+            convert::to_reply(&value, is_resp3, limits.memory_bytes)?,
+        ) {
+            (true, reply) => Some(reply),
+            (false, Reply::Error(text)) => Some(Reply::Error(format!(
+                "{text} script: {}",
+                shown(&script.sha)
+            ))),
+            _ => None,
+        }
     }
 }
 
@@ -214,7 +343,6 @@ fn add_slow_functions(
 
 #[expect(clippy::as_conversions, reason = "the script chose single precision")]
 fn add_pure_functions(lua: &Lua, native: &Table) -> mlua::Result<()> {
-    native.set("seed", fastrand::u32(..))?;
     native.set("null", Value::NULL)?;
     native.set(
         "sha1",
@@ -239,15 +367,6 @@ fn add_pure_functions(lua: &Lua, native: &Table) -> mlua::Result<()> {
             .transpose()
     };
     native.set("library", lua.create_function(library)?)?;
-    let load_string = |lua: &Lua, (source, name): (LuaString, Option<String>)| {
-        let loaded = load(
-            lua,
-            &source.as_bytes(),
-            name.as_deref().unwrap_or("=loadstring"),
-        );
-        Ok((loaded.clone().ok(), loaded.err()))
-    };
-    native.set("load", lua.create_function(load_string)?)?;
     let pack_float = |lua: &Lua, (number, size): (f64, usize)| match size {
         4 => lua.create_string((number as f32).to_le_bytes()),
         _ => lua.create_string(number.to_le_bytes()),

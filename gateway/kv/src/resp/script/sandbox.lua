@@ -1,9 +1,8 @@
--- Builds a script's environment and runs it. Returns "returned", "failed" or "stopped", the result or the error, and
--- whether the script chose RESP 3.
+-- Builds the environment of scripts, and returns the function that runs one. Nothing that a script can change outlasts its call.
 --
 -- The time limit is checked only between Lua instructions, so each library function that could run for long is replaced or guarded.
 
-local native, script, keys, arguments = ...
+local native = ...
 local search, sub, concat, floor = native.search, string.sub, table.concat, math.floor
 local raw_pcall, raw_unpack, raw_rep, raw_sort = pcall, unpack, string.rep, table.sort
 
@@ -129,7 +128,6 @@ function math.random(low, high)
   assert(floor(low) <= floor(high), "interval is empty")
   return floor(low) + floor(fraction * (floor(high) - floor(low) + 1))
 end
-math.randomseed(native.seed)
 
 -- redis
 
@@ -161,13 +159,14 @@ function redis.replicate_commands() return true end
 
 -- Globals. They and the libraries are empty tables that forward reads and refuse writes.
 
-local contents = {}
+local contents = setmetatable({}, { __mode = "k" })
 
 local function refuse() error("Attempt to modify a readonly table", 2) end
 local sealed = setmetatable({}, { __newindex = refuse, __metatable = false })
+contents[sealed] = {}
 
-local function read_only(content, index)
-  local proxy = setmetatable({}, { __index = index or content, __newindex = refuse, __metatable = sealed })
+local function read_only(content)
+  local proxy = setmetatable({}, { __index = content, __newindex = refuse, __metatable = sealed })
   contents[proxy] = content
   return proxy
 end
@@ -178,6 +177,8 @@ local function writable(change)
     return change(target, ...)
   end
 end
+
+table.insert = writable(table.insert)
 
 local function readable(read) return function(source, ...) return read(contents[source] or source, ...) end end
 
@@ -191,7 +192,7 @@ end
 getmetatable("").__metatable = sealed
 
 local globals = {
-  KEYS = keys, ARGV = arguments, redis = read_only(redis), os = read_only({ clock = native.clock }),
+  redis = read_only(redis), os = read_only({ clock = native.clock }),
   math = read_only(math), string = read_only(string), table = read_only(table),
   pcall = protected, xpcall = function(f, handler) return handled(handler, protected(f)) end, unpack = safe_unpack,
   next = safe_next, pairs = safe_pairs, rawget = readable(rawget), rawset = writable(rawset), setmetatable = writable(setmetatable),
@@ -201,13 +202,18 @@ for _, name in ipairs({ "_VERSION", "assert", "error", "getmetatable", "ipairs",
 end
 globals.server = globals.redis
 
-globals._G = read_only(globals, function(_, name)
-  if globals[name] then return globals[name] end
+-- A library calls `on_change` when a script sets one of its options, and is then loaded again for the next script.
+local libraries, is_library_changed = {}, false
+local function on_change() is_library_changed = true end
+
+setmetatable(globals, { __index = function(_, name)
+  if libraries[name] then return libraries[name] end
   local library = native.library(name)
   if not library then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
-  globals[name] = read_only(library(native))
-  return globals[name]
-end)
+  libraries[name] = read_only(library(native, on_change))
+  return libraries[name]
+end })
+globals._G = read_only(globals)
 
 function globals.loadstring(source, name)
   assert(not native.is_stopped())
@@ -215,8 +221,15 @@ function globals.loadstring(source, name)
   return loaded and setfenv(loaded, globals._G), problem
 end
 
-local ok, result = raw_pcall(setfenv(script, globals._G))
-if ok then return "returned", result, is_resp3 end
-if is_limit(result) then return "stopped" end
-if type(result) ~= "table" then return "failed", { err = "ERR " .. tostring(plain(result)) } end
-return "failed", type(rawget(result, "err")) == "string" and result or { err = "ERR unknown error" }
+-- Returns whether the script returned or failed, or nil if it was stopped; then the result or the error, and whether it chose RESP 3.
+return function(script, keys, arguments, seed)
+  if is_library_changed then libraries, is_library_changed = {}, false end
+  globals.KEYS, globals.ARGV, is_resp3 = keys, arguments, false
+  math.randomseed(seed)
+  local ok, result = raw_pcall(setfenv(script, globals._G))
+  globals.KEYS, globals.ARGV = false, false
+  if ok then return true, result, is_resp3 end
+  if is_limit(result) then return nil end
+  if type(result) ~= "table" then return false, { err = "ERR " .. tostring(plain(result)) } end
+  return false, type(rawget(result, "err")) == "string" and result or { err = "ERR unknown error" }
+end

@@ -1,0 +1,189 @@
+//! What a node needs to run Redis commands. Every node has it, with or without a listener, because commands go to their keys' owners.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use ultrakv_actors::Domain;
+use ultrakv_actors::clock::Deadline;
+use ultrakv_cluster::EntryAck;
+use ultrakv_cluster::entry::EntrySlots;
+use ultrakv_cluster::metadata::SERVICES_MAX;
+use ultrakv_config::Settings;
+use ultrakv_gateway_core::problem::Problem;
+
+use super::decoded::DecodedCache;
+use super::error::failed;
+use super::memory::{Budget, TOTAL_BYTES_MAX};
+use super::policy::{self, Policy};
+use super::service::Service;
+use super::{Outcome, owner};
+use crate::store::{self, Id, Store};
+use crate::{KvParts, KvState};
+
+const SWEEP_EVERY: Duration = Duration::from_secs(30);
+
+pub(crate) struct Executor {
+    /// The state of each service, in a fixed-size table that fills from the front as services are first used.
+    services: Vec<OnceLock<Arc<Service>>>,
+    pub(super) buffer_bytes: Arc<Semaphore>,
+    pub(super) decoded: DecodedCache,
+    has_listener: AtomicBool,
+}
+
+/// The context of an admitted command.
+#[derive(Clone, Copy)]
+pub(super) struct Scope<'a> {
+    pub(super) state: &'a KvState,
+    pub(super) service: &'a Arc<Service>,
+    pub(super) policy: Policy,
+    pub(super) database: u8,
+    pub(super) domain: Domain,
+    pub(super) slots: EntrySlots,
+    pub(super) deadline: Deadline,
+    /// See [`Store::holder`].
+    pub(super) holder: Option<Id>,
+}
+
+/// A [`Scope`] that another task or thread can own.
+pub(super) struct OwnedScope {
+    pub(super) state: KvState,
+    pub(super) service: Arc<Service>,
+    pub(super) policy: Policy,
+    pub(super) database: u8,
+    pub(super) deadline: Deadline,
+    pub(super) holder: Option<Id>,
+}
+
+impl Executor {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            services: (0..SERVICES_MAX).map(|_| OnceLock::new()).collect(),
+            buffer_bytes: Arc::new(Semaphore::new(TOTAL_BYTES_MAX)),
+            decoded: DecodedCache::new(settings.cache.entry_bytes_max),
+            has_listener: AtomicBool::new(false),
+        }
+    }
+
+    /// Serves other nodes' commands and cleans up, for as long as `state` exists.
+    pub(crate) fn start(state: &KvState) {
+        let parts = Arc::downgrade(&state.0);
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(sweep(Weak::clone(&parts)));
+        }
+        let serve =
+            move |commands, deadline| owner::serve(KvState(parts.upgrade()?), commands, deadline);
+        state
+            .cluster
+            .entries(EntryAck::All)
+            .serve_forwarded(Box::new(serve));
+    }
+
+    pub(super) fn set_listening(&self) {
+        self.has_listener.store(true, Ordering::Relaxed);
+    }
+}
+
+async fn sweep(parts: Weak<KvParts>) {
+    loop {
+        tokio::time::sleep(SWEEP_EVERY).await;
+        let Some(state) = parts.upgrade().map(KvState) else {
+            return;
+        };
+        state.redis.decoded.drop_unused();
+        if state.redis.has_listener.load(Ordering::Relaxed) {
+            store::sweep(&state).await;
+            policy::resume(&state);
+        }
+    }
+}
+
+pub(super) fn service<'a>(state: &'a KvState, name: &str) -> Result<&'a Arc<Service>, Problem> {
+    let cells = state.redis.services.iter().enumerate();
+    let mut services =
+        cells.map(|(index, it)| it.get_or_init(|| Arc::new(Service::new(state, name, index))));
+    services
+        .find(|it| it.name == name)
+        .ok_or_else(|| Problem::busy("too many services use this listener"))
+}
+
+impl<'a> Scope<'a> {
+    pub(super) async fn new(
+        state: &'a KvState,
+        service: &'a Arc<Service>,
+        database: u8,
+        slots: EntrySlots,
+    ) -> Outcome<Self> {
+        let deadline = state.clock.deadline(state.settings.limits.request_timeout);
+        let store = service.store(state, deadline);
+        Ok(Self {
+            state,
+            service,
+            domain: store.domain(database).map_err(failed)?,
+            policy: policy::current(service, &store).await,
+            database,
+            slots,
+            deadline,
+            holder: None,
+        })
+    }
+
+    pub(super) fn store(&self) -> Store<'a> {
+        let mut store = self.service.store(self.state, self.deadline);
+        store.holder = self.holder;
+        store
+    }
+
+    pub(super) fn budget(&self) -> Budget {
+        Budget::new(&self.state.redis.buffer_bytes)
+    }
+
+    pub(super) fn domain_of(&self, database: u8) -> Outcome<Domain> {
+        match database == self.database {
+            true => Ok(self.domain),
+            false => self.store().domain(database).map_err(failed),
+        }
+    }
+
+    /// Returns the command's context for another database or key space.
+    pub(super) fn in_space(&self, database: u8) -> Outcome<Self> {
+        let domain = self.store().domain(database).map_err(failed)?;
+        Ok(Self {
+            database,
+            domain,
+            ..*self
+        })
+    }
+
+    pub(super) fn owned(&self) -> OwnedScope {
+        OwnedScope {
+            state: self.state.clone(),
+            service: Arc::clone(self.service),
+            policy: self.policy,
+            database: self.database,
+            deadline: self.deadline,
+            holder: self.holder,
+        }
+    }
+}
+
+impl OwnedScope {
+    pub(super) fn scope(&self) -> Outcome<Scope<'_>> {
+        let domain = self
+            .service
+            .store(&self.state, self.deadline)
+            .domain(self.database);
+        Ok(Scope {
+            state: &self.state,
+            service: &self.service,
+            policy: self.policy,
+            database: self.database,
+            domain: domain.map_err(failed)?,
+            slots: EntrySlots::All,
+            deadline: self.deadline,
+            holder: self.holder,
+        })
+    }
+}

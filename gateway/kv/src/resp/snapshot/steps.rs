@@ -1,0 +1,168 @@
+//! Turns a snapshot into the steps of a commit, and keeps its collections for the next transaction.
+
+use axum::http::StatusCode;
+use ultrakv_cluster::EntryError;
+use ultrakv_gateway_core::problem::Problem;
+
+use super::{Key, Snapshot, Value};
+use crate::resp::decoded::Decoded;
+use crate::resp::error::failed;
+use crate::resp::policy::Policy;
+use crate::resp::value::Data;
+use crate::resp::{Outcome, Scope, offload};
+use crate::store::{Change, Content, HEAD_BYTES_MAX, PARTS_GRACE_MS, Step, Written};
+
+/// The size limits of a collection. Decoded, it must leave half of a transaction's memory free.
+const ENCODED_BYTES_MAX: usize = 4 << 20;
+const HELD_BYTES_MAX: usize = 32 << 20;
+/// A smaller collection is decoded and written whole each time, which costs no more than the alternative.
+const LARGE_BYTES: usize = 512;
+/// A larger collection is written in parts, so that its entry has space for edits.
+const WHOLE_BYTES_MAX: usize = HEAD_BYTES_MAX * 2 / 3;
+/// The work of making one step, as a number of bytes.
+const STEP_BYTES: usize = 256;
+
+/// How a key is written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Write {
+    Nothing,
+    Edits,
+    Whole,
+}
+
+impl Key {
+    fn write(&self, policy: Policy, may_append: bool) -> Write {
+        let (value, old) = match (&self.value, &self.old) {
+            // A replica may still hold a key that the owner has evicted.
+            _ if self.is_written => return Write::Whole,
+            (None, None) => return Write::Nothing,
+            (Some(value), Some(old)) => (value, old),
+            _ => return Write::Whole,
+        };
+        if self.edits.is_empty() && value.expires == old.content.expires {
+            return Write::Nothing;
+        }
+        let (encoded_bytes, entry_bytes) =
+            (value.data.encoded_bytes(), old.length + self.edits.len());
+        let stored_bytes = entry_bytes + old.parts().map_or(0, |it| it.length);
+        let do_parts_last =
+            self.parts
+                .is_none_or(|parts| match (parts.expires, value.expires) {
+                    (Some(parts), Some(key)) => (PARTS_GRACE_MS / 10..=2 * PARTS_GRACE_MS)
+                        .contains(&parts.saturating_sub(key)),
+                    (parts, key) => parts == key,
+                });
+        // The value is written whole once a third of it is waste, which bounds the memory and the average cost.
+        let is_cheap = encoded_bytes >= LARGE_BYTES
+            && entry_bytes <= HEAD_BYTES_MAX
+            && stored_bytes <= encoded_bytes * 3 / 2;
+        match may_append
+            && is_cheap
+            && do_parts_last
+            && policy.class(value.class, value.expires.is_some()) == old.content.class
+        {
+            true => Write::Edits,
+            false => Write::Whole,
+        }
+    }
+
+    fn change(&self, scope: &Scope<'_>, may_append: bool) -> Outcome<Change> {
+        let (write, value) = match (self.write(scope.policy, may_append), &self.value) {
+            (Write::Nothing, _) => return Ok(Change::Keep),
+            (_, None) => return Ok(Change::Delete),
+            (write, Some(value)) => (write, value),
+        };
+        let is_collection = value.data.size().is_some();
+        if is_collection {
+            check_collection(scope, &value.data)?;
+        }
+        let (class, expires) = (
+            scope.policy.class(value.class, value.expires.is_some()),
+            value.expires,
+        );
+        let content = |bytes| Content {
+            bytes,
+            class,
+            expires,
+        };
+        Ok(match write {
+            Write::Edits => Change::Append(content(self.edits.clone().into())),
+            _ if may_append && is_collection && value.data.encoded_bytes() > WHOLE_BYTES_MAX => {
+                Change::PutInParts(content(value.data.encode()))
+            }
+            _ => Change::Put(content(value.data.encode())),
+        })
+    }
+}
+
+impl Snapshot {
+    /// Returns the versions to check and the changes to write. Collections are written whole unless `may_append`.
+    pub(in crate::resp) async fn steps(
+        &self,
+        scope: &Scope<'_>,
+        may_append: bool,
+    ) -> Outcome<Vec<Step>> {
+        let encoded = self
+            .keys
+            .values()
+            .filter(|it| it.write(scope.policy, may_append) == Write::Whole);
+        let encoded = encoded.filter_map(|it| it.value.as_ref()?.data.size());
+        let bytes = encoded.map(|it| it.held_bytes()).sum::<usize>() + self.keys.len() * STEP_BYTES;
+        let step = |(name, key): (&_, &Key)| {
+            Ok(Step::new(
+                Clone::clone(name),
+                key.old.clone(),
+                key.change(scope, may_append)?,
+            ))
+        };
+        offload::run(bytes, || self.keys.iter().map(step).collect()).await
+    }
+
+    /// Keeps the collections that equal what is stored: the unchanged ones, and those whose edits were `written`.
+    pub(in crate::resp) fn finish(self, scope: &Scope<'_>, may_append: bool, written: &Written) {
+        for (name, key) in self.keys {
+            let write = key.write(scope.policy, may_append);
+            let (Some(mut old), Some(Value { data, expires, .. })) = (key.old, key.value) else {
+                continue;
+            };
+            match (write, written.get(&name)) {
+                _ if data.size().is_none() || data.encoded_bytes() < LARGE_BYTES => continue,
+                (Write::Nothing, _) => {}
+                (Write::Edits, Some(version)) => {
+                    (old.version, old.content.expires) = (*version, expires);
+                    old.length += key.edits.len();
+                }
+                _ => continue,
+            }
+            let decoded = Decoded {
+                old,
+                parts: key.parts,
+                data,
+            };
+            scope
+                .state
+                .redis
+                .decoded
+                .put(scope.service.index, &name, decoded);
+        }
+    }
+}
+
+fn check_collection(scope: &Scope<'_>, data: &Data) -> Outcome<()> {
+    // An older node would serve it as a string.
+    if !scope.service.entries.has_guards() {
+        return Err(failed(EntryError::Unavailable));
+    }
+    if data.encoded_bytes() <= ENCODED_BYTES_MAX && data.held_bytes() <= HELD_BYTES_MAX {
+        return Ok(());
+    }
+    let detail = "a hash, list, set or sorted set is limited to 4 MiB and about 600 000 elements";
+    Err(failed(
+        Problem::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "collection_too_large",
+            detail,
+        )
+        .hint("trim it, or spread it over several keys"),
+    ))
+}
