@@ -4,6 +4,7 @@
 //! protocol.
 
 mod backup;
+mod class;
 mod commit;
 mod format;
 mod locks;

@@ -97,7 +97,13 @@ impl Budget {
 
     /// Adds a reply to the budget and returns it, or fails if it does not fit.
     pub(super) fn hold(&mut self, reply: Reply) -> Outcome {
-        self.add(reply.held_bytes())?;
+        // A buffer's last item may take it beyond the limit, and so may the last of a list.
+        let last = match &reply {
+            Reply::Array(items) => items.last().map_or(0, Reply::held_bytes),
+            _ => 0,
+        };
+        self.add(reply.held_bytes() - last)?;
+        self.add(last)?;
         Ok(reply)
     }
 

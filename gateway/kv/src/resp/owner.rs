@@ -13,7 +13,7 @@ use super::command::{Access, Command};
 use super::error::failed;
 use super::forwarded::{self, MESSAGE_BYTES_MAX};
 use super::memory::Budget;
-use super::transaction::{Attempts, Ended, QUEUED_KEYS_MAX, Transaction, Watched};
+use super::transaction::{Attempts, Ended, Transaction, Watched};
 use super::{Outcome, Reply, Scope};
 use crate::KvState;
 use crate::store::Name;
@@ -101,9 +101,6 @@ async fn visit(
     } else {
         usize::MAX
     };
-    if names().count() > QUEUED_KEYS_MAX {
-        return Box::pin(transaction.run(scope, reply_bytes_max, budget)).await;
-    }
     let [below, above] = entries.next_owners(names().map(|it| &*it.1));
     let first = below.filter(|_| !is_forwarded);
     if let Some(next) = first.or(above)

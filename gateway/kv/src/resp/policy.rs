@@ -19,7 +19,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::service::Service;
 use super::{Scope, executor};
 use crate::KvState;
-use crate::store::{Change, Content, DATABASES, Name, OPTIONS, Old, READ_KEYS_MAX, Step, Store};
+use crate::store::{DATABASES, Name, OPTIONS, Old, READ_KEYS_MAX, Store};
 
 /// The name of the entry that `CONFIG SET` writes.
 pub(super) const POLICY: &str = "maxmemory-policy";
@@ -283,13 +283,7 @@ async fn convert_keys(
     policy: Policy,
 ) -> Result<(), Problem> {
     while !names.is_empty() {
-        let commit = |name: Name, old: Old, change| async move {
-            (
-                name.clone(),
-                store.commit(Step::new(name, Some(old), change)).await,
-            )
-        };
-        let (now_ms, mut commits, mut results) = (store.now_ms(), Vec::new(), Vec::new());
+        let (now_ms, mut small, mut results) = (store.now_ms(), Vec::new(), Vec::new());
         for (name, found) in names.iter().zip(store.read(&names).await?) {
             let class = policy.class(
                 EntryClass::Kept,
@@ -301,33 +295,26 @@ async fn convert_keys(
             else {
                 continue;
             };
-            let new = Content {
-                class,
-                ..old.content.clone()
-            };
-            let Some(parts) = old.parts() else {
-                commits.push(commit(name.clone(), old, Change::Put(new)));
-                continue;
-            };
-            if let Ok(Some((bytes, _))) = store.assemble(name, &old, parts).await {
-                results.push(
-                    commit(
-                        name.clone(),
-                        old,
-                        Change::PutInParts(Content { bytes, ..new }),
-                    )
-                    .await,
-                );
+            let has_parts = old.parts().is_some();
+            let converted =
+                async move { (name.clone(), class, store.set_class(name, old, class).await) };
+            // Large values go one at a time.
+            match has_parts {
+                true => results.push(converted.await),
+                false => small.push(converted),
             }
         }
-        results.extend(join_all(commits).await);
+        results.extend(join_all(small).await);
         names.clear();
-        for (name, result) in results {
+        for (name, class, result) in results {
             match result {
-                Ok(false) if !store.is_late() => names.push(name),
+                Ok(true) => {}
+                Ok(false) if store.is_late() => return Err(Problem::deadline()),
+                Ok(false) => names.push(name),
                 // What does not fit among the keys that are never evicted stays as it is.
-                Err(problem) if problem.code() != "entry_quota_full" => return Err(problem),
-                _ => {}
+                Err(problem)
+                    if class == EntryClass::Kept && problem.code() == "entry_quota_full" => {}
+                Err(problem) => return Err(problem),
             }
         }
     }

@@ -102,7 +102,7 @@ impl Snapshot {
         Some(self.keys.get(name)?.old.as_ref()?.version)
     }
 
-    pub(super) fn names(&self) -> impl ExactSizeIterator<Item = &Name> {
+    pub(super) fn names(&self) -> impl Iterator<Item = &Name> {
         self.keys.keys()
     }
 

@@ -27,8 +27,10 @@ const ARG_OVERHEAD_BYTES: usize = 64;
 /// up to a limit.
 const CONFLICTS_WITHOUT_DELAY: u32 = 2;
 const DELAY_DOUBLINGS_MAX: u32 = 6;
-/// The most keys for which a transaction waits in line. Among more, one is likely to change before the commit in any case.
-pub(super) const QUEUED_KEYS_MAX: usize = 1_024;
+/// Among more keys than this, one is likely to expire or be evicted before the commit.
+const FEW_KEYS_MAX: usize = 1_024;
+/// The most bytes of undeclared keys for which a transaction waits in line. Each counts with the overhead of an argument.
+const UNDECLARED_BYTES_MAX: usize = 1 << 20;
 
 /// Keys and the versions that they must still have; none for a key that was absent during an upgrade.
 pub(super) type Watched = BTreeMap<Name, Option<u64>>;
@@ -37,7 +39,7 @@ pub(super) type Watched = BTreeMap<Name, Option<u64>>;
 pub(super) struct Transaction<'a> {
     pub(super) commands: &'a [Command],
     pub(super) watched: &'a Watched,
-    /// The keys that the commands name, and the watched ones.
+    /// The keys that the commands name, and the watched ones, in order.
     pub(super) names: Vec<Name>,
     /// Further keys that its scripts were seen to use.
     pub(super) undeclared: Vec<Name>,
@@ -123,6 +125,8 @@ impl<'a> Transaction<'a> {
             database = selected(database, command);
             all.extend(names(command, database));
         }
+        all.sort_unstable();
+        all.dedup();
         Self {
             commands,
             watched,
@@ -225,7 +229,7 @@ impl<'a> Transaction<'a> {
         // A lock changes a key's version, which a watched key must keep.
         let may_lock = keys > 1 && self.watched.is_empty() && scope.service.entries.has_appends();
         let locks_reads = may_lock && attempts.conflicts > CONFLICTS_WITHOUT_DELAY;
-        let may_repeat = locks_reads || may_lock && keys > QUEUED_KEYS_MAX;
+        let may_repeat = locks_reads || may_lock && keys > FEW_KEYS_MAX;
         Terms {
             may_repeat,
             locks_reads,
@@ -234,15 +238,12 @@ impl<'a> Transaction<'a> {
 
     /// The undeclared keys of a snapshot, unless they are known already or too many.
     fn undeclared_in(&self, snapshot: &Snapshot) -> Option<Vec<Name>> {
-        let is_new = self.undeclared.is_empty()
-            && snapshot.names().len() + self.names.len() <= QUEUED_KEYS_MAX;
-        let names = is_new.then(|| {
-            snapshot
-                .names()
-                .filter(|it| !self.names.contains(it))
-                .cloned()
-        });
-        names.map(Vec::from_iter).filter(|it| !it.is_empty())
+        let names = snapshot
+            .names()
+            .filter(|it| self.names.binary_search(it).is_err());
+        let names = Vec::from_iter(names.cloned());
+        let bytes: usize = names.iter().map(|it| it.1.len() + ARG_OVERHEAD_BYTES).sum();
+        (self.undeclared.is_empty() && (1..=UNDECLARED_BYTES_MAX).contains(&bytes)).then_some(names)
     }
 
     /// Runs the commands again under the locks that their first run took, and commits if they change the same.

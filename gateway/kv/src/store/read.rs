@@ -62,6 +62,10 @@ impl Store<'_> {
                     });
                     break;
                 }
+                // A holder of locks must not wait.
+                if self.holder.is_some() {
+                    return Err(EntryError::Unavailable.into());
+                }
                 Box::pin(self.resolve(name, entry.version, lock)).await?;
                 let waited_ms = self.now_ms() - began_ms;
                 *found = self.peek(std::slice::from_ref(name)).await?.pop().flatten();

@@ -16,7 +16,8 @@ use crate::KvState;
 /// How long a reader waits for a lock before it aborts the lock's transaction; `LOCK_TIMEOUT_PER_KEY` is added for each of its keys.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_PER_KEY: Duration = Duration::from_millis(1);
-const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+/// Shorter than the time that a forwarded command has.
+const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// The shortest interval between two polls of a pending transaction record.
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(32);

@@ -1,13 +1,13 @@
 //! Commands for keys of any type.
 
 use bytes::Bytes;
-use ultrakv_cache::ENTRY_OVERHEAD_BYTES;
+use ultrakv_cache::{ENTRY_OVERHEAD_BYTES, EntryClass};
 
 use crate::resp::command::Command;
 use crate::resp::error::{shown, syntax, unknown_subcommand};
 use crate::resp::number::number;
 use crate::resp::options::{Unit, database, keyword};
-use crate::resp::snapshot::Snapshot;
+use crate::resp::snapshot::{Snapshot, Value};
 use crate::resp::{Outcome, Reply};
 use crate::store::Name;
 
@@ -97,7 +97,10 @@ impl Snapshot {
         let Some(value) = value.cloned() else {
             return Ok(false);
         };
-        self.write(target, Some(value)).map(|()| true)
+        // The policy decides the class of the new key.
+        let class = EntryClass::Kept;
+        self.write(target, Some(Value { class, ..value }))
+            .map(|()| true)
     }
 
     /// When the key expires; -1 if it never does, and -2 if it is absent.

@@ -239,6 +239,12 @@ impl Interpreter {
                 &source.as_bytes(),
                 name.as_deref().unwrap_or("=loadstring"),
             );
+            if loaded
+                .as_ref()
+                .is_err_and(|it| it.starts_with("memory error"))
+            {
+                return Err(own.abandon());
+            }
             Ok((loaded.clone().ok(), loaded.err()))
         };
         native.set("load", lua.create_function(load_string)?)?;
