@@ -204,10 +204,6 @@ impl ClusterHandle {
             .lend_resident(domain, addresses, true, deadline)
             .await?;
         cache.promote_to_gpu(domain, addresses.iter(), None);
-        if leases.iter().any(Option::is_none) {
-            // The rest is relayed, so it can be read ahead. A busy prefetcher only costs time.
-            let _busy = cache.prefetch().listed(domain, addresses);
-        }
         Ok(leases.iter().map(Option::is_some).collect())
     }
 

@@ -44,7 +44,7 @@ def start(binary, settings, prompts, blocks, block_bytes, seconds=30, settle=Tru
                 payloads = [block(prompt, index, block_bytes) for index in range(blocks)]
                 assert client.namespace(f"prompt-{prompt}").store(keys, payloads) == blocks
 
-    settings = settings | {"cluster": settings["cluster"] | {"copy_on_second_hit": False}, "cache": settings["cache"] | {"prefetch": False}}
+    settings = settings | {"cluster": settings["cluster"] | {"copy_on_second_hit": False}}
     cluster = testbed.start_cluster(binary, 2, settings, overrides={0: {"binary": {"local": False}}}, founded=store)
     with contextlib.ExitStack() as stack:
         stack.push(cluster)
