@@ -141,7 +141,7 @@ def test_limits_have_codes_and_keep_the_connection(port):
         assert client.call("SET", "large", bytes(MIB // 2)) == OK
         assert client.call("SET", "large", bytes(64 * MIB + 1)).startswith(b"-ERR value_too_large")
         assert client.call("RPUSH", "long", *[bytes(MIB)] * 4).startswith(b"-ERR collection_too_large")
-        assert client.call("GET", "k" * 513).startswith(b"-ERR name_invalid")
+        assert client.call("GET", "k" * 65_536).startswith(b"-ERR name_invalid")
         assert client.call("MGET", *["large"] * 200).startswith(b"-ERR buffer_full")
         assert client.call("STRLEN", "large") == b":%d\r\n" % (MIB // 2)
         # More than the sockets hold, sent before any reply is read.

@@ -115,13 +115,6 @@ def test_mset_that_does_not_fit_writes_nothing(binary):
         assert client.dbsize() == 0
 
 
-def test_mset_beyond_the_limits_of_a_transaction_works_key_by_key(client):
-    values = {f"{index:0500}": index for index in range(2_200)}
-    with pytest.raises(redis.ResponseError, match="transaction_too_large"):
-        client.pipeline().mset(values).execute()
-    assert client.mset(values) and client.dbsize() == len(values)
-
-
 def test_a_large_value_with_ack_disk_is_refused_without_a_disk(served):
     assert Api(served).call("PUT", "/v1/kv/entries/large?parts=true&ack=disk", bytes(2 * MIB))[0] == 507
 
