@@ -21,7 +21,7 @@ impl EntryId {
     /// No entry has this id.
     pub(super) const NONE: Self = Self(u32::MAX);
 
-    fn place(self) -> (usize, usize) {
+    fn position(self) -> (usize, usize) {
         let index = usize::try_from(self.0).unwrap_or(usize::MAX);
         (index / CHUNK_RECORDS, index % CHUNK_RECORDS)
     }
@@ -163,12 +163,12 @@ impl Records {
 
     /// The memory of a record, for prefetching.
     pub(super) fn cell(&self, id: EntryId) -> Option<&Option<Record>> {
-        let (chunk, index) = id.place();
+        let (chunk, index) = id.position();
         self.chunks.get(chunk)?.get(index)
     }
 
     fn cell_mut(&mut self, id: EntryId) -> Option<&mut Option<Record>> {
-        let (chunk, index) = id.place();
+        let (chunk, index) = id.position();
         self.chunks.get_mut(chunk)?.get_mut(index)
     }
 
@@ -191,7 +191,7 @@ impl Records {
     fn grow(&mut self) -> EntryId {
         let id = EntryId(self.ids);
         self.ids += 1;
-        if id.place().1 == 0 {
+        if id.position().1 == 0 {
             self.chunks.push(Vec::with_capacity(CHUNK_RECORDS));
         }
         if let Some(chunk) = self.chunks.last_mut() {

@@ -278,9 +278,9 @@ impl Entries {
     /// Changes an entry's expiry time.
     pub(crate) fn set_expires(&mut self, id: EntryId, expires: Option<Now>) {
         if let Some(record) = self.records.get_mut(id) {
-            let (place, old) = ((record.at, record.domain, id), record.expires());
+            let (ids, old) = ((record.at, record.domain, id), record.expires());
             record.set_expires(expires);
-            self.set_due(place, old, expires);
+            self.set_due(ids, old, expires);
         }
     }
 

@@ -122,9 +122,9 @@ fn entries_count_and_kept_ones_are_refused_when_nothing_of_the_domain_may_go() {
     let mut entries = fixture.shard.entries(&mut effects);
     let mut keep = |name: u8, class| {
         let key = [&[1; 16][..], &[name]].concat();
-        let has_capacity = entries.has_room(EntryBox(0), &key, 500, 0);
+        let has_capacity = entries.has_room(EntryBox(0), &key, 596, 0);
         if has_capacity {
-            let put = entries.put(EntryBox(0), &key, entry(500, class));
+            let put = entries.put(EntryBox(0), &key, entry(596, class));
             put.expect("there was room");
         }
         has_capacity

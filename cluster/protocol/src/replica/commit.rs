@@ -122,9 +122,9 @@ impl Replica {
     fn has_capacity_for(&self, puts: &[(Key, usize)], world: &mut World<'_>) -> bool {
         let mut ahead_bytes = self.list.bytes();
         puts.iter().all(|(key, value_bytes)| {
-            let has_room = world.store.has_room(key, *value_bytes, ahead_bytes);
+            let fits = world.store.has_room(key, *value_bytes, ahead_bytes);
             ahead_bytes += entry_bytes(key, *value_bytes);
-            has_room
+            fits
         })
     }
 }

@@ -138,7 +138,7 @@ mod tests {
             let mut sorted = Vec::from_iter(ranked.scores.clone());
             sorted.sort_by(|one, other| one.1.total_cmp(&other.1).then(one.0.cmp(&other.0)));
             assert!(ranked.range(0..sorted.len()).eq(&sorted));
-            assert!(ranked.range(100..110).eq(&sorted[100..110]));
+            assert!(ranked.range(70..90).eq(&sorted[70..90]));
             assert!(
                 (0..)
                     .zip(&sorted)
