@@ -1,6 +1,6 @@
 //! A first-come, first-served queue for each busy key, at its owner.
 //!
-//! Whoever reads a key in order to write it waits for a turn first, and unconditional writes wait for the turns ahead of them. That
+//! A request that reads a key in order to write it waits for a turn first, and unconditional writes wait for the turns ahead of them. That
 //! only prevents conflicts. Versions alone decide what is written, so a turn may be lost or skipped.
 
 use std::collections::btree_map::Entry;
@@ -22,7 +22,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Queues {
-    /// The keys whose turn somebody has, by hash, and who is next. The limits on requests in flight bound it.
+    /// The keys whose turn is taken, by hash, and their waiters. The limits on requests in flight bound it.
     waiting: Mutex<BTreeMap<u64, VecDeque<oneshot::Sender<EntryTurn>>>>,
     has_any: AtomicBool,
 }
@@ -60,7 +60,7 @@ impl Queues {
             .ok()
     }
 
-    /// Whether a request is an unconditional write of a key whose turn somebody has.
+    /// Whether a request is an unconditional write of a key whose turn is taken.
     pub(super) fn delays(&self, Request { key, op, .. }: &Request) -> bool {
         let (Op::Put { only_if, .. } | Op::Delete { only_if }) = op else {
             return false;

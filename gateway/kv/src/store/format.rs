@@ -24,7 +24,7 @@ use super::{Content, Name, PARTS, RECORDS, VALUE_BYTES_MAX};
 pub(super) const PART_BYTES: usize = 512 << 10;
 
 const RECORD_FORMAT: u8 = 1;
-/// The size from which a record's keys go into lists, and that of each list. Whoever meets a lock reads the record repeatedly.
+/// The size from which a record's keys go into lists, and that of each list. A reader that finds a lock polls the record.
 const LIST_BYTES: usize = 128 << 10;
 /// The most bytes of a key in a record, besides its name.
 const KEY_BYTES_MAX: usize = 53;

@@ -315,7 +315,7 @@ impl Store<'_> {
             };
         }
         transaction.whole.state = result.map_or(State::Aborted, |()| State::Committed);
-        // Whoever meets a lock of a large transaction need not wait until its turn to be released.
+        // Readers can then release a large transaction's locks themselves, without waiting for the clean-up.
         if result.is_err()
             && (transaction.is_in_doubt || transaction.record.listed_keys().is_some())
         {
