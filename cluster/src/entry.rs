@@ -14,8 +14,8 @@ pub use host::{
 };
 pub(crate) use host::{SlotCursor, SlotPage};
 pub use router::{
-    EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryRefusal,
-    EntryReply, EntryRouter, EntrySlots, EntryStep, EntryTurn, ForwardHandler, NextOwner,
+    EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryPermit,
+    EntryRefusal, EntryReply, EntryRouter, EntrySlots, EntryStep, ForwardHandler, NextOwner,
     SlotOwner,
 };
 #[cfg(feature = "sabotage")]

@@ -247,6 +247,9 @@ def test_source_that_would_take_long_to_compile_is_refused(client):
 def test_a_script_takes_many_arguments(client):
     assert client.eval("return #ARGV", 0, *range(20_000)) == 20_000
     assert client.eval("return redis.call('rpush', 'list', unpack(ARGV))", 0, *range(7_999)) == 7_999
+    # The time limit is checked every 100 instructions, so also while the arguments fill the stack.
+    script = "for _ = 1, ARGV[1] do end; return select('#', unpack(ARGV))"
+    assert all(client.eval(script, 0, steps, *[0] * 7_996) == 7_997 for steps in range(150))
 
 
 def test_a_read_only_script_cannot_write(client):

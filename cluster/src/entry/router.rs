@@ -24,7 +24,7 @@ pub use commit::{EntryChange, EntryStep};
 pub use forward::{ForwardHandler, NextOwner};
 use metrics::{Histogram, counter, histogram};
 pub use query::{EntrySlots, SlotOwner};
-pub use queue::EntryTurn;
+pub use queue::EntryPermit;
 pub use request::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::telemetry::ROUTE;

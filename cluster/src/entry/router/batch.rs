@@ -282,7 +282,7 @@ impl EntryRouter {
         }
     }
 
-    /// Serves a peer's group of requests. Those that must wait for a turn, or whose values do not fit, get a retry response.
+    /// Serves a peer's group of requests. Those that must wait for a permit, or whose values do not fit, get a retry response.
     pub(super) async fn serve_batch(
         &self,
         payload: &[u8],

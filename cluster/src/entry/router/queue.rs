@@ -1,7 +1,7 @@
 //! A first-come, first-served queue for each busy key, at its owner.
 //!
-//! A request that reads a key in order to write it waits for a turn first, and unconditional writes wait for the turns ahead of them. That
-//! only prevents conflicts. Versions alone decide what is written, so a turn may be lost or skipped.
+//! A request that reads a key in order to write it waits for a permit first, and unconditional writes wait for the permits ahead of them. That
+//! only prevents conflicts. Versions alone decide what is written, so a permit may be lost or skipped.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,19 +17,19 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::EntryRouter;
 
-/// A request that has waited this long goes on without its turn.
+/// A request that has waited this long goes on without its permit.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Queues {
-    /// The keys whose turn is taken, by hash, and their waiters. The limits on requests in flight bound it.
-    waiting: Mutex<BTreeMap<u64, VecDeque<oneshot::Sender<EntryTurn>>>>,
+    /// The keys whose permit is taken, by hash, and their waiters. The limits on requests in flight bound it.
+    waiting: Mutex<BTreeMap<u64, VecDeque<oneshot::Sender<EntryPermit>>>>,
     has_any: AtomicBool,
 }
 
-/// The turn on one key. Dropping it passes it on.
+/// The permit for one key. Dropping it passes it on.
 #[derive(Debug)]
-pub struct EntryTurn {
+pub struct EntryPermit {
     queues: Option<Arc<Queues>>,
     key: u64,
 }
@@ -40,27 +40,27 @@ fn hash(domain: &[u8; 32], name: &[u8]) -> u64 {
 }
 
 impl Queues {
-    async fn turn(self: &Arc<Self>, key: u64, left: Duration) -> Option<EntryTurn> {
-        let turn = match self.waiting.lock().entry(key) {
+    async fn permit(self: &Arc<Self>, key: u64, left: Duration) -> Option<EntryPermit> {
+        let permit = match self.waiting.lock().entry(key) {
             Entry::Vacant(free) => {
                 free.insert(VecDeque::new());
                 self.has_any.store(true, Ordering::Relaxed);
                 let queues = Some(Arc::clone(self));
-                return Some(EntryTurn { queues, key });
+                return Some(EntryPermit { queues, key });
             }
             Entry::Occupied(mut held) => {
-                let (sender, turn) = oneshot::channel();
+                let (sender, permit) = oneshot::channel();
                 held.get_mut().push_back(sender);
-                turn
+                permit
             }
         };
-        tokio::time::timeout(left.min(WAIT_MAX), turn)
+        tokio::time::timeout(left.min(WAIT_MAX), permit)
             .await
             .ok()?
             .ok()
     }
 
-    /// Whether a request is an unconditional write of a key whose turn is taken.
+    /// Whether a request is an unconditional write of a key whose permit is taken.
     pub(super) fn delays(&self, Request { key, op, .. }: &Request) -> bool {
         let (Op::Put { only_if, .. } | Op::Delete { only_if }) = op else {
             return false;
@@ -73,16 +73,16 @@ impl Queues {
                 .contains_key(&hash(&key.domain, &key.name))
     }
 
-    /// Waits until the turns ahead of a request have ended.
+    /// Waits until the permits ahead of a request have ended.
     pub(super) async fn pass(self: &Arc<Self>, request: &Request, left: Duration) {
         if self.delays(request) {
             let key = hash(&request.key.domain, &request.key.name);
-            drop(Box::pin(self.turn(key, left)).await);
+            drop(Box::pin(self.permit(key, left)).await);
         }
     }
 }
 
-impl Drop for EntryTurn {
+impl Drop for EntryPermit {
     fn drop(&mut self) {
         let key = self.key;
         while let Some(queues) = self.queues.take() {
@@ -101,23 +101,28 @@ impl Drop for EntryTurn {
 }
 
 impl EntryRouter {
-    /// Waits for the turns on these keys, on this node. While the caller has them, it must wait for no further turn on this node or
+    /// Waits for the permits for these keys, on this node. While the caller has them, it must wait for no further permit on this node or
     /// on one with a lower id, and must write these keys only on the condition of their versions.
-    pub async fn wait_for_turns(
+    pub async fn wait_for_permits(
         &self,
         keys: &[(Domain, &[u8])],
         deadline: Deadline,
-    ) -> Vec<EntryTurn> {
+    ) -> Vec<EntryPermit> {
         let hash_of = |(domain, name): &(Domain, &[u8])| hash(&Key::of(domain, &[]).domain, name);
         let mut hashes = Vec::from_iter(keys.iter().map(hash_of));
         hashes.sort_unstable();
         hashes.dedup();
-        let (clock, mut turns) = (&self.inner.clock, Vec::with_capacity(hashes.len()));
+        let (clock, mut permits) = (&self.inner.clock, Vec::with_capacity(hashes.len()));
         let deadline = deadline.min(clock.deadline(WAIT_MAX));
         for key in hashes {
-            turns.extend(self.inner.queues.turn(key, clock.remaining(deadline)).await);
+            permits.extend(
+                self.inner
+                    .queues
+                    .permit(key, clock.remaining(deadline))
+                    .await,
+            );
         }
-        turns
+        permits
     }
 }
 
@@ -128,15 +133,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn turns_pass_in_order_of_arrival_and_skip_those_who_left() {
+    async fn permits_pass_in_order_of_arrival_and_skip_those_who_left() {
         let queues = Arc::new(Queues::default());
-        let first = queues.turn(1, WAIT_MAX).await.unwrap();
+        let first = queues.permit(1, WAIT_MAX).await.unwrap();
         let [mut gone, mut second, mut third] =
-            [(); 3].map(|()| Box::pin(queues.turn(1, WAIT_MAX)));
+            [(); 3].map(|()| Box::pin(queues.permit(1, WAIT_MAX)));
         for waiter in [&mut gone, &mut second, &mut third] {
             assert!(waiter.now_or_never().is_none());
         }
-        assert!(queues.turn(2, WAIT_MAX).now_or_never().is_some());
+        assert!(queues.permit(2, WAIT_MAX).now_or_never().is_some());
         drop((gone, first));
         assert!((&mut third).now_or_never().is_none());
         assert!(second.await.is_some() && third.await.is_some());

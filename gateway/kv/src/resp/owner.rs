@@ -1,13 +1,13 @@
 //! Runs a transaction where its keys are, in order of arrival.
 //!
-//! It visits their owners in the order of the node ids, waits at each for its turn on the keys, and runs at the last. Turns are held
+//! It visits their owners in the order of the node ids, waits at each for its permit for the keys, and runs at the last. Permits are held
 //! until the response passes back, so nothing outlives a failure. Where that is not possible, it runs on the node that has it.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use ultrakv_actors::{Deadline, RequestError, entry_runtime};
 use ultrakv_cluster::EntryError;
-use ultrakv_cluster::entry::{EntryTurn, NextOwner};
+use ultrakv_cluster::entry::{EntryPermit, NextOwner};
 
 use super::command::{Access, Command};
 use super::error::failed;
@@ -87,7 +87,7 @@ fn unknown() -> Reply {
     failed(EntryError::OutcomeUnknown(RequestError::Stopped))
 }
 
-/// Takes a transaction's turns here, and passes it on or runs it. `received` is its message, if it was forwarded to this node.
+/// Takes a transaction's permits here, and passes it on or runs it. `received` is its message, if it was forwarded to this node.
 async fn visit(
     scope: &Scope<'_>,
     transaction: &Transaction<'_>,
@@ -107,18 +107,18 @@ async fn visit(
         && let Some(message) = received.or_else(|| forwarded::pack_request(scope, transaction))
     {
         let own = Vec::from_iter(names().filter(|it| first.is_none() && entries.owns(&it.1)));
-        let _turns = turns(scope, own).await?;
+        let _permits = permits(scope, own).await?;
         match Box::pin(forward(scope, transaction, next, message, budget)).await? {
             Some(Ended::TooLarge) if !is_forwarded => {}
             Some(ended) => return Ok(ended),
             None => {}
         }
     }
-    let _turns = turns(scope, names().collect()).await?;
+    let _permits = permits(scope, names().collect()).await?;
     transaction.run(scope, reply_bytes_max, budget).await
 }
 
-async fn turns(scope: &Scope<'_>, names: Vec<&Name>) -> Outcome<Vec<EntryTurn>> {
+async fn permits(scope: &Scope<'_>, names: Vec<&Name>) -> Outcome<Vec<EntryPermit>> {
     let mut keys = Vec::with_capacity(names.len());
     for (database, key) in names {
         keys.push((scope.domain_of(*database)?, &**key));
@@ -126,7 +126,7 @@ async fn turns(scope: &Scope<'_>, names: Vec<&Name>) -> Outcome<Vec<EntryTurn>> 
     Ok(scope
         .service
         .entries
-        .wait_for_turns(&keys, scope.deadline)
+        .wait_for_permits(&keys, scope.deadline)
         .await)
 }
 

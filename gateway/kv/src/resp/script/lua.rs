@@ -254,7 +254,8 @@ impl Interpreter {
         add_pure_functions(&lua, &native)?;
         let run = lua.load(SANDBOX).set_name("=sandbox").call(native)?;
         let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK);
-        lua.set_hook(triggers, move |_, _| {
+        // A hook for one thread takes stack slots, and would fail at random during a call with nearly 8 000 arguments.
+        lua.set_global_hook(triggers, move |_, _| {
             if is_stopped() {
                 Err(stop())
             } else {
