@@ -34,6 +34,7 @@ mod placement;
 pub mod plan;
 mod prefetch;
 mod progress_timeout;
+mod retention;
 mod runtime;
 mod shard;
 mod shrinker;
@@ -65,6 +66,7 @@ pub use prefetch::{
     SourceReport as PrefetchSourceReport,
 };
 pub use progress_timeout::{ProgressTimeout, ProgressTimeoutError, Wait};
+pub use retention::{RetainError, RetainedChain, RetainedPrompt};
 pub use runtime::entry_runtime;
 pub use shard::{
     ArenaPurge, BlockLease, BlockPage, Capacity, LeasedBlock, PolicyReport, ShardReport,

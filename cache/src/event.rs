@@ -10,6 +10,9 @@ use crate::quota::{DomainLocation, Quota};
 #[deprecated = "use `ContractId`"]
 pub use self::ContractId as Leeway;
 
+/// The time to live of a block that never expires, and that no policy declines. Unlike a pin, it does not delay the block's eviction.
+pub const TTL_ADMITTED: u64 = u64::MAX - 1;
+
 /// A request id, chosen by the caller. Every event with a ticket gets exactly one effect with the same ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);

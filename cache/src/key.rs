@@ -15,6 +15,7 @@ use std::str::FromStr;
 use thiserror::Error;
 
 use crate::layout::{BlockLayout, LAYOUT_VERSION};
+use crate::user::{UserKeys, marked};
 
 /// Maximum blocks in a run: consecutive blocks of a chain that share one slot, and so one table of the directory.
 pub const PLACEMENT_RUN_BLOCKS: usize = 16;
@@ -289,6 +290,7 @@ impl BlockAddress {
 pub struct KeySpace {
     key: [u8; 32],
     block_tokens: usize,
+    user: Option<UserKeys>,
 }
 
 impl KeySpace {
@@ -305,7 +307,15 @@ impl KeySpace {
         Self {
             key: *hash.finalize().as_bytes(),
             block_tokens: usize::try_from(inputs.block_tokens).unwrap_or(usize::MAX),
+            user: None,
         }
+    }
+
+    /// The part of this key space that belongs to a user; all of it for `None`.
+    #[must_use]
+    pub fn for_user(self, user: Option<UserKeys>) -> Self {
+        let key = user.map_or(self.key, |user| user.derive(&self.key));
+        Self { key, user, ..self }
     }
 
     /// The addresses of all whole blocks of `tokens`, in order. A remainder shorter than a block has no key.
@@ -346,7 +356,7 @@ impl KeySpace {
         }
         bytes.extend_from_slice(&length(multimodal));
         bytes.extend_from_slice(multimodal);
-        BlockKey(*blake3::keyed_hash(&self.key, bytes).as_bytes())
+        marked(self.user, *blake3::keyed_hash(&self.key, bytes).as_bytes())
     }
 }
 
@@ -362,7 +372,7 @@ impl fmt::Debug for KeySpace {
 
 /// The key space of an external engine that names its blocks itself. It derives chained block keys from those names.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Namespace([u8; 32]);
+pub struct Namespace([u8; 32], Option<UserKeys>);
 
 impl Namespace {
     /// The namespace of a model and an encoded layout (empty for none) under `domain`.
@@ -372,7 +382,19 @@ impl Namespace {
         hash.update(&length(model.as_bytes()));
         hash.update(model.as_bytes());
         hash.update(layout);
-        Self(*hash.finalize().as_bytes())
+        Self(*hash.finalize().as_bytes(), None)
+    }
+
+    /// The part of this namespace that belongs to a user; all of it for `None`.
+    #[must_use]
+    pub fn for_user(self, user: Option<UserKeys>) -> Self {
+        Self(user.map_or(self.0, |user| user.derive(&self.0)), user)
+    }
+
+    /// As [`BlockAddress::attached`], for a chain of this namespace.
+    pub fn attached(&self, chain: &[BlockAddress], name: &str) -> Option<BlockAddress> {
+        let BlockKey(digest) = BlockAddress::attached(chain, name)?.key;
+        Some(BlockAddress::after(chain, marked(self.1, digest)))
     }
 
     /// The addresses of the blocks with these names, from block 0. Each key covers the names before it, so equal names in
@@ -391,7 +413,7 @@ impl Namespace {
             bytes.clear();
             bytes.extend_from_slice(chain.last().map_or(&[0; 32], |parent| &parent.key.0));
             bytes.extend_from_slice(name);
-            let key = BlockKey(*blake3::keyed_hash(&self.0, &bytes).as_bytes());
+            let key = marked(self.1, *blake3::keyed_hash(&self.0, &bytes).as_bytes());
             chain.push(BlockAddress::after(chain, key));
         }
     }

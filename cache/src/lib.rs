@@ -82,6 +82,7 @@
 pub mod arena;
 pub mod block;
 pub mod budget;
+mod capacity_curve;
 mod checksum;
 pub mod codec;
 pub mod effect;
@@ -100,13 +101,16 @@ mod record;
 mod region;
 mod reservation;
 pub mod shard;
+mod simulation;
 mod slab;
 pub mod time;
 mod tips;
+mod user;
 
 pub use arena::{Arena, Extents, PageRange};
 pub use block::{BlockHeader, HEADER_BYTES, HeaderError};
 pub use budget::{Budget, Fit, Usage};
+pub use capacity_curve::{HashedChain, Prediction};
 pub use checksum::Checksum;
 pub use codec::Codec;
 pub use effect::{Effect, Lent, Listed, PinOutcome, PutRefusal, Shrinkable};
@@ -116,7 +120,7 @@ pub use entry::{
 };
 pub use event::{
     ArenaId, ContractId, Event, LeaseId, ListPage, Pin, Recast, ReservationId, ReserveBlock,
-    Retain, Shrink, Term, Ticket,
+    Retain, Shrink, TTL_ADMITTED, Term, Ticket,
 };
 pub use forest::{BlockId, Forest, Inserted};
 pub use key::{
@@ -132,8 +136,10 @@ pub use quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 pub use shard::{
     BLOCKS_MAX, BlockStatus, Demoted, Demotion, EntryTable, Paging, Shard, ShardConfig, ShardStats,
 };
+pub use simulation::{NotStored, Simulation};
 pub use time::Now;
 pub use tips::{Tip, Tips};
+pub use user::{UserId, UserKeys, UserMark};
 
 #[doc(hidden)]
 #[deprecated = "earlier names; use the current ones"]

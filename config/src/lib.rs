@@ -39,11 +39,12 @@ pub use schema::schema;
 pub use settings::{
     ADMIN_SERVICE, AuditSettings, AuthSettings, BackupSettings, BinarySettings, BlockEncoding,
     CacheSettings, ClusterSettings, CodecLevel, DEFAULT_SERVICE, DatabaseSettings, DatabaseUrl,
-    Devices, ERROR_PPM_DEFAULT, EmbeddingSettings, EncodingSettings, HardwareSettings, KvDtype,
-    LimitSettings, ListenerSettings, LogFormat, LogSettings, ModelSettings, ModelSource,
-    NodeSettings, OutboundSettings, PREFILL_PREFIX, PersistenceSettings, ProcessSettings,
-    RespSettings, ServiceListenerSettings, ServiceSettings, ServiceStorage, Settings, Strategy,
-    StrategyOptions, TargetSettings, TlsSettings, WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
+    Devices, ERROR_PPM_DEFAULT, EmbeddingSettings, EncodingSettings, HardwareSettings,
+    InsightSettings, KvDtype, LimitSettings, ListenerSettings, LogFormat, LogSettings,
+    ModelSettings, ModelSource, NodeSettings, OutboundSettings, PREFILL_PREFIX,
+    PersistenceSettings, ProcessSettings, RespSettings, ServiceListenerSettings, ServiceSettings,
+    ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings,
+    WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};

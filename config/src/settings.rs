@@ -17,6 +17,7 @@ mod database;
 mod embedding;
 mod encoding;
 mod hardware;
+mod insight;
 mod listeners;
 mod options;
 mod outbound;
@@ -31,6 +32,7 @@ pub use encoding::{
     BlockEncoding, CodecLevel, ERROR_PPM_DEFAULT, EncodingSettings, ServiceStorage,
 };
 pub use hardware::HardwareSettings;
+pub use insight::InsightSettings;
 pub use listeners::{
     AuditSettings, AuthSettings, BinarySettings, ListenerSettings, RespSettings, TlsSettings,
 };

@@ -35,6 +35,8 @@ pub(crate) enum File {
     Id,
     /// The main folder's list of the ids of the folders that have applied every deletion.
     Folders,
+    /// The list of the blocks that are retained for clients.
+    Retained,
 }
 
 /// The result of checking a file's header.
@@ -54,6 +56,7 @@ impl File {
             Self::Entries => "entries".to_owned(),
             Self::Id => "folder-id".to_owned(),
             Self::Folders => "folders".to_owned(),
+            Self::Retained => "retained".to_owned(),
         }
     }
 
@@ -67,6 +70,7 @@ impl File {
             Self::Entries,
             Self::Id,
             Self::Folders,
+            Self::Retained,
         ];
         candidates.into_iter().find(|file| file.name() == name)
     }
@@ -80,6 +84,7 @@ impl File {
             Self::Entries => (b"UKVENTRY", 0),
             Self::Id => (b"UKVDIRID", 0),
             Self::Folders => (b"UKVDLIST", 0),
+            Self::Retained => (b"UKVRETAI", 0),
         };
         let mut bytes = magic.to_vec();
         bytes.put_u32_le(version);

@@ -72,6 +72,8 @@ pub(crate) struct Segment {
     /// The summary of each block in the segment; `None` for rows that are erased, damaged, expired or replaced.
     pub(crate) rows: Vec<Option<Summary>>,
     pub(crate) live_rows: u32,
+    /// The number of rows without a block when the segment was last scrubbed in this run.
+    pub(crate) scrubbed_rows: Option<usize>,
     /// A lower bound on the expiry times of the segment's blocks.
     pub(crate) expires_unix_ms: u64,
     /// The number of the segment's first row, in a numbering of rows across all segments that is used for paging.

@@ -8,13 +8,16 @@ use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::fs::{Advice, AtFlags, Mode, OFlags, fadvise, openat, renameat, unlinkat};
+use rustix::fs::{
+    Advice, AtFlags, FallocateFlags, Mode, OFlags, fadvise, fallocate, openat, renameat, unlinkat,
+};
 use rustix::io::Errno;
 
 use crate::direct;
@@ -47,6 +50,11 @@ pub trait Storage: Debug + Send + Sync {
 
     /// Writes the pieces back to back, and creates the file if necessary.
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()>;
+
+    /// Replaces a range of a file with zeros.
+    fn zero(&self, name: &str, range: Range<u64>) -> io::Result<()> {
+        write_zeros(self, name, range)
+    }
 
     /// Makes a file and its contents survive a power cut.
     fn sync(&self, name: &str) -> io::Result<()>;
@@ -146,6 +154,14 @@ fn read_buffered(
     Ok(payload.into())
 }
 
+fn write_zeros(storage: &(impl Storage + ?Sized), name: &str, range: Range<u64>) -> io::Result<()> {
+    let zeros = vec![0; 1 << 20];
+    range.clone().step_by(zeros.len()).try_for_each(|offset| {
+        let left = usize::try_from(range.end - offset).unwrap_or(usize::MAX);
+        storage.write(name, offset, &[zeros.get(..left).unwrap_or(&zeros)])
+    })
+}
+
 impl Storage for Folder {
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
         let describe = |entry: io::Result<fs::DirEntry>| {
@@ -199,6 +215,14 @@ impl Storage for Folder {
             unsynced.insert(name.to_owned(), file);
         }
         Ok(())
+    }
+
+    fn zero(&self, name: &str, range: Range<u64>) -> io::Result<()> {
+        let file = open_in(&self.directory, name, OFlags::WRONLY)?;
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        // Not every file system has holes.
+        fallocate(&file, hole, range.start, range.end - range.start)
+            .or_else(|_| write_zeros(self, name, range))
     }
 
     fn sync(&self, name: &str) -> io::Result<()> {

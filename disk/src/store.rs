@@ -6,6 +6,7 @@
 mod health;
 mod open;
 mod read;
+mod scrub;
 mod write;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -39,6 +40,11 @@ pub trait Observer: Debug + Send + Sync {
 
     /// Called when a block is no longer readable.
     fn removed(&self, key: &BlockKey, slot: u16);
+
+    /// Whether a block must outlast the reclamation of its segment.
+    fn is_retained(&self, _key: &BlockKey) -> bool {
+        false
+    }
 }
 
 /// The disk tier's operating state.

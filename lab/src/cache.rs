@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use ultrakv_cache::placement::{self, Candidate, SHARED_CHILDREN_MIN};
-use ultrakv_cache::policy::{price, victim_excluding};
+use ultrakv_cache::policy::price;
 use ultrakv_cache::{
-    BlockAddress, BlockId, BlockInfo, BlockKey, Forest, IncomingBlock, Inserted, Now, Policy,
-    PolicyKind, Rank, Setup,
+    BlockAddress, BlockId, BlockInfo, BlockKey, NotStored, Now, PolicyKind, Setup, Simulation,
 };
 
 use crate::trace::{Request, Trace};
@@ -76,8 +75,7 @@ pub struct Cache {
 /// A simulated node with its own eviction policy.
 #[derive(Debug)]
 struct Node {
-    forest: Forest,
-    policy: Box<dyn Policy>,
+    shard: Simulation,
     capacity: usize,
     /// Number of blocks offered to this node.
     offered: u64,
@@ -87,13 +85,14 @@ impl Cache {
     /// Creates an empty cache of at most `capacity` blocks, divided equally among `nodes` nodes.
     pub fn new(kind: PolicyKind, setup: &Setup, capacity: usize, nodes: u16, cost: Cost) -> Self {
         let count = usize::from(nodes.max(1));
-        let node = |number: u16| Node {
-            forest: Forest::new(),
-            policy: kind.make(&Setup {
-                seed: setup.seed.wrapping_add(number.into()),
-            }),
-            capacity: capacity.max(1).saturating_add(number.into()) / count,
-            offered: 0,
+        let node = |number: u16| {
+            let seed = setup.seed.wrapping_add(number.into());
+            let capacity = capacity.max(1).saturating_add(number.into()) / count;
+            Node {
+                shard: Simulation::new(kind, &Setup { seed }, crate::replay::count(capacity)),
+                capacity,
+                offered: 0,
+            }
         };
         Self {
             nodes: (0..nodes.max(1)).map(node).collect(),
@@ -112,7 +111,7 @@ impl Cache {
     /// Returns whether any node holds the block.
     pub fn holds(&self, address: &BlockAddress) -> bool {
         let mut nodes = self.nodes.iter();
-        nodes.any(|node| node.forest.find(&address.key).is_some())
+        nodes.any(|node| node.shard.forest().find(&address.key).is_some())
     }
 
     /// Stores one block on the first node, if the policy admits it over the eviction victims. Returns whether the block is now cached.
@@ -138,19 +137,13 @@ impl Cache {
         let Some(node) = self.nodes.get_mut(at) else {
             return false;
         };
-        let parent = parent.and_then(|parent| node.forest.find(parent));
-        let incoming = IncomingBlock {
-            key,
-            parent,
-            is_orphan: depth > 0 && parent.is_none(),
-            facts: attributes,
+        let on_evict = |key: &BlockKey, _| {
+            self.saved.evictions += 1;
+            self.evicted.iter_mut().for_each(|keys| keys.push(*key));
         };
-        let has_capacity = node.forest.find(key).is_some()
-            || node.evict_for(&incoming, &mut self.saved, &mut self.evicted);
-        if has_capacity {
-            node.store(&incoming);
-        }
-        has_capacity
+        let stored = node.shard.store(key, parent, attributes, on_evict);
+        self.saved.bypassed += u64::from(stored == Err(NotStored::Declined));
+        stored.is_ok()
     }
 
     /// Returns the statistics so far.
@@ -168,7 +161,7 @@ impl Cache {
         let prefix = |node: &Node| {
             chain
                 .iter()
-                .map_while(|key| node.forest.find(key))
+                .map_while(|key| node.shard.forest().find(key))
                 .enumerate()
                 .last()
         };
@@ -190,9 +183,7 @@ impl Cache {
         let (holder, found) = holder.map_or((0, 0), |at| (at, length(at)));
         self.count(trace.block_tokens, chain.len(), found);
         if let Some((node, last)) = self.nodes.get_mut(holder).zip(held.get(holder)) {
-            node.policy.begin(Now(request.at_ms));
-            last.iter()
-                .for_each(|(_, id)| node.policy.touch(&node.forest, *id));
+            node.shard.begin(Now(request.at_ms), last.map(|(_, id)| id));
         }
         let Some(first) = chain.get(found) else {
             return;
@@ -224,11 +215,11 @@ impl Cache {
             let lacking = found - last.map_or(0, |(depth, _)| depth + 1);
             let parent = last.filter(|_| lacking == 0);
             children = parent
-                .map_or(0, |(_, id)| node.forest.children(id))
+                .map_or(0, |(_, id)| node.shard.forest().children(id))
                 .max(children);
             let mut candidate = Candidate::default();
             candidate.turnover = share(node.offered);
-            candidate.is_full = node.forest.len() >= node.capacity;
+            candidate.is_full = node.shard.forest().len() >= node.capacity;
             candidate.holds_parent = parent.is_some();
             candidate.head_share = share(crate::replay::count(lacking));
             candidate
@@ -244,7 +235,7 @@ impl Cache {
     fn attributes(&self, block_tokens: u32, depth: usize) -> BlockInfo {
         let depth = u32::try_from(depth).unwrap_or(u32::MAX);
         BlockInfo {
-            bytes: u64::from(block_tokens),
+            bytes: 1,
             depth,
             cost: match self.cost {
                 Cost::Blocks => 1.0,
@@ -265,49 +256,6 @@ impl Cache {
         };
         saved.cost += cost(blocks);
         saved.saved_cost += cost(matched);
-    }
-}
-
-impl Node {
-    fn store(&mut self, incoming: &IncomingBlock<'_>) {
-        let parent = incoming.parent.map(|id| *self.forest.key(id));
-        match self.forest.insert(incoming.key, parent.as_ref()) {
-            Inserted::New(id) => self.policy.admit(&self.forest, id, incoming.info()),
-            // The block was orphaned and unreachable; now it has a parent again.
-            Inserted::Known(id) => self.policy.touch(&self.forest, id),
-        }
-    }
-
-    /// Evicts blocks until the new one fits. Returns `false` if there is no victim or the policy rejects the new block.
-    fn evict_for(
-        &mut self,
-        incoming: &IncomingBlock<'_>,
-        saved: &mut SavingStats,
-        evicted: &mut Option<Vec<BlockKey>>,
-    ) -> bool {
-        while self.forest.len() >= self.capacity {
-            let spared = incoming.parent;
-            let victim = victim_excluding(
-                self.policy.as_mut(),
-                &self.forest,
-                Some(incoming),
-                spared,
-                || Rank::Normal,
-            );
-            let Some(victim) = victim else { return false };
-            if !self.policy.admits(&self.forest, incoming, victim) {
-                saved.bypassed += 1;
-                return false;
-            }
-            if let Some(evicted) = evicted {
-                evicted.push(*self.forest.key(victim));
-            }
-            let parent = self.forest.parent(victim);
-            self.policy.evict(&self.forest, victim, parent);
-            self.forest.remove(victim);
-            saved.evictions += 1;
-        }
-        true
     }
 }
 
@@ -341,7 +289,7 @@ mod tests {
             .requests
             .iter()
             .for_each(|request| cache.serve(&trace, request));
-        assert!(cache.nodes[0].forest.len() <= capacity);
+        assert!(cache.nodes[0].shard.forest().len() <= capacity);
         *cache.saved()
     }
 

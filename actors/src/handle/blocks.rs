@@ -161,6 +161,9 @@ impl CacheHandle {
             .call_block_shard(wanted, deadline, ShardMsg::Get)
             .await?;
         self.inner.seconds.get.record(watch.elapsed());
+        if is_use {
+            self.inner.retention.renew(addresses, || self.unix_ms());
+        }
         Ok(lent.into_iter().map(|lent| open(shard, lent?)).collect())
     }
 

@@ -10,6 +10,7 @@ use ultrakv_cache::{BlockAddress, Pin};
 use super::{Admission, BlockPut, CacheHandle};
 use crate::clock::Deadline;
 use crate::persistence::DiskBlock;
+use crate::retention::Retention;
 use crate::shard::{BlockLease, BlockPage, Condition, ShardMsg};
 use crate::{Disk, Domain, RequestError};
 
@@ -45,6 +46,10 @@ impl DiskTier {
             prefetch_order: Arc::default(),
             order: Arc::default(),
         }
+    }
+
+    pub(super) fn retention(&self) -> Arc<Retention> {
+        self.disk.retention()
     }
 }
 
@@ -239,6 +244,7 @@ impl CacheHandle {
         let Some(disk) = self.disk().filter(|disk| disk.store().is_writable()) else {
             return Ok(());
         };
+        disk.save_retained(deadline).await;
         for shard in self.inner.shards.iter() {
             let mut next = Some(0);
             while let Some(from) = next {

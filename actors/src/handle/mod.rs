@@ -7,12 +7,14 @@ mod blocks;
 mod budget;
 mod capacity;
 mod disk;
+mod erase;
 mod extensions;
 mod gate;
 mod gpu;
 mod policy;
 mod put;
 mod quotas;
+mod retain;
 mod tiers;
 mod writer;
 
@@ -39,6 +41,7 @@ use crate::extension::ExtensionFactory;
 use crate::gpu::GpuTier;
 use crate::placement::Placement;
 use crate::prefetch::PrefetchHandle;
+use crate::retention::Retention;
 use crate::shard::{
     ArenaPurge, Arenas, BLOCK_SHARD, ShardMsg, ShardPort, ShardReport, ShardRequest,
 };
@@ -73,6 +76,7 @@ struct Inner {
     prefetch: PrefetchHandle,
     disk: Option<DiskTier>,
     gpus: Arc<GpuTier>,
+    retention: Arc<Retention>,
     seconds: Seconds,
     /// The ends of the chains that are being written block by block, to find each next block's stored ancestor.
     tips: Mutex<Tips<()>>,
@@ -93,8 +97,10 @@ impl CacheHandle {
             get: seconds("get"),
             put: seconds("put"),
         };
+        let disk = parts.disk.as_ref();
         Self {
             inner: Arc::new(Inner {
+                retention: disk.map(DiskTier::retention).unwrap_or_default(),
                 shards: parts.shards,
                 placement: parts.placement,
                 limits: parts.limits,

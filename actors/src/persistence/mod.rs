@@ -30,6 +30,7 @@ pub(crate) use actor::PersistenceActor;
 pub(crate) use read::DiskBlock;
 
 use crate::clock::{Clock, Deadline};
+use crate::retention::Retention;
 use crate::{BlockLease, BlockPage, BlockWatcher, BootId, Domain, DomainTag, RequestError};
 
 /// The default disk budget as a multiple of the memory budget. It is capped at `AVAILABLE_PERCENT` of the available disk space.
@@ -53,6 +54,7 @@ struct Inner {
     announcer: ArcSwapOption<Announcer>,
     is_loaded: watch::Sender<bool>,
     reads: read::Reads,
+    retention: Arc<Retention>,
 }
 
 /// Reports the disk's blocks to the block watcher as those of one more shard, after the last real one.
@@ -62,6 +64,7 @@ struct Announcer {
     watcher: Option<Arc<dyn BlockWatcher>>,
     shard: usize,
     incarnation: BootId,
+    retention: Arc<Retention>,
 }
 
 impl Announcer {
@@ -83,6 +86,10 @@ impl Observer for Announcer {
         if let Some(watcher) = self.watcher_for(slot) {
             watcher.vanished(self.shard, key, slot);
         }
+    }
+
+    fn is_retained(&self, key: &BlockKey) -> bool {
+        self.retention.contains(key)
     }
 }
 
@@ -135,6 +142,7 @@ impl Disk {
             announcer: ArcSwapOption::empty(),
             is_loaded: watch::Sender::new(false),
             reads: read::Reads::default(),
+            retention: Arc::default(),
         };
         Self {
             inner: Arc::new(inner),
@@ -152,6 +160,7 @@ impl Disk {
             watcher,
             shard: shards,
             incarnation,
+            retention: self.retention(),
         };
         self.inner.announcer.store(Some(Arc::new(announcer)));
     }
@@ -176,7 +185,10 @@ impl Disk {
             return false;
         }
         let disk = self.clone();
-        let activate = move |_: &Store| {
+        let activate = move |main: &Store| {
+            if let Some(saved) = main.saved_retained() {
+                disk.inner.retention.restore(&saved);
+            }
             // A folder that is absent now will miss deletions.
             let is_saved = disk.store().save_list();
             if is_saved {
@@ -248,6 +260,49 @@ impl Disk {
     pub async fn save_state(&self, state: Vec<u8>, deadline: Deadline) -> bool {
         let save = move |store: &Store| store.save_state(&state).is_ok();
         self.inner.main.run(deadline, save).await == Ok(true)
+    }
+
+    pub(crate) fn retention(&self) -> Arc<Retention> {
+        Arc::clone(&self.inner.retention)
+    }
+
+    /// Saves the list of retained blocks for the node's next start, if it has changed.
+    pub async fn save_retained(&self, deadline: Deadline) {
+        let retention = self.retention();
+        let save = move |main: &Store| {
+            if retention
+                .take_changes()
+                .is_some_and(|it| !main.save_retained(&it))
+            {
+                retention.with(|table| table.is_changed = true);
+            }
+        };
+        // The table stays marked as changed.
+        let _busy = self.inner.main.run(deadline, save).await;
+    }
+
+    /// The keys of the blocks that match.
+    pub(crate) async fn keys_where(
+        &self,
+        is_match: impl Fn(&BlockKey) -> bool + Send + 'static,
+        deadline: Deadline,
+    ) -> Result<Vec<BlockKey>, RequestError> {
+        self.loaded(deadline).await?;
+        let stores = Arc::clone(&self.inner.stores);
+        let scan = move || {
+            stores
+                .iter()
+                .flat_map(|it| it.keys_where(&is_match))
+                .collect()
+        };
+        let keys = tokio::task::spawn_blocking(scan).await;
+        keys.map_err(|_| RequestError::Stopped)
+    }
+
+    /// Removes the bytes of deleted blocks from the files. A folder other than the main one in which that fails is emptied.
+    pub(crate) async fn scrub(&self) -> Result<(), RequestError> {
+        let scrub = |_, store: &Store| store.scrub();
+        self.delete(Deadline::NEVER, scrub, Stores::abandon).await
     }
 
     /// Removes all blocks from the disk tier, and returns whether it succeeded.

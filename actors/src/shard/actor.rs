@@ -103,6 +103,11 @@ pub(super) fn step(state: &mut ShardState, message: ShardMsg) -> bool {
         ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Announce(_) | ShardMsg::Persist(_) => {
             handle_list(state, message);
         }
+        ShardMsg::PersistKeys(request) => respond(state, request, |state, keys| {
+            let blocks = keys.iter().filter_map(|key| state.shard.describe(key));
+            state.lend_all_to_disk(&blocks.collect::<Vec<_>>());
+        }),
+        ShardMsg::DiscardFree(request) => respond(state, request, |state, ()| state.discard_free()),
         ShardMsg::Explain(request) => {
             respond(state, request, |state, key| state.shard.explain(&key));
         }

@@ -85,7 +85,12 @@ impl ShardState {
     /// Lends one page of the block list to the disk tier. The blocks also stay in memory.
     pub(super) fn persist(&mut self, from: u32, blocks_max: u32) -> BlockPage {
         let page = self.list(from, blocks_max);
-        let keys = page.blocks.iter().map(|block| block.key).collect();
+        self.lend_all_to_disk(&page.blocks);
+        page
+    }
+
+    pub(super) fn lend_all_to_disk(&mut self, listed: &[Listed]) {
+        let keys = listed.iter().map(|block| block.key).collect();
         let effect = self.call(|ticket| Event::Get {
             ticket,
             keys,
@@ -95,11 +100,10 @@ impl ShardState {
         let Effect::Lent { blocks, .. } = effect else {
             unreachable!("{effect:?} does not answer a Get")
         };
-        for (block, lent) in page.blocks.iter().zip(blocks) {
+        for (block, lent) in listed.iter().zip(blocks) {
             lent.into_iter()
                 .for_each(|lent| self.lend_to_disk(block, lent));
         }
-        page
     }
 
     /// Ends the leases whose readers are done, and wakes waiting writers if the disk tier released pages.

@@ -46,6 +46,10 @@ pub(crate) enum ShardMsg {
     Announce(ShardRequest<(u32, u32), BlockPage>),
     /// Lends one page of blocks to the disk tier, given a cursor and a limit.
     Persist(ShardRequest<(u32, u32), BlockPage>),
+    /// Lends those of these blocks that are present to the disk tier.
+    PersistKeys(ShardRequest<Vec<BlockKey>, ()>),
+    /// Returns all free pages to the operating system.
+    DiscardFree(ShardRequest<(), ()>),
     /// Reserves pages for a writer. The response is empty if the writer must wait for the disk tier to release pages.
     Reserve(ShardRequest<Reserve, Vec<Reserved>>),
     /// Reserves pages for another encoding of a block, if they are free.

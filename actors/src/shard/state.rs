@@ -273,6 +273,13 @@ impl ShardState {
         }
     }
 
+    pub(super) fn discard_free(&mut self) {
+        self.release_leases();
+        let mut effects = std::mem::take(&mut self.effects);
+        self.shard.discard_free_pages(&mut effects);
+        self.apply_effects(effects);
+    }
+
     fn close(&mut self, arena: ArenaId) {
         self.ahead.remove(arena);
         if let Some(region) = self.regions.remove(&arena) {

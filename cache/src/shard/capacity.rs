@@ -238,6 +238,14 @@ impl Shard {
         }
     }
 
+    /// Discards all free pages, and with them the bytes of the blocks that they held.
+    pub fn discard_free_pages(&mut self, effects: &mut Vec<Effect>) {
+        let pages = self.regions.resident_free_pages();
+        self.regions.discard(pages, |arena, pages| {
+            effects.push(Effect::Discard { arena, pages })
+        });
+    }
+
     fn excess_bytes(&self) -> u64 {
         let held = self.usage.bytes.saturating_add(self.resident_free_bytes());
         held.saturating_sub(self.budget.bytes_max)

@@ -3,7 +3,7 @@
 use super::{Demotion, Shard};
 use crate::arena::Arena;
 use crate::effect::{Effect, PutRefusal};
-use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, Ticket};
+use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, TTL_ADMITTED, Ticket};
 use crate::forest::{BlockId, Inserted};
 use crate::key::BlockKey;
 use crate::policy::{BlockInfo, IncomingBlock, Rank, price};
@@ -83,7 +83,7 @@ impl Shard {
             return Err(Denied::Demoting);
         }
         self.count_working(order);
-        let is_pinned = block.retain.pin != Pin::None;
+        let is_pinned = block.retain.pin != Pin::None || block.retain.ttl_ms == Some(TTL_ADMITTED);
         let space = self
             .make_quota_space(block.arena, &need, parent)
             .and_then(|()| {
@@ -304,6 +304,7 @@ impl Shard {
         let own_end = block
             .retain
             .ttl_ms
+            .filter(|ms| *ms != TTL_ADMITTED)
             .map(|ms| self.now.add_ms(ms))
             .unwrap_or(Now(u64::MAX));
         let parent = self.parent_for(block.parent.as_ref(), *arena, Now(0));

@@ -26,7 +26,7 @@ pub use command::{
     Command, DirectoryBatch, Found, JobCreate, JobUpdate, MemberJoin, MemberStart, PinSet,
     PurgeConfirm, QuotaSet, ServiceSet, SlotChange, SlotClaim, TokenSet,
 };
-pub use deletions::{DELETIONS_MAX, DeletedBlock, MissedDeletions};
+pub use deletions::{DELETIONS_MAX, DeletedBlock, Erasure, MissedDeletions};
 pub use entry::{ENTRY_BYTES_MAX, Entry, EntryBuilder, EntryDecodeError};
 pub use jobs::{JOBS_MAX, Job, JobId, JobKind, JobState, Jobs};
 pub use logs::EntryLogState;
@@ -42,7 +42,7 @@ pub use state::{State, View};
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
 /// ([`Command::since`]). Versions 4 to 8 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
-/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`] and [`crate::replica::APPENDS_SINCE`].
+/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], and [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`].
 pub const COMMANDS_VERSION: u16 = 8;
 
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
@@ -50,6 +50,9 @@ pub const BRANCHES_SINCE: u16 = 6;
 
 /// The version from which a slot without entries starts on all its targets at once, without being copied.
 pub const EMPTY_MOVES_SINCE: u16 = 7;
+
+/// The version from which the keys of a user's blocks have a mark, and can be erased by it.
+pub const ERASURES_SINCE: u16 = 8;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -258,6 +258,12 @@ pub(super) const KEYS: &[Key] = &[
         "Prefetch blocks from other nodes."
     ),
     setting!(
+        "cache.explain_misses",
+        Kind::Flag,
+        persistence.insight.explain_misses,
+        "Find the reason for each missed token, and the hit rate at other capacities."
+    ),
+    setting!(
         "cache.prefetch_blocks",
         PREFETCH_BLOCKS,
         cache.prefetch_blocks,
@@ -551,5 +557,11 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Text,
         log.level,
         "A level, or directives such as `info,ultrakv_gateway=debug`."
+    ),
+    setting!(
+        "log.trace_target",
+        Kind::Text,
+        persistence.insight.trace_target,
+        "An outbound target that receives the spans of sampled traces, by OTLP over HTTP."
     ),
 ];

@@ -23,6 +23,8 @@ pub struct PersistenceSettings {
     pub(crate) embedding: EmbeddingSettings,
     /// Likewise; see [`Settings::hardware`].
     pub(crate) hardware: super::HardwareSettings,
+    /// Likewise; see [`Settings::insight`].
+    pub(crate) insight: super::InsightSettings,
 }
 
 impl Default for PersistenceSettings {
@@ -35,6 +37,7 @@ impl Default for PersistenceSettings {
             forget_members_after: Duration::from_hours(24),
             embedding: EmbeddingSettings::default(),
             hardware: super::HardwareSettings::default(),
+            insight: super::InsightSettings::default(),
         }
     }
 }

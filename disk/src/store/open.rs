@@ -90,7 +90,7 @@ impl Store {
             match file {
                 File::Blocks(number) => found.entry(number).or_default().blocks_bytes = length,
                 File::Index(number) => found.entry(number).or_default().index_bytes = length,
-                File::State | File::Entries | File::Id | File::Folders => {}
+                File::State | File::Entries | File::Id | File::Folders | File::Retained => {}
             }
         }
         let report = Report {
@@ -179,6 +179,19 @@ impl Store {
     /// Returns the bytes last passed to [`Store::save_state`], if they are intact or can be repaired. Does blocking I/O.
     pub fn saved_state(&self) -> Option<Vec<u8>> {
         self.saved(File::State)
+    }
+
+    /// Returns the bytes last passed to [`Store::save_retained`], if they are intact. Does blocking I/O.
+    pub fn saved_retained(&self) -> Option<Vec<u8>> {
+        self.saved(File::Retained)
+    }
+
+    /// Replaces the list of retained blocks atomically, and returns whether that succeeded. Does blocking I/O.
+    pub fn save_retained(&self, list: &[u8]) -> bool {
+        let saved = self.save(File::Retained, list);
+        saved
+            .inspect_err(|error| self.record_error("failed to save the retained blocks", error))
+            .is_ok()
     }
 
     /// The body last passed to [`Store::save`], if it is intact or can be repaired.

@@ -171,6 +171,7 @@ impl Store {
 
     /// Reclaims the oldest segments until `bytes` fit, with a segment to spare for the blocks that the next reclamation keeps.
     fn reclaim(&self, writer: &mut Writer, bytes: u64, now_unix_ms: u64) {
+        let newest = writer.last_number;
         loop {
             let state = self.state.lock();
             let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
@@ -178,29 +179,43 @@ impl Store {
             let Some(oldest) = oldest.filter(|_| spare < bytes + writer.segment_bytes) else {
                 return;
             };
-            let mut used = state.index.blocks_of(oldest);
+            let mut blocks = state.index.blocks_of(oldest);
+            // If a whole round has not freed enough, the retained blocks exceed the budget.
+            let observer = state.observer.clone().filter(|_| oldest <= newest);
             drop(state);
             writer.open.take_if(|(next, _)| next.segment == oldest);
-            used.retain(|(_, row)| row.credits > 0 && now_unix_ms < row.expires_unix_ms);
-            self.keep(writer, &used, spare);
+            blocks.retain(|(_, row)| now_unix_ms < row.expires_unix_ms);
+            let is_retained = |key| observer.as_ref().is_some_and(|it| it.is_retained(key));
+            let (retained, used): (Vec<_>, Vec<_>) =
+                blocks.iter().partition(|(_, row)| is_retained(&row.key));
+            self.keep(writer, &retained, used, spare);
             let evicted = self.retire(writer, oldest);
             self.state.lock().report.evicted += evicted;
         }
     }
 
-    /// Copies blocks to the open segment until the allowance or the spare bytes run out.
-    fn keep(&self, writer: &mut Writer, blocks: &[(Position, Summary)], mut spare_bytes: u64) {
-        for (position, summary) in blocks {
+    /// Copies blocks to the open segment: all `retained` ones, and then those of the others that were used, until the allowance or the
+    /// spare bytes run out.
+    fn keep(
+        &self,
+        writer: &mut Writer,
+        retained: &[&(Position, Summary)],
+        mut others: Vec<&(Position, Summary)>,
+        mut spare_bytes: u64,
+    ) {
+        others.retain(|(_, row)| row.credits > 0);
+        for (number, (position, summary)) in retained.iter().chain(&others).enumerate() {
             let padding = direct::padding(1, summary.length.into()).len();
             let bytes = u64::from(summary.length) + wide(padding + ROW_BYTES + 2 * HEADER_BYTES);
-            if bytes > writer.allowance_bytes.min(spare_bytes) {
+            let is_optional = number >= retained.len();
+            if is_optional && bytes > writer.allowance_bytes.min(spare_bytes) {
                 return;
             }
             let Some((record, payload)) = self.read_at(*position, summary) else {
                 continue;
             };
-            writer.allowance_bytes -= bytes;
-            spare_bytes -= bytes;
+            writer.allowance_bytes -= bytes * u64::from(is_optional);
+            spare_bytes = spare_bytes.saturating_sub(bytes);
             let payload = vec![payload];
             let is_written = self.append(
                 writer,
@@ -315,7 +330,7 @@ impl Store {
     }
 
     /// Overwrites the rows in `erasures`, with one sync for each segment.
-    fn erase_rows(&self, writer: &mut Writer) {
+    pub(super) fn erase_rows(&self, writer: &mut Writer) {
         let positions: Vec<Position> = self.state.lock().erasures.keys().copied().collect();
         for rows in positions.chunk_by(|left, right| left.segment == right.segment) {
             let Some(segment) = rows.first().map(|row| row.segment) else {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use ultrakv_cache::{BlockAddress, BlockKey};
-use ultrakv_wire::NodeId;
+use ultrakv_cache::{BlockAddress, BlockKey, UserId};
+use ultrakv_wire::{DomainTag, NodeId};
 
 use super::outcome::{Done, Outcome};
 
@@ -18,6 +18,48 @@ pub struct DeletedBlock([u8; 32], [u8; 32]);
 impl From<&BlockAddress> for DeletedBlock {
     fn from(address: &BlockAddress) -> Self {
         Self(*address.key.as_bytes(), *address.run.as_bytes())
+    }
+}
+
+/// The first half of the key of a [`DeletedBlock`] that stands for an [`Erasure`].
+const ERASURE: [u8; 16] = *b"UltraKV erase v1";
+/// Stands for all domains in an erasure.
+const ALL_DOMAINS: [u8; 16] = [0; 16];
+
+/// The deletion of all blocks of one user, from [`super::ERASURES_SINCE`] on. It is listed as a block that every member has missed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Erasure {
+    user: UserId,
+    domain: Option<DomainTag>,
+}
+
+impl Erasure {
+    /// The erasure of a user's blocks in one domain, or in all.
+    #[must_use]
+    pub const fn new(user: UserId, domain: Option<DomainTag>) -> Self {
+        Self { user, domain }
+    }
+
+    /// The user whose blocks are erased in this domain, if the erasure covers it.
+    #[must_use]
+    pub fn user_in(&self, domain: DomainTag) -> Option<UserId> {
+        self.domain
+            .is_none_or(|own| own == domain)
+            .then_some(self.user)
+    }
+
+    fn of(DeletedBlock(key, run): &DeletedBlock) -> Option<Self> {
+        let user = key.strip_prefix(&ERASURE)?.first_chunk()?;
+        let domain = run.first_chunk().filter(|tag| **tag != ALL_DOMAINS);
+        Some(Self::new(UserId(*user), domain.copied().map(DomainTag)))
+    }
+}
+
+impl From<&Erasure> for DeletedBlock {
+    fn from(erasure: &Erasure) -> Self {
+        let join = |halves: [[u8; 16]; 2]| halves.as_flattened().try_into().unwrap_or_default();
+        let domain = erasure.domain.map_or(ALL_DOMAINS, |tag| tag.0);
+        Self(join([ERASURE, erasure.user.0]), join([domain, [0; 16]]))
     }
 }
 
@@ -39,6 +81,11 @@ impl MissedDeletions {
             run: BlockKey::from_bytes(block.1),
         });
         (!self.is_overflowed).then(|| blocks.collect())
+    }
+
+    /// The erasures among the listed deletions.
+    pub fn erasures(&self) -> impl Iterator<Item = Erasure> {
+        self.blocks.iter().filter_map(Erasure::of)
     }
 }
 
@@ -96,5 +143,23 @@ impl Deletions {
         }
         self.0.remove(&node);
         Outcome::Applied(Done::Set)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_erasure_keeps_its_golden_bytes() {
+        for (domain, tag) in [(None, 0), (Some(DomainTag([2; 16])), 2)] {
+            let erasure = Erasure::new(UserId([1; 16]), domain);
+            let block = DeletedBlock::from(&erasure);
+            let golden = [*b"UltraKV erase v1", [1; 16], [tag; 16], [0; 16]];
+            assert_eq!([block.0, block.1].concat(), golden.concat());
+            assert_eq!(Erasure::of(&block), Some(erasure));
+            let other = erasure.user_in(DomainTag([3; 16]));
+            assert_eq!(other.is_some(), domain.is_none());
+        }
     }
 }

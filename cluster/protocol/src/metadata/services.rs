@@ -144,6 +144,16 @@ impl Keyring {
         self.secret.tag(generation)
     }
 
+    /// A caller's present domain, and then those of the earlier generations, newest first.
+    pub fn all_effective(&self, salt: &[u8]) -> impl Iterator<Item = EffectiveDomain> {
+        let secret = DomainSecret::from_bytes(self.secret.0);
+        let generations = (0..=self.generation).rev();
+        let restored = self.restored.map(|_| self.effective(salt));
+        restored
+            .into_iter()
+            .chain(generations.map(move |generation| secret.effective(generation, salt)))
+    }
+
     /// A key for one purpose, the same on every node, and of no use for any other. No purge changes it.
     #[must_use]
     pub fn derive(&self, purpose: &'static str) -> [u8; 32] {

@@ -120,6 +120,17 @@ impl View {
         self.core.disks.deletions.0.get(&node)
     }
 
+    /// The deletions that members which are not down have yet to apply.
+    pub fn pending_deletions(&self) -> impl Iterator<Item = (NodeId, &MissedDeletions)> {
+        let all = self.core.disks.deletions.0.iter();
+        let all = all.map(|(node, missed)| (*node, missed));
+        all.filter(|(node, _)| {
+            self.members()
+                .get(*node)
+                .is_some_and(|it| it.state.is_alive())
+        })
+    }
+
     /// The drain that emptied a member, if the member stayed and was given no slots since.
     pub fn emptied(&self, node: NodeId) -> Option<&Job> {
         let record = self.members().get(node)?;

@@ -1,0 +1,166 @@
+//! Predicts the hit rate at a capacity that the cache does not have, by running its policy on a sample of the blocks.
+//!
+//! A sampled block follows the nearest sampled block before it. Hot prefixes make a sample's size vary far more than its misses, so the
+//! misses are divided by the size that the sample should have.
+//!
+//! # Source
+//! Waldspurger, Saemundsson, Ahmad, Park, "Cache modeling and optimization using miniature simulations", ATC 2017; the correction is from
+//! Waldspurger, Park, Garthwaite, Ahmad, "Efficient MRC construction with SHARDS", FAST 2015.
+
+use crate::key::{BlockKey, begins_run};
+use crate::policy::{BlockInfo, PolicyKind, Setup, as_f64, count, price};
+use crate::simulation::Simulation;
+use crate::time::Now;
+
+/// A simulation holds at least this many blocks, unless the cache that it stands for is smaller.
+const SAMPLE_BLOCKS: u64 = 2_048;
+/// The counts are halved at this interval, so that they follow the traffic.
+const HALVING_MS: u64 = 3_600_000;
+
+/// A chain of blocks, each known by a hash of its whole prefix.
+#[derive(Clone, Copy, Debug)]
+pub struct HashedChain<'a> {
+    /// The hashes, from depth `first` on.
+    pub hashes: &'a [u64],
+    /// The depth of the first hash.
+    pub first: usize,
+    /// The tokens of one block.
+    pub block_tokens: u32,
+    /// The bytes that one block takes.
+    pub block_bytes: u64,
+}
+
+/// The predicted behaviour of a cache of one capacity.
+#[derive(Debug)]
+pub struct Prediction {
+    simulation: Simulation,
+    /// One block in this many is sampled.
+    one_in: u64,
+    tokens: u64,
+    missed_tokens: u64,
+    evicted: u64,
+    evicted_age_ms: u64,
+    halved: Option<Now>,
+    /// The sampled blocks of the current chain, with their depths.
+    sampled: Vec<(BlockKey, usize)>,
+}
+
+impl Prediction {
+    /// An empty cache of `bytes`, whose blocks take about `block_bytes`.
+    pub fn new(policy: PolicyKind, bytes: u64, block_bytes: u64) -> Self {
+        let one_in = (bytes / block_bytes.max(1) / SAMPLE_BLOCKS).max(1);
+        Self {
+            simulation: Simulation::new(policy, &Setup::default(), bytes / one_in),
+            one_in,
+            tokens: 0,
+            missed_tokens: 0,
+            evicted: 0,
+            evicted_age_ms: 0,
+            halved: None,
+            sampled: Vec::new(),
+        }
+    }
+
+    /// Serves a prompt: finds its cached prefix, and stores the rest.
+    pub fn look_up(&mut self, chain: &HashedChain<'_>, now: Now) {
+        if now.since_ms(*self.halved.get_or_insert(now)) >= HALVING_MS {
+            self.halved = Some(now);
+            (self.tokens, self.missed_tokens) = (self.tokens / 2, self.missed_tokens / 2);
+            (self.evicted, self.evicted_age_ms) = (self.evicted / 2, self.evicted_age_ms / 2);
+        }
+        self.sample(chain);
+        let forest = self.simulation.forest();
+        let found = self.sampled.iter().map_while(|(key, _)| forest.find(key));
+        let (hits, last) = found.fold((0, None), |(hits, _), id| (hits + 1, Some(id)));
+        self.simulation.begin(now, last);
+        let tokens = u64::from(chain.block_tokens);
+        self.tokens += count(chain.hashes.len()) * tokens;
+        self.missed_tokens += count(self.sampled.len() - hits) * self.one_in * tokens;
+        self.store_from(hits, chain);
+    }
+
+    /// Stores blocks that no prompt has asked for, such as generated ones.
+    pub fn store(&mut self, chain: &HashedChain<'_>) {
+        self.sample(chain);
+        self.store_from(0, chain);
+    }
+
+    fn sample(&mut self, chain: &HashedChain<'_>) {
+        let limit = u64::MAX / self.one_in;
+        let blocks = chain.hashes.iter().zip(chain.first..);
+        let sampled = blocks.filter(|(hash, _)| **hash <= limit);
+        self.sampled.clear();
+        self.sampled.extend(sampled.map(|(hash, depth)| {
+            // The leading bits of sampled hashes are alike, and tables need them to differ.
+            let word = hash.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes();
+            (BlockKey::from_bytes(bytemuck::cast([word; 4])), depth)
+        }));
+    }
+
+    fn store_from(&mut self, start: usize, chain: &HashedChain<'_>) {
+        let (before, rest) = self.sampled.split_at(start);
+        let (mut parent, tokens) = (before.last().map(|(key, _)| key), chain.block_tokens);
+        for (key, depth) in rest {
+            let info = BlockInfo {
+                bytes: chain.block_bytes,
+                // A gap before the first block of a run would mean that the chain is spread over nodes.
+                depth: u32::try_from(
+                    depth + usize::from(self.one_in > 1 && *depth > 0 && begins_run(*depth)),
+                )
+                .unwrap_or(u32::MAX),
+                cost: price::recompute_cost(tokens, count(*depth) * u64::from(tokens)),
+            };
+            let on_evict = |_: &BlockKey, age_ms| {
+                self.evicted += 1;
+                self.evicted_age_ms += age_ms;
+            };
+            if self.simulation.store(key, parent, info, on_evict).is_err() {
+                return;
+            }
+            parent = Some(key);
+        }
+    }
+
+    /// The share of the looked-up tokens that would have been cached.
+    pub fn hit_rate(&self) -> f64 {
+        as_f64(self.tokens.saturating_sub(self.missed_tokens)) / as_f64(self.tokens.max(1))
+    }
+
+    /// The mean time from a block's last use to its eviction; `None` if none was evicted.
+    pub fn eviction_age_ms(&self) -> Option<u64> {
+        self.evicted_age_ms.checked_div(self.evicted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
+    use super::*;
+
+    #[test]
+    fn a_sampled_loop_hits_only_if_it_fits() {
+        let run = |blocks: u64| {
+            let mut cache = Prediction::new(PolicyKind::named("lru").unwrap(), blocks * 100, 100);
+            for second in 0..4_000_u64 {
+                let hash = |depth: u64| xxh3_64(&(second % 1_000 * 100 + depth).to_le_bytes());
+                let chain = HashedChain {
+                    hashes: &Vec::from_iter((0..100_u64).map(hash)),
+                    first: 0,
+                    block_tokens: 16,
+                    block_bytes: 100,
+                };
+                cache.look_up(&chain, Now(second * 100));
+            }
+            assert!(cache.one_in > 10);
+            (cache.hit_rate(), cache.eviction_age_ms())
+        };
+        let ((small, age), (large, no_age)) = (run(50_000), run(120_000));
+        assert!(
+            small < 0.03 && (large - 0.75).abs() < 0.02,
+            "{small} {large}"
+        );
+        assert!((45_000..55_000).contains(&age.unwrap()), "{age:?}");
+        assert_eq!(no_age, None);
+    }
+}

@@ -1,0 +1,30 @@
+//! The settings of what a node reports about requests: the reasons of misses, and traces.
+
+use super::Settings;
+
+/// What a node reports about requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InsightSettings {
+    /// Whether misses get a reason, and hit rates are predicted for other capacities.
+    pub explain_misses: bool,
+    /// The outbound target that receives OpenTelemetry spans, if any.
+    pub trace_target: Option<String>,
+}
+
+impl Default for InsightSettings {
+    fn default() -> Self {
+        Self {
+            explain_misses: true,
+            trace_target: None,
+        }
+    }
+}
+
+impl Settings {
+    /// What the node reports about requests.
+    #[must_use]
+    pub const fn insight(&self) -> &InsightSettings {
+        &self.persistence.insight
+    }
+}
