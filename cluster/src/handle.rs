@@ -27,6 +27,7 @@ use crate::domains::UnknownService;
 use crate::entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter};
 use crate::membership::{Phase, ReconcilerShared};
 use crate::network::dispatch::Handlers;
+use crate::prompt::Prompts;
 use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
 use crate::start::plan::ClusterPlan;
@@ -52,6 +53,7 @@ pub(crate) struct Inner {
     pub(crate) entries: EntryRouter,
     pub(crate) blocks: BlockRouter,
     pub(crate) rates: Rates,
+    pub(crate) prompts: Arc<Prompts>,
     pub(crate) handlers: Arc<Handlers>,
     pub(crate) traffic: TrafficCounters,
     pub(crate) coder: Coder,

@@ -20,12 +20,14 @@ pub mod entry;
 mod handle;
 mod membership;
 mod network;
+mod prompts;
 mod rate;
 mod start;
 pub mod storage;
 mod throttle;
 
 #[cfg(test)]
+#[path = "tests/golden.rs"]
 mod golden;
 #[cfg(test)]
 mod tests;
@@ -34,6 +36,7 @@ pub use ultrakv_actors::{
     ActorInfo, ActorState, BlockPut, BudgetError, Deadline, Domain, DomainTag, LeasedBlock,
     PutError, RequestError, ShardReport, Stored,
 };
+pub use ultrakv_cluster_prompts as prompt;
 pub use ultrakv_cluster_protocol::{Epoch, directory, metadata, placement, rebalance};
 pub use ultrakv_cluster_raft::{self as raft, tenure};
 pub use ultrakv_cluster_transport::{self as transport, peer, trace};

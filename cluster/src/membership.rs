@@ -98,6 +98,7 @@ pub(crate) struct ReconcilerShared {
     pub(crate) leftovers: Mutex<Leftovers>,
     /// What this node saved in its disk tier before it last stopped.
     pub(crate) disk: FoundDisk,
+    pub(crate) erased: Arc<crate::prompt::Erased>,
     /// A lock that is held while the disk tier's state file is saved, so that saves stay in order.
     pub(crate) saving: tokio::sync::Mutex<()>,
     pub(crate) clock: Clock,

@@ -37,7 +37,7 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::admin::report::ReportSource;
 use crate::admin::stats::TrafficCounters;
-use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports};
+use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, BlockRouter};
 use crate::entry::{EntryHost, EntryLog, EntryRouter, HostLinks, HostPlan, TenureCheck};
 use crate::handle::{ClusterHandle, Inner};
 use crate::membership;
@@ -164,9 +164,7 @@ pub(crate) async fn start(
     let proposals = Arc::new(SlotProposals::default());
     let host = entry_host(&plan, node, &network, &proposals, &tenures);
     let log = open_entry_log(&plan, folders, node, &consensus, &network).await?;
-    if let Some(log) = log {
-        host.set_log(log);
-    }
+    log.into_iter().for_each(|log| host.set_log(log));
     let disk = find_disk(&plan, node)?;
     if !host.admit() {
         return Err(ClusterStartError::Occupied);
@@ -183,7 +181,8 @@ pub(crate) async fn start(
     };
     let parts = block_parts(&plan, node, &network, &cluster_view);
     let _ = handlers.blocks.set(parts.service());
-    let mover = plan.member.as_ref().map(|_| parts.mover());
+    let is_member = plan.member.is_some();
+    let mover = is_member.then(|| parts.mover());
 
     let report_source = report_source(&plan, node, &consensus, &tenures, mover.as_ref());
     let mesh = mesh(node, &network, &report_source);
@@ -197,14 +196,12 @@ pub(crate) async fn start(
         ..reconciler_shared(&plan, node, network, host, cluster_view, mover)
     });
     let _ = handlers.backup.set(Arc::downgrade(&reconciler_shared));
-    node.attach(branch(&plan, node, &reconciler_shared, &parts, &proposals))
-        .await?;
-    let blocks = parts.router();
-    // A standalone node has no peers to prefetch from.
-    if reconciler_shared.mover.is_some() {
-        parts.prefetch_through(&blocks);
-    }
+    let (prompts, child) = crate::prompts::start(&reconciler_shared, &parts);
+    let _ = handlers.prompts.set(Arc::downgrade(&prompts));
+    let branch = branch(&plan, node, &reconciler_shared, &parts, &proposals, child);
+    node.attach(branch).await?;
     let handle = ClusterHandle::new(Inner {
+        prompts,
         plan,
         cluster_name,
         node: node.clone(),
@@ -213,7 +210,7 @@ pub(crate) async fn start(
         _control: control,
         tenures,
         entries,
-        blocks,
+        blocks: block_router(&parts, is_member),
         rates,
         handlers,
         traffic: TrafficCounters::default(),
@@ -223,6 +220,15 @@ pub(crate) async fn start(
     Ok(handle)
 }
 
+fn block_router(parts: &BlockParts, is_member: bool) -> BlockRouter {
+    let blocks = parts.router();
+    // A standalone node has no peers to prefetch from.
+    if is_member {
+        parts.prefetch_through(&blocks);
+    }
+    blocks
+}
+
 /// The cluster's branch of the supervision tree.
 fn branch(
     plan: &ClusterPlan,
@@ -230,8 +236,10 @@ fn branch(
     reconciler_shared: &Arc<ReconcilerShared>,
     parts: &BlockParts,
     proposals: &Arc<SlotProposals>,
+    prompts: ChildSpec,
 ) -> ChildSpec {
     let mut children = vec![
+        prompts,
         proposals_child(&reconciler_shared.consensus, proposals),
         rebalancing::child(plan, node, reconciler_shared),
     ];
@@ -444,6 +452,7 @@ fn reconciler_shared(
         purged: Mutex::default(),
         leftovers: Mutex::default(),
         disk: FoundDisk::default(),
+        erased: Arc::default(),
         saving: tokio::sync::Mutex::default(),
         clock: node.clock().clone(),
         entropy: node.entropy().clone(),

@@ -1,4 +1,4 @@
-//! The routes for operators: health, metrics, the console, cluster operations, tokens, quotas, pins, backups and cache tuning.
+//! The routes for operators: health, metrics, the console, cluster operations, tokens, quotas, pins, prompts, backups and cache tuning.
 
 pub(crate) mod backups;
 pub(crate) mod cache;
@@ -10,6 +10,7 @@ pub(crate) mod overview;
 pub(crate) mod pages;
 pub(crate) mod pins;
 pub(crate) mod policy;
+pub(crate) mod prompts;
 pub(crate) mod quotas;
 pub(crate) mod self_test;
 pub(crate) mod tokens;

@@ -366,6 +366,7 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
     let services = services.collect::<Result<Vec<_>, StartError>>()?;
 
     let outbound = Outbound::new(&settings.outbound, &clock, node.entropy())?;
+    crate::telemetry::export_spans(&settings, &outbound, &clock);
     let model = model(engine.as_ref(), &outbound, &settings, node.entropy())?;
     let draining = CancellationToken::new();
     if let Model::Servers(servers) = &model {

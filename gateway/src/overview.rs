@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use ultrakv_cluster::prompt::{CurvePoint, MissCount};
 use ultrakv_cluster::{JobReport, ModelLookups};
 pub use ultrakv_gateway_inference::backend::ServerReport;
 
@@ -26,6 +27,10 @@ pub struct Overview {
     pub servers: Vec<ServerReport>,
     /// Each business service's traffic on the nodes with data, and its tasks.
     pub activity: Vec<ServiceActivity>,
+    /// The missed tokens of all nodes with data, ranked by reason for each service and model.
+    pub misses: Vec<MissCount>,
+    /// The cluster's hit rate at other capacities.
+    pub curve: Vec<CurvePoint>,
     /// The jobs that move slots, newest first.
     pub jobs: Vec<JobReport>,
     /// The diagnosis, problems first.
@@ -67,6 +72,12 @@ pub struct NodeStats {
     /// The lookups of engines, by service and model.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelLookups>,
+    /// The missed tokens that the node has counted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub misses: Vec<MissCount>,
+    /// The cluster's hit rate at other capacities, on the one node that has it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub curve: Vec<CurvePoint>,
     /// The model servers, as the reporting node sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<ServerReport>,

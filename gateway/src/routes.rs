@@ -17,8 +17,8 @@ use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_kv::KvState;
 
 use crate::admin::{
-    backups, cache, console, health, model_servers, operate, overview, pages, pins, policy, quotas,
-    tokens, tune,
+    backups, cache, console, health, model_servers, operate, overview, pages, pins, policy,
+    prompts, quotas, tokens, tune,
 };
 use crate::state::AppState;
 
@@ -47,6 +47,7 @@ impl Routes {
                 .merge(pages::router())
                 .merge(operate::router())
                 .merge(pins::router())
+                .merge(prompts::router())
                 .merge(model_servers::router())
                 .merge(tokens::router())
                 .merge(quotas::router())

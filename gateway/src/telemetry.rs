@@ -10,6 +10,10 @@ mod names;
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 use ultrakv_actors::GpuReport;
+use ultrakv_actors::clock::Clock;
+use ultrakv_config::Settings;
+use ultrakv_gateway_core::edge::spans;
+use ultrakv_gateway_core::outbound::Outbound;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 
 pub(crate) use self::exposition::{Exposition, TEXT_FORMAT};
@@ -221,4 +225,12 @@ pub(crate) fn summary(stats: &StatsSnapshot) -> String {
 
 fn mebibytes(bytes: u64) -> f64 {
     ultrakv_gateway_inference::stats::float(bytes) / 1_048_576.0
+}
+
+/// Starts to send spans to the collector that the settings name, if any.
+pub(crate) fn export_spans(settings: &Settings, outbound: &Outbound, clock: &Clock) {
+    let name = settings.insight().trace_target.as_ref();
+    if let Some(collector) = name.and_then(|name| outbound.target(name).ok()) {
+        spans::export_to(collector, &settings.node.name, clock);
+    }
 }

@@ -8,6 +8,7 @@ mod import;
 mod lab;
 mod model;
 mod policy;
+mod prompts;
 mod quota;
 mod storage;
 mod token;
@@ -31,6 +32,7 @@ pub(crate) use import::ImportArguments;
 pub(crate) use lab::LabCommand;
 pub(crate) use model::{ModelCommand, ModelPullArguments};
 pub(crate) use policy::{BudgetArguments, ExplainArguments, PolicyArguments, StrategyArguments};
+pub(crate) use prompts::{PromptsCommand, WarmArguments};
 pub(crate) use quota::QuotaCommand;
 pub(crate) use storage::StorageCommand;
 pub(crate) use token::{TokenCommand, TokenCreateArguments, TokenUserArguments};
@@ -115,6 +117,9 @@ pub(crate) enum Command {
     Policy(PolicyArguments),
     /// Explain the eviction status of one block or entry.
     Explain(ExplainArguments),
+    /// List, pin, release and warm prompts, or erase those of one user.
+    #[command(subcommand)]
+    Prompts(PromptsCommand),
     /// Show or change service quotas.
     #[command(subcommand)]
     Quota(QuotaCommand),

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use reqwest::header::HeaderMap;
 use reqwest::{
     Body, Certificate, Client, Identity, Method, RequestBuilder, Response, StatusCode, Url,
 };
@@ -32,6 +33,7 @@ pub(crate) struct NodeResponse {
     url: String,
     /// The response's status.
     pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
     /// The response's body.
     pub(crate) body: Value,
 }
@@ -182,7 +184,7 @@ impl NodeClient {
         response: Response,
         url: String,
     ) -> Result<NodeResponse, Failure> {
-        let status = response.status();
+        let (status, headers) = (response.status(), response.headers().clone());
         let text = self.body(response, &url).await?;
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             return Err(Failure::new(
@@ -199,6 +201,7 @@ impl NodeClient {
         Ok(NodeResponse {
             url,
             status,
+            headers,
             body: parsed,
         })
     }
@@ -415,6 +418,7 @@ mod tests {
             let response = NodeResponse {
                 url: "http://127.0.0.1:7801/v1".to_owned(),
                 status: StatusCode::from_u16(status).expect("a status"),
+                headers: HeaderMap::new(),
                 body,
             };
             response.into_result::<u64>().map_err(|failure| {

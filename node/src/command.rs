@@ -14,6 +14,7 @@ mod model;
 mod monitor;
 mod node;
 mod policy;
+mod prompts;
 mod quota;
 mod services;
 mod start;
@@ -48,6 +49,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         Command::Token(command) => block_on(token::run(command)),
         Command::Policy(arguments) => block_on(policy::policy(arguments)),
         Command::Explain(arguments) => block_on(policy::explain(arguments)),
+        Command::Prompts(command) => block_on(prompts::run(command)),
         Command::Quota(command) => block_on(quota::run(command)),
         Command::Budget(arguments) => block_on(tune::budget(arguments)),
         Command::Strategy(arguments) => block_on(tune::strategy(arguments)),

@@ -13,7 +13,7 @@ pub mod replica;
 pub mod tenure;
 
 #[cfg(test)]
-#[path = "../../src/golden.rs"]
+#[path = "../../src/tests/golden.rs"]
 mod golden;
 
 use serde::{Deserialize, Serialize};

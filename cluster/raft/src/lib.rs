@@ -28,7 +28,7 @@ mod votes;
 mod watchdog;
 
 #[cfg(test)]
-#[path = "../../src/golden.rs"]
+#[path = "../../src/tests/golden.rs"]
 mod golden;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -7,12 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::handle::ClusterHandle;
-
-/// Models tracked per service, limited because clients choose the names and each becomes a metric label. Further models are counted
-/// as [`OTHER_MODELS`].
-const SERVICE_MODELS_MAX: usize = 64;
-const OTHER_MODELS: &str = "(other)";
-const NAME_CHARS_MAX: usize = 128;
+use crate::prompt::model_row;
 
 /// The lookups of one model at one node, since the node started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -39,22 +34,12 @@ pub(crate) struct LookupCounters(Mutex<BTreeMap<String, BTreeMap<String, Row>>>)
 impl ClusterHandle {
     /// Counts an engine's lookup of a prompt.
     pub fn count_lookup(&self, service: &str, model: &str, (hit, missed): (u64, u64)) {
-        // The name appears in terminals and in Prometheus's text format.
-        let is_unsafe = |letter: char| letter.is_control() || matches!(letter, '"' | '\\');
-        let model = model.replace(is_unsafe, "_");
-        let mut model: String = model.chars().take(NAME_CHARS_MAX).collect();
         let mut services = self.inner.traffic.lookups.0.lock();
-        let models = services.entry(service.to_owned()).or_default();
-        if models.len() >= SERVICE_MODELS_MAX && !models.contains_key(&model) {
-            OTHER_MODELS.clone_into(&mut model);
-        }
-        let (counts, [hits, misses]) = models.entry(model).or_insert_with_key(|model| {
-            let counter = |result: &'static str| {
-                metrics::counter!("ultrakv_engine_tokens_total", "service" => service.to_owned(), "model" => model.clone(), "result" => result)
-            };
+        let (_, (counts, [hits, misses])) = model_row(&mut services, service, model, |model| {
+            let counter = |result: &'static str| metrics::counter!("ultrakv_engine_tokens_total", "service" => service.to_owned(), "model" => model.to_owned(), "result" => result);
             let counts = ModelLookups {
                 service: service.to_owned(),
-                model: model.clone(),
+                model: model.to_owned(),
                 ..ModelLookups::default()
             };
             (counts, ["hit", "miss"].map(counter))

@@ -231,8 +231,12 @@ impl Branch {
         self.span.end
     }
 
+    pub(super) fn node(&self) -> Option<NodeId> {
+        self.nodes.first().copied()
+    }
+
     fn is_local(&self) -> bool {
-        self.nodes.first() == Some(&self.router.parts.me)
+        self.node() == Some(self.router.parts.me)
     }
 
     /// Reserves pages for the leading blocks of a run, as [`ultrakv_actors::CacheHandle::reserve_run`] does; none if the branch is

@@ -24,6 +24,8 @@ pub struct ChainLocation {
     pub holders: Vec<NodeId>,
     /// The node that should store the missing blocks, if any are missing.
     pub target: Option<NodeId>,
+    /// The nodes that may hold blocks of the chain, and did not respond.
+    pub silent: Vec<NodeId>,
 }
 
 /// The part of a chain that one node holds.
@@ -57,6 +59,7 @@ impl Inner {
         let mut location = ChainLocation {
             holders: self.fewest_holders(&survey, start),
             target: (survey.end < chain.len()).then_some(self.parts.me),
+            silent: survey.silent(),
         };
         if location.target.is_some() && !self.is_alone() {
             let ranked = self
@@ -263,6 +266,12 @@ impl ChainWriter {
     #[must_use]
     pub const fn end(&self) -> usize {
         self.branch.end()
+    }
+
+    /// The node that gets the blocks.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        self.branch.node()
     }
 
     /// Says that the block to store is an attachment. It needs no directory record if it stays with its chain.

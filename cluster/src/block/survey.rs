@@ -98,6 +98,12 @@ impl Survey {
         }
     }
 
+    /// The nodes that did not respond to a probe.
+    pub(super) fn silent(&self) -> Vec<NodeId> {
+        let silent = self.probed.iter().filter(|(_, it)| it.end == usize::MAX);
+        Vec::from_iter(BTreeSet::from_iter(silent.map(|(node, _)| *node)))
+    }
+
     pub(super) fn was_probed(&self, node: NodeId, depth: usize) -> bool {
         let mut probed = self.probed.iter();
         probed.any(|(at, depths)| *at == node && depths.contains(&depth))

@@ -204,8 +204,12 @@ impl ReconcilerShared {
             .map_or(Some(Vec::new()), MissedDeletions::blocks);
         let is_done = self.update_disk(blocks.as_deref()).await
             && self.remove(&blocks.unwrap_or_default()).await;
-        if let Some(MissedDeletions { index, .. }) = missed.filter(|_| is_done) {
-            let node = self.me;
+        let (view, now) = (self.consensus.view(), self.clock.unix().0);
+        if let Some(missed) = missed.filter(|_| is_done)
+            && let Ok(has_erased) = self.erased.apply(&self.cache, &view, &missed, now).await
+            && (!has_erased || self.host.compact_log().await)
+        {
+            let (node, index) = (self.me, missed.index);
             self.propose(vec![Command::DeletionsApplied { node, index }])
                 .await;
         }

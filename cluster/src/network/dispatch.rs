@@ -25,6 +25,7 @@ use crate::backup;
 use crate::block::BlockService;
 use crate::entry::{EntryHost, EntryRouter};
 use crate::membership::ReconcilerShared;
+use crate::prompt::{self, Prompts};
 use crate::rate::Rates;
 
 /// Sends to other nodes: block bytes over the bulk transport, entries over its link if one is open, and everything else over QUIC.
@@ -133,6 +134,7 @@ pub(crate) struct Handlers {
     pub(crate) mesh: OnceLock<Mesh>,
     pub(crate) rates: OnceLock<Rates>,
     pub(crate) backup: OnceLock<Weak<ReconcilerShared>>,
+    pub(crate) prompts: OnceLock<Weak<Prompts>>,
     pub(crate) router: OnceLock<Weak<RouterHandler>>,
 }
 
@@ -186,10 +188,23 @@ impl Handlers {
                 let blocks = self.blocks.get().ok_or_else(not_ready)?;
                 return blocks.respond(peer, request).await;
             }
-            Kind::Rate if request.header == routing::HEADER => {
-                let router = self.router.get().and_then(Weak::upgrade);
-                let response = router.ok_or_else(not_ready)?(request.payload);
-                Ok(routing::message(Kind::Answer, response.await))
+            Kind::Rate if [routing::HEADER, prompt::HEADER].contains(&&*request.header) => {
+                let payload = if request.header == routing::HEADER {
+                    let router = self.router.get().and_then(Weak::upgrade);
+                    router.ok_or_else(not_ready)?(request.payload).await
+                } else {
+                    let prompts = self.prompts.get().and_then(Weak::upgrade);
+                    prompts
+                        .ok_or_else(not_ready)?
+                        .respond(request.payload)
+                        .await
+                };
+                let (kind, header) = (Kind::Answer, request.header);
+                Ok(PeerMessage {
+                    kind,
+                    header,
+                    payload,
+                })
             }
             Kind::Rate => self.rates.get().ok_or_else(not_ready)?.serve(&request),
             kind @ (Kind::Hello

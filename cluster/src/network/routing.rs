@@ -17,7 +17,7 @@ pub(super) const HEADER: &[u8] = b"\xa9router-v1";
 /// Handles a request of another node's router. It runs on the transport's threads, so it must not block.
 pub type RouterHandler = dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync;
 
-pub(super) const fn message(kind: Kind, payload: Bytes) -> PeerMessage {
+const fn message(kind: Kind, payload: Bytes) -> PeerMessage {
     let header = Bytes::from_static(HEADER);
     PeerMessage {
         kind,

@@ -18,7 +18,7 @@ pub mod tls;
 pub mod trace;
 
 #[cfg(test)]
-#[path = "../../src/golden.rs"]
+#[path = "../../src/tests/golden.rs"]
 mod golden;
 #[cfg(test)]
 mod tests;

@@ -196,7 +196,7 @@ impl ListenerKind {
         }
     }
 
-    /// Whether a request is audited regardless of its outcome: logins, admin writes, clearing the cache, and changes to webhooks.
+    /// Whether a request is audited regardless of its outcome: logins, admin writes, clearing the cache, erasures, and changes to webhooks.
     /// Refusals are always audited.
     pub(crate) fn is_audited(self, method: &Method, path: &str) -> bool {
         match self {
@@ -206,7 +206,12 @@ impl ListenerKind {
                 let webhooks = path.strip_prefix("/api/v1").unwrap_or(path);
                 let rest = webhooks.strip_prefix("/webhooks");
                 let is_webhook = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-                [login::PATH, "/api/v1/kv-cache/clear"].contains(&path)
+                [
+                    login::PATH,
+                    "/api/v1/kv-cache/clear",
+                    "/api/v1/kv-cache/erase",
+                ]
+                .contains(&path)
                     || is_webhook && self.verb(method, path) == Verb::Write
             }
         }

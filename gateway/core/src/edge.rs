@@ -4,6 +4,7 @@
 //! metrics use the route pattern, never the path, so that they contain no keys or prompts.
 
 mod meters;
+pub mod spans;
 pub mod trace;
 
 use std::cell::Cell;
@@ -147,10 +148,7 @@ impl Edge {
             .listener
             .is_audited(request.method(), request.uri().path());
         request.extensions_mut().insert(id.clone());
-        let peer = request
-            .extensions()
-            .get::<Peer>()
-            .map(|Peer(address)| *address);
+        let peer = request.extensions().get::<Peer>().map(|peer| peer.0);
         let new_span = || {
             tracing::info_span!(
                 "request", door = self.listener.name(), method, route = %route, request_id = id.as_str(),
@@ -161,6 +159,7 @@ impl Edge {
         let is_debugged = LevelFilter::current() >= LevelFilter::DEBUG;
         let span = (is_debugged || route != ENTRY_ROUTE).then(new_span);
 
+        let exported = trace.span(|| format!("{method} {route}"));
         let future = pin!(next(request));
         let future = trace::within(trace, &id, future);
         let future = IS_AUDITED.scope(Cell::new(is_audited), async {
@@ -171,6 +170,7 @@ impl Edge {
             .await;
 
         let status = response.status();
+        exported.into_iter().for_each(|span| span.respond(status));
         if is_audited || is_refusal(&response) {
             let about = AuditedRequest {
                 listener: self.listener,
@@ -182,9 +182,8 @@ impl Edge {
             self.audit.write(&about.record(&response));
         }
         let mut response = render_errors(response, shape, language, &id);
-        if is_anthropic && let Some(problem) = response.extensions().get::<Problem>() {
-            *response.body_mut() = problem.anthropic_body().to_string().into();
-            response.headers_mut().remove(header::CONTENT_LENGTH);
+        if is_anthropic {
+            render_for_anthropic(&mut response);
         }
         let elapsed = stopwatch.elapsed();
         let elapsed_ms =
@@ -204,6 +203,13 @@ impl Edge {
         }
         response.headers_mut().insert(REQUEST_ID, id.0);
         response
+    }
+}
+
+fn render_for_anthropic(response: &mut Response) {
+    if let Some(problem) = response.extensions().get::<Problem>() {
+        *response.body_mut() = problem.anthropic_body().to_string().into();
+        response.headers_mut().remove(header::CONTENT_LENGTH);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The cache routes: statistics, health, clearing and a self-test.
+//! The cache routes: statistics, health, clearing, erasing and a self-test.
 //!
 //! The names and shapes are those that the original system documented but never served; the nested details are UltraKV's.
 //! Clearing affects only the caller's service.
@@ -9,9 +9,13 @@ mod settings;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use futures::TryFutureExt as _;
+use ultrakv_cluster::prompt::ErasureReport;
 use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::extract;
 use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_inference::process::server_salt;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -32,6 +36,7 @@ pub(crate) fn cache() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(stats))
         .routes(routes!(clear))
+        .routes(routes!(erase))
         .routes(routes!(cache_health))
         .routes(routes!(self_test::test))
 }
@@ -59,13 +64,12 @@ async fn stats(
     let gpus = state.cluster.cache().gpu_report().devices;
     let mut models = state.cluster.model_lookups();
     models.retain(|model| model.service == caller.service);
-    Ok(Json(StatsResponse::new(
-        &node_stats,
-        gpus,
-        service,
-        settings,
-        models,
-    )))
+    let mut response = StatsResponse::new(&node_stats, gpus, service, settings, models);
+    response.misses = state.cluster.prompts().miss_counts();
+    response
+        .misses
+        .retain(|count| count.service == caller.service);
+    Ok(Json(response))
 }
 
 /// Clears the caller's cache.
@@ -91,6 +95,79 @@ async fn clear(
         "cache cleared"
     );
     Ok(Json(ClearResponse::from(report)))
+}
+
+/// The user to erase.
+#[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+struct EraseBody {
+    /// The `cache_salt` of the user's requests.
+    #[schema(min_length = 1, example = "user-4711")]
+    cache_salt: String,
+}
+
+#[derive(Debug, serde::Serialize)]
+struct EraseResponse {
+    #[serde(flatten)]
+    report: ErasureReport,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<&'static str>,
+}
+
+/// Erases all that the caller's service stored under a `cache_salt`.
+///
+/// When the response arrives, the user's blocks, cached responses and conversations are gone from the memory and the files of all nodes
+/// that are up. The others erase them when they return.
+#[utoipa::path(
+    post,
+    path = "/api/v1/kv-cache/erase",
+    tag = "cache",
+    request_body = EraseBody,
+    responses((status = 200, description = "The number of deleted `entries`, and the `pending_nodes`, which are down.", body = Object)),
+)]
+async fn erase(
+    State(state): State<AppState>,
+    caller: Caller,
+    ResponseDeadline(deadline): ResponseDeadline,
+    extract::Json(EraseBody { cache_salt }): extract::Json<EraseBody>,
+) -> Result<Json<EraseResponse>, Problem> {
+    if cache_salt.is_empty() {
+        let problem =
+            Problem::bad_request("field_invalid", "cache_salt is empty").param("cache_salt");
+        return Err(problem.hint("name a user's salt, or clear the service's whole cache"));
+    }
+    let (cluster, salt) = (&state.cluster, Some(cache_salt.as_str()));
+    let (plain, numbers) = (
+        cluster.domain(&caller.service, salt)?,
+        cluster.numbers_domain(&caller.service, salt)?,
+    );
+    let delete = |domain| {
+        cluster
+            .delete_own_entries(domain, deadline)
+            .map_err(|error| error.to_string())
+    };
+    let entries = async {
+        let lossy = match numbers.effective == plain.effective {
+            true => 0,
+            false => delete(&numbers).await?,
+        };
+        Ok(lossy + delete(&plain).await?)
+    };
+    let user = (caller.service.as_str(), cache_salt.as_str());
+    let report = cluster
+        .prompts()
+        .erase(user, server_salt, entries, deadline)
+        .await?;
+    tracing::info!(
+        service = caller.service,
+        pending = report.pending_nodes.len(),
+        "a user was erased"
+    );
+    let is_unsalted = state.processor.has_servers() && !state.settings.model.server_salt;
+    let warning = is_unsalted.then_some(
+        "model.server_salt is false, so the model servers' blocks belong to no user, and remain",
+    );
+    Ok(Json(EraseResponse { report, warning }))
 }
 
 /// Returns a detailed health report of the cache.

@@ -12,6 +12,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::join_all;
+use ultrakv_cluster::prompt::MissCount;
 use ultrakv_cluster::transport::mesh::StatsReporter;
 use ultrakv_cluster::{ClusterHandle, ClusterStatus, NodeId};
 use ultrakv_gateway_business::task::Tasks;
@@ -91,6 +92,10 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
             add(&mut overview, &node.label, stats);
         }
     }
+    overview.misses = MissCount::ranked(std::mem::take(&mut overview.misses));
+    overview
+        .findings
+        .extend(cluster_checks::capacity(&overview.curve));
     let (tasks, deadline) = (&sources.tasks, sources.cluster.clock().deadline(COUNT_TIME));
     join_all(overview.activity.iter_mut().map(|service| async move {
         let totals = tasks.totals(&service.name, deadline).await.ok();
@@ -152,6 +157,10 @@ fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOv
 
 /// Adds a node's tiers, services, model servers and findings to the cluster's.
 fn add(overview: &mut Overview, label: &str, stats: &NodeStats) {
+    overview.misses.extend_from_slice(&stats.misses);
+    if overview.curve.is_empty() {
+        overview.curve.clone_from(&stats.curve);
+    }
     for tier in &stats.tiers {
         match overview.tiers.iter_mut().find(|sum| sum.name == tier.name) {
             Some(sum) => sum.add(tier),

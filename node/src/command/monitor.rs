@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::json;
+use ultrakv_cluster::prompt::MissCount;
 use ultrakv_gateway::overview::{Finding, NodeOverview, Overview, TierUsage};
 
 use self::rates::Rates;
@@ -110,6 +111,12 @@ fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments)
         for cells in model_cells(overview) {
             lines.push(format!("  model {}", cells.join(" | ")));
         }
+        for cells in miss_cells(&overview.misses) {
+            lines.push(format!("  missed {}", cells.join(" | ")));
+        }
+        for cells in curve_cells(overview) {
+            lines.push(format!("  capacity {}", cells.join(" | ")));
+        }
         for cells in server_cells(overview) {
             lines.push(format!("  server {}", cells.join(" | ")));
         }
@@ -153,6 +160,54 @@ fn model_cells(overview: &Overview) -> Vec<[String; 5]> {
             format!("{} tokens hit", format::count(hit)),
             format!("{} missed", format::count(missed)),
         ]
+    });
+    cells.collect()
+}
+
+/// Each reason's missed tokens, their share of the model's, and the advice.
+pub(super) fn miss_cells(misses: &[MissCount]) -> Vec<[String; 5]> {
+    let models =
+        misses.chunk_by(|one, other| (&one.service, &one.model) == (&other.service, &other.model));
+    let cells = models.flat_map(|reasons| {
+        let total: f64 = reasons.iter().map(|it| rates::float(it.tokens)).sum();
+        reasons.iter().map(move |it| {
+            let age = it
+                .last_used_s
+                .map(|seconds| format!(", last used {} s before", format::count(seconds)));
+            [
+                it.model.clone(),
+                it.service.clone(),
+                it.reason.describe().0.replace('_', " ") + &age.unwrap_or_default(),
+                format!(
+                    "{} ({})",
+                    format::count(it.tokens),
+                    format::share(rates::float(it.tokens) / total)
+                ),
+                it.advice.clone(),
+            ]
+        })
+    });
+    cells.collect()
+}
+
+/// For each tier, the hit rate and the age at eviction at four capacities.
+fn curve_cells(overview: &Overview) -> Vec<[String; 5]> {
+    let tiers = overview.curve.chunk_by(|one, other| one.tier == other.tier);
+    let cells = tiers.filter_map(|points| {
+        let cells = points.iter().map(|it| {
+            let age = it
+                .eviction_age_s
+                .map(|seconds| format!(" for {} s", format::count(seconds)));
+            format!(
+                "{}: {}{}",
+                format::bytes(it.bytes),
+                format::share(it.hit_rate),
+                age.unwrap_or_default()
+            )
+        });
+        Vec::from_iter([points.first()?.tier.clone()].into_iter().chain(cells))
+            .try_into()
+            .ok()
     });
     cells.collect()
 }

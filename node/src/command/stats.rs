@@ -1,8 +1,10 @@
 //! `ultrakv stats`: prints the statistics of a running node.
 
 use serde_json::Value;
+use ultrakv_cluster::prompt::MissCount;
 
-use crate::args::StatsArguments;
+use super::monitor::miss_cells;
+use crate::args::{ClientArguments, StatsArguments};
 use crate::client::{NodeClient, read_token};
 use crate::exit::{Failure, Status};
 use crate::{format, output};
@@ -81,25 +83,47 @@ const GPU_STATS: &[(&str, &str, Unit)] = &[
     ("memory budget", "/limit_bytes", Unit::Bytes),
 ];
 
-/// Requests the stats and prints them.
-pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
-    let arguments = &stats.client;
+/// A client of a node's main listener.
+pub(super) fn client(arguments: &ClientArguments) -> Result<NodeClient, Failure> {
     let token_file = arguments.token_file.as_deref();
     let token = token_file.map(|path| read_token(path, None)).transpose()?;
-    let client = NodeClient::new(
+    NodeClient::new(
         &arguments.url,
         "--url",
         token,
         arguments.timeout,
         &arguments.trust,
-    )?;
-    let response = client.get("/api/v1/kv-cache/stats").await?;
+    )
+}
+
+/// Requests the stats and prints them.
+pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
+    let arguments = &stats.client;
+    let response = client(arguments)?.get("/api/v1/kv-cache/stats").await?;
     if !response.status.is_success() {
         let message = format!("{}: returned {}", arguments.url, response.status);
         return Err(Failure::new(Status::Failed, message));
     }
     output::result(stats.json.or(arguments.output), &response.body, || {
-        output::print_number_table(&[], &rows(&response.body))
+        output::print_number_table(&[], &rows(&response.body))?;
+        let misses = response.body.get("misses").cloned().unwrap_or_default();
+        let misses: Vec<MissCount> = serde_json::from_value(misses).unwrap_or_default();
+        if misses.is_empty() {
+            return Ok(());
+        }
+        let rows = miss_cells(&misses).into_iter().map(Vec::from);
+        output::data("")?;
+        output::print_records(
+            &[
+                "model",
+                "service",
+                "reason",
+                "missed tokens",
+                "what to change",
+            ],
+            &Vec::from_iter(rows),
+            usize::MAX,
+        )
     })
 }
 

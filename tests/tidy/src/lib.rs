@@ -34,8 +34,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "actors cluster-protocol cluster-transport wire",
     ),
     (
-        "cluster",
+        "cluster/prompts",
         "actors cache cluster-protocol cluster-raft cluster-transport config wire",
+    ),
+    (
+        "cluster",
+        "actors cache cluster-prompts cluster-protocol cluster-raft cluster-transport config wire",
     ),
     ("gateway/core", "actors cache cluster config wire"),
     (

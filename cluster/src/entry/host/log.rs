@@ -12,6 +12,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::spawn_blocking;
+use ultrakv_actors::Deadline;
 use ultrakv_actors::{BootId, DomainTag, Journal};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::Epoch;
@@ -34,6 +35,8 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between attempts to write to a failing disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A log is compacted again this long after an erasure or a start, when a node that has returned has caught up with the deletions.
+const COMPACT_AGAIN: Duration = Duration::from_mins(5);
 /// The timeout for the last sync of a clean stop.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -61,6 +64,8 @@ struct State {
     /// The entry log's position of the last reservation of an epoch.
     reserved_at: u64,
     has_held_entries: bool,
+    /// When the file is rewritten next, whatever its size.
+    compact_at: Option<Deadline>,
     /// The marker file, which is still to be written once the log has held an entry; `None` after that.
     marker: Option<Marker>,
 }
@@ -240,6 +245,21 @@ impl EntryHost {
         self.shared.log.get()
     }
 
+    /// Rewrites the entry log without the values of deleted entries, and returns whether it succeeded.
+    pub(crate) async fn compact_log(&self) -> bool {
+        let Some(log) = self.log().map(Arc::clone) else {
+            return true;
+        };
+        let again = self.shared.links.clock.deadline(COMPACT_AGAIN);
+        let compact = move || {
+            let mut state = log.state.lock();
+            (state.queue, state.compact_at) = (None, Some(again));
+            drop(state);
+            log.flush()
+        };
+        spawn_blocking(compact).await.unwrap_or(false)
+    }
+
     /// Sets the latest metadata. Call it before applying the slot states that come from it.
     pub(crate) fn set_view(&self, view: &View) {
         self.shared.view.store(Arc::new(view.clone()));
@@ -252,11 +272,21 @@ impl EntryHost {
             clock.deadline(CLEANUP_INTERVAL),
             BTreeSet::<DomainTag>::new(),
         );
+        log.state.lock().compact_at = Some(clock.deadline(COMPACT_AGAIN));
         loop {
             let _idle = tokio::time::timeout(CLEANUP_INTERVAL, log.appended.notified()).await;
             let mut cleanup = None;
             if cleanup_at.passed(clock.now()) {
                 cleanup_at = clock.deadline(CLEANUP_INTERVAL);
+                let mut state = log.state.lock();
+                if state
+                    .compact_at
+                    .take_if(|at| at.passed(clock.now()))
+                    .is_some()
+                {
+                    state.queue = None;
+                }
+                drop(state);
                 let live_members = shared.slot_states.live_members();
                 let tags: Vec<DomainTag> =
                     live_members.retired.difference(&purged).copied().collect();

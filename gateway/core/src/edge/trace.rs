@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 use ultrakv_cluster::trace::{self, Origin};
 
+use super::spans::Span;
 use super::{REQUEST_ID, RequestId};
 
 /// The header that names a trace.
@@ -22,6 +23,8 @@ pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 pub(super) struct Trace {
     trace: u128,
     span: u64,
+    /// The client's span; 0 if it sent none.
+    parent: u64,
     is_sampled: bool,
 }
 
@@ -31,14 +34,21 @@ impl Trace {
         let sent = headers
             .get(TRACEPARENT)
             .and_then(|value| value.to_str().ok());
-        let (trace, is_sampled) = sent
+        let (trace, parent, is_sampled) = sent
             .and_then(parse)
-            .unwrap_or_else(|| (new_trace_id(), false));
+            .unwrap_or_else(|| (new_trace_id(), 0, false));
         Self {
             trace,
             span: new_span_id(),
+            parent,
             is_sampled,
         }
+    }
+
+    /// The request's span, if it is exported.
+    pub(super) fn span(&self, name: impl FnOnce() -> String) -> Option<Span> {
+        self.is_sampled
+            .then(|| Span::begin(self.trace, self.parent, self.span, name(), true))?
     }
 
     /// The trace id as it appears in logs.
@@ -52,7 +62,7 @@ impl Trace {
 }
 
 /// Formats a `traceparent` header value.
-fn parent(origin: &Origin) -> String {
+pub(super) fn parent(origin: &Origin) -> String {
     let Origin {
         trace, span, flags, ..
     } = origin;
@@ -92,7 +102,7 @@ impl OrderedBy {
 
     /// Runs work in a new span of the stored trace.
     pub async fn resume<F: Future>(&self, work: F) -> F::Output {
-        let Some((trace, is_sampled)) = parse(&self.traceparent) else {
+        let Some((trace, _, is_sampled)) = parse(&self.traceparent) else {
             return work.await;
         };
         let origin = Origin {
@@ -121,8 +131,8 @@ pub fn onward() -> HeaderMap {
     headers
 }
 
-/// Parses the trace id and the sampled flag. Later versions of the format may append further fields.
-fn parse(text: &str) -> Option<(u128, bool)> {
+/// Parses the trace id, the parent's id and the sampled flag. Later versions of the format may append further fields.
+pub(super) fn parse(text: &str) -> Option<(u128, u64, bool)> {
     let mut parts = text.split('-');
     let mut hex = |digits: usize| {
         let lower = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
@@ -136,14 +146,14 @@ fn parse(text: &str) -> Option<(u128, bool)> {
     let flags = u8::from_str_radix(hex(2)?, 16).ok()?;
     let has_more = parts.next().is_some();
     let is_valid = version != "ff" && !(version == "00" && has_more) && trace != 0 && parent != 0;
-    is_valid.then_some((trace, flags & 1 == 1))
+    is_valid.then_some((trace, parent, flags & 1 == 1))
 }
 
 fn new_trace_id() -> u128 {
     rand::random::<u128>().max(1)
 }
 
-fn new_span_id() -> u64 {
+pub(super) fn new_span_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
@@ -156,7 +166,7 @@ mod tests {
     #[test]
     fn valid_parent_is_continued_and_an_invalid_one_replaced() {
         let check = |sent: &str, expected: Option<bool>| {
-            assert_eq!(parse(sent).map(|(_, sampled)| sampled), expected, "{sent}");
+            assert_eq!(parse(sent).map(|(.., sampled)| sampled), expected, "{sent}");
         };
         check(SENT, Some(true));
         check(&SENT.replace("-01", "-00"), Some(false));

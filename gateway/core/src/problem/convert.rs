@@ -1,9 +1,10 @@
 //! Converts the errors of lower crates into problems. It is separate so that [`Problem`] itself does not refer to those crates.
 
 use axum::http::{HeaderValue, StatusCode, header};
-use ultrakv_actors::{BudgetError, PutError, RequestError};
+use ultrakv_actors::{BudgetError, PutError, RequestError, RetainError};
 use ultrakv_cache::PutRefusal;
 use ultrakv_cluster::backup::BackupError;
+use ultrakv_cluster::prompt::EraseError;
 use ultrakv_cluster::{
     AccessError, EntryError, EntryRefusal, OperateError, PinError, PurgeError, UnknownService,
 };
@@ -114,6 +115,36 @@ impl From<PurgeError> for Problem {
             PurgeError::Stopped(cause) => Self::from(*cause).status(),
         };
         Self::new(status, error.code(), error.to_string()).hint(error.hint())
+    }
+}
+
+impl From<RetainError> for Problem {
+    fn from(error: RetainError) -> Self {
+        let status = match error {
+            RetainError::Quota | RetainError::Full => StatusCode::INSUFFICIENT_STORAGE,
+            RetainError::NotCached => StatusCode::CONFLICT,
+            _ => StatusCode::GATEWAY_TIMEOUT,
+        };
+        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+    }
+}
+
+impl From<EraseError> for Problem {
+    fn from(error: EraseError) -> Self {
+        match error {
+            EraseError::Unsupported => Self::new(
+                StatusCode::CONFLICT,
+                "erasure_unsupported",
+                error.to_string(),
+            )
+            .hint("upgrade every node first"),
+            _ => Self::new(
+                StatusCode::GATEWAY_TIMEOUT,
+                "erasure_unconfirmed",
+                error.to_string(),
+            )
+            .hint("repeat the request, which is safe"),
+        }
     }
 }
 

@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub(crate) use openai::{
-    Api, BodyKind, Completed, Edit, Failure, Form, Object, RawRequest, ResponseHead, Sink,
-    UpstreamEvent, UpstreamRequest, data_of, edit_data, event_end, events_of, json_text,
+    Api, BodyKind, CacheUsage, Completed, Edit, Failure, Form, Keep, Object, RawRequest,
+    ResponseHead, Sink, UpstreamEvent, UpstreamRequest, data_of, edit_data, event_end, events_of,
+    json_text,
 };
 pub use openai::{ServerReport, Servers};
 use ultrakv_cache::KeyInputs;

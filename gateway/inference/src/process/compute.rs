@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::{Deadline, Stopwatch};
 use ultrakv_cache::{BlockAddress, KeySpace};
+use ultrakv_cluster::prompt::PromptLookup;
+use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::limits::quota::Bucket;
 
 use crate::admission::{GenerationPermit, SlotRequest, Work};
@@ -28,6 +30,7 @@ use crate::process::request::{CacheControl, ProcessRequest};
 use crate::process::store::{
     CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, WrittenChain,
 };
+use crate::process::store_cluster::prefix_hash;
 use crate::process::{Extension, Inner, response};
 
 /// How long a cache lookup may take before the request is computed instead.
@@ -184,10 +187,17 @@ impl RequestContext {
         let backend = Arc::clone(backend);
         let domain = self.domain;
         let prompt = self.request.prompt.clone();
+        let user = self
+            .inner
+            .store
+            .cluster()
+            .zip(self.request.cache_salt.as_ref());
+        let user =
+            user.and_then(|(cluster, salt)| cluster.prompts().user_keys(&self.service, salt));
         let encoded = tokio::task::spawn_blocking(move || {
             let tokens = backend.encode(&prompt)?;
             let inputs = *backend.key_inputs();
-            let space = KeySpace::new(&domain.effective, &inputs);
+            let space = KeySpace::new(&domain.effective, &inputs).for_user(user);
             let chain = Chain::new(space, inputs, &tokens);
             Ok(TokenizedPrompt { tokens, chain })
         });
@@ -241,8 +251,25 @@ impl RequestContext {
         }
         let inner = &self.inner;
         let deadline = inner.clock.deadline(LOOKUP_TIMEOUT).min(self.deadline);
+        let mut lookup = PromptLookup::default();
+        lookup.hashes = matchable.iter().map(prefix_hash).collect();
+        let _span = Span::step("ultrakv.load");
         match inner.store.prefix(self.domain, matchable, deadline).await {
-            Ok(blocks) => chain.usable(blocks, self.domain.encoding().takes_loss()),
+            Ok(blocks) => {
+                lookup.cached = blocks.len();
+                let usable = chain.usable(blocks, self.domain.encoding().takes_loss());
+                if let Some(cluster) = inner
+                    .store
+                    .cluster()
+                    .filter(|it| it.prompts().explains_misses())
+                {
+                    lookup.model.clone_from(&inner.model.card().name);
+                    (lookup.usable, lookup.block_tokens) =
+                        (usable.len(), chain.inputs().block_tokens);
+                    cluster.prompts().report_lookup(&self.service, lookup, None);
+                }
+                usable
+            }
             Err(error) => {
                 inner.record_lookup_failure("prefix", error);
                 Vec::new()
@@ -333,6 +360,11 @@ impl RequestContext {
         }
     }
 
+    fn is_erased(&self) -> bool {
+        let salt = self.request.cache_salt.as_deref();
+        self.inner.is_erased(&self.domain, salt, &self.stopwatch)
+    }
+
     /// Builds the prefetch hint for a chain and the request's session.
     fn prefetch_hint(&self, chain: Vec<BlockAddress>, block_tokens: u32) -> PrefetchHint {
         let session = self.request.session_id.as_ref();
@@ -349,7 +381,7 @@ impl RequestContext {
             hints: self.request.hints,
             ..block
         };
-        if unwanted.is_cancelled() {
+        if unwanted.is_cancelled() || self.is_erased() {
             return;
         }
         let deadline = inner.clock.deadline(STORE_TIMEOUT);
@@ -378,6 +410,7 @@ impl RequestContext {
     pub(super) async fn keep_response(&self, output: &ModelOutput) {
         let inner = &self.inner;
         if self.is_kept
+            && !self.is_erased()
             && let Some(value) = response::encode(output)
         {
             let entry = NewEntry {
@@ -396,6 +429,23 @@ impl RequestContext {
 }
 
 impl Inner {
+    /// Whether a request's user was erased after it began, so that it must store nothing.
+    pub(super) fn is_erased(&self, domain: &Domain, salt: Option<&str>, began: &Stopwatch) -> bool {
+        self.store
+            .cluster()
+            .zip(salt)
+            .is_some_and(|(cluster, salt)| {
+                let began_ms = self
+                    .clock
+                    .unix()
+                    .0
+                    .saturating_sub(elapsed_us(began) / 1_000);
+                cluster
+                    .prompts()
+                    .is_erased_since(domain.tag, salt, began_ms)
+            })
+    }
+
     /// Returns the cached response to a request, if there is one and the request may read it.
     pub(super) async fn cached_response(
         &self,

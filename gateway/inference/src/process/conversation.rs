@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use ultrakv_actors::Domain;
-use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::clock::{Deadline, Stopwatch};
 use ultrakv_cluster::EntryError;
 use ultrakv_gateway_core::auth::Caller;
 
@@ -32,6 +32,8 @@ pub(super) struct Conversation {
     version: Option<u64>,
     /// The whole history, including the request's own text.
     history: String,
+    salt: Option<String>,
+    began: Stopwatch,
 }
 
 impl Processor {
@@ -51,7 +53,8 @@ impl Processor {
         };
         let salt = request.cache_salt.as_deref();
         let domain = inner.store.lasting_domain(&caller.service, salt)?;
-        let conversation = Conversation::resume(inner, domain, session, text, deadline).await?;
+        let conversation =
+            Conversation::resume(inner, (domain, salt), session, text, deadline).await?;
         request.prompt = Prompt::Text(conversation.history.clone());
         let mut stream = self.open(caller, request, deadline).await?;
         stream.set_conversation(conversation);
@@ -62,12 +65,15 @@ impl Processor {
 impl Conversation {
     async fn resume(
         inner: &Inner,
-        domain: Domain,
+        (domain, salt): (Domain, Option<&str>),
         session: &str,
         text: &str,
         deadline: Deadline,
     ) -> Result<Self, ProcessError> {
-        let key = [PREFIX, session.as_bytes()].concat();
+        let (key, began) = (
+            [PREFIX, session.as_bytes()].concat(),
+            inner.clock.stopwatch(),
+        );
         let before = inner.store.kept(domain, key.clone(), deadline).await;
         let before = before.map_err(ProcessError::Entry)?;
         let (version, mut history) = match before {
@@ -89,11 +95,16 @@ impl Conversation {
             key,
             version,
             history,
+            salt: salt.map(str::to_owned),
+            began,
         })
     }
 
     /// Stores the history with the response appended.
     pub(super) async fn add(self, inner: &Inner, response: &str) -> Result<(), ProcessError> {
+        if inner.is_erased(&self.domain, self.salt.as_deref(), &self.began) {
+            return Ok(());
+        }
         let entry = NewEntry {
             key: self.key,
             value: Bytes::from([&self.history, response].concat()),

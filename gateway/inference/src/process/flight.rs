@@ -566,7 +566,8 @@ mod tests {
                 match action {
                     Action::Join => {
                         let open = naive.iter().rposition(Naive::can_be_joined);
-                        match (flights.join(KEY), open) {
+                        let joined = flights.join(KEY);
+                        match (joined, open) {
                             (Joined::Follow(reader), Some(flight)) => {
                                 naive[flight].readers += 1;
                                 readers.push((flight, 0, reader));

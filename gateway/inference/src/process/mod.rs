@@ -57,6 +57,7 @@ use ultrakv_config::Settings;
 use ultrakv_gateway_core::auth::{Caller, Measure};
 use ultrakv_gateway_core::limits::quota::{Bucket, buckets};
 use ultrakv_gateway_core::problem::Problem;
+pub use upstream::server_salt;
 
 use crate::admission::{Admission, AdmissionPlan};
 use crate::backend::{ChatMessage, Model, ModelCard, RawRequest, Servers};
@@ -156,6 +157,9 @@ impl Processor {
         node.attach(gateway_actor::branch(&admission, &services, &names))
             .await?;
         let limits = ProcessLimits::from_settings(settings);
+        cluster
+            .prompts()
+            .set_explains_misses(settings.insight().explain_misses);
         Ok(Self::from_parts(
             Arc::new(cluster),
             model,

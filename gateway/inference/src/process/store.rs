@@ -83,6 +83,11 @@ pub(crate) trait Store: Send + Sync + 'static {
         Box::pin(std::future::ready(()))
     }
 
+    /// The cluster, for what only it does: reasons for misses, retention and the keys of users.
+    fn cluster(&self) -> Option<&ultrakv_cluster::ClusterHandle> {
+        None
+    }
+
     /// Whether blocks that are read here are also kept on a GPU.
     fn has_gpu_shard(&self) -> bool {
         false

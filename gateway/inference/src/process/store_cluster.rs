@@ -10,6 +10,7 @@ use ultrakv_actors::{BlockPut, Domain, LeasedBlock, Stored};
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::prefetch::{SessionHint, SessionName};
 use ultrakv_cache::{BlockAddress, Pin};
+use ultrakv_cluster::prompt::{PromptStore, hash_parts};
 use ultrakv_cluster::{ClientKey, ClusterHandle, EntryError, EntryOptions, OnlyIf};
 use ultrakv_config::Rate;
 
@@ -21,7 +22,16 @@ use crate::process::store::{
 /// The timeout for delivering a hint to the holders of the blocks.
 const HINT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The hash of the prefix that ends with a block of the embedded model, for the history of prompts.
+pub(super) fn prefix_hash(address: &BlockAddress) -> u64 {
+    hash_parts(&[address.key.as_bytes()])
+}
+
 impl Store for ClusterHandle {
+    fn cluster(&self) -> Option<&ClusterHandle> {
+        Some(self)
+    }
+
     fn has_gpu_shard(&self) -> bool {
         let gpus = self.cache().gpus();
         gpus.iter()
@@ -165,8 +175,18 @@ impl Store for ClusterHandle {
             };
             let stored = writer.put(&[put], deadline).await;
             writer.publish(0, deadline).await;
-            written.writer = Some(writer);
-            Ok(stored.map_err(|error| CacheUnavailable(error.code()))? != [Stored::NotAdmitted])
+            let node = written.writer.insert(writer).node();
+            let stored = stored.map_err(|error| CacheUnavailable(error.code()))?;
+            let is_stored = stored != [Stored::NotAdmitted];
+            if self.prompts().explains_misses() {
+                let mut store = PromptStore::default();
+                (store.hashes, store.first) = (vec![prefix_hash(&address)], first);
+                (store.block_tokens, store.block_bytes) = (header.tokens, header.payload_bytes);
+                (store.node, store.ttl_ms) = (node.filter(|_| is_stored), hints.ttl_ms);
+                store.new_blocks = u64::from(is_stored && stored != [Stored::Known]);
+                self.prompts().report_store(store);
+            }
+            Ok(is_stored)
         }
         .boxed()
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use ultrakv_cache::opaque_key;
+use ultrakv_cache::{EffectiveDomain, opaque_key};
 
 use crate::admission::{GenerationPermit, SlotRequest, Spent, Work};
 use crate::backend::{
@@ -27,6 +27,13 @@ use crate::process::generate::elapsed_us;
 /// The name that is hashed with a service's domain to derive the cache salt for model servers. It is not UTF-8, so that it cannot equal a
 /// client's block name.
 const SALT: &[u8] = b"\xffultrakv:salt for servers";
+
+/// The `cache_salt` that model servers get for a caller's lossless domain.
+#[must_use]
+pub fn server_salt(domain: &EffectiveDomain) -> String {
+    let salt = blake3::Hash::from_bytes(*opaque_key(domain, SALT).as_bytes());
+    salt.to_hex().as_str().to_owned()
+}
 
 /// How long the clients that share a response wait for one that has stopped reading.
 const LAG_MAX: Duration = Duration::from_secs(5);
@@ -210,13 +217,20 @@ impl RequestContext {
             .recorder
             .generations_started
             .fetch_add(1, Ordering::Relaxed);
-        let salt = opaque_key(&self.domain.effective, SALT);
-        let salt = blake3::Hash::from_bytes(*salt.as_bytes()).to_hex();
+        let store = &self.inner.store;
+        let salt = server_salt(
+            &store
+                .lasting_domain(&self.service, self.request.cache_salt.as_deref())?
+                .effective,
+        );
         let api = raw.api;
         let request = UpstreamRequest {
             raw,
             form,
             salt: &salt,
+            tenant: store
+                .cluster()
+                .map(|cluster| (cluster, self.service.as_str())),
             is_reproducible: self.request.sampling.is_reproducible(),
             is_kept: self.is_kept,
         };

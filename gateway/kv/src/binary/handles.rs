@@ -9,7 +9,7 @@ use ultrakv_actors::Entropy;
 use ultrakv_cache::{BlockAddress, Namespace};
 use ultrakv_gateway_core::problem::Problem;
 
-/// The limit on the block keys that all chain handles of a node hold together; each key takes 64 bytes.
+/// The limit on the block keys that all chain handles of a node hold together; each key takes 72 bytes.
 const KEYS_MAX: usize = 1 << 20;
 /// The fixed overhead of a chain handle, in keys, that is charged against `KEYS_MAX`.
 const OVERHEAD_KEYS: usize = 8;
@@ -19,15 +19,22 @@ const CONNECTION_HANDLES_MAX: usize = 64;
 pub(super) struct Resolved {
     pub(super) namespace: Namespace,
     pub(super) addresses: Vec<BlockAddress>,
+    /// A hash of each prefix, for the history of prompts.
+    pub(super) hashes: Vec<u64>,
     /// The position in the chain at which the first `LOAD` began; `usize::MAX` before that.
     first_loaded: AtomicUsize,
 }
 
 impl Resolved {
-    pub(super) const fn new(namespace: Namespace, addresses: Vec<BlockAddress>) -> Self {
+    pub(super) const fn new(
+        namespace: Namespace,
+        addresses: Vec<BlockAddress>,
+        hashes: Vec<u64>,
+    ) -> Self {
         Self {
             namespace,
             addresses,
+            hashes,
             first_loaded: AtomicUsize::new(usize::MAX),
         }
     }
@@ -146,7 +153,11 @@ mod tests {
         let address = namespace.chain([&b"key"[..]].into_iter())[0];
         let (all, entropy) = (Arc::new(Handles::default()), Entropy::seeded(1));
         for (keys, created, open) in [(1, 70, CONNECTION_HANDLES_MAX), (KEYS_MAX / 16, 20, 15)] {
-            let chain = Arc::new(Resolved::new(namespace.clone(), vec![address; keys]));
+            let chain = Arc::new(Resolved::new(
+                namespace.clone(),
+                vec![address; keys],
+                Vec::new(),
+            ));
             let mut own = OwnHandles::new(Arc::clone(&all));
             let handles: Vec<u64> = (0..created)
                 .map(|_| own.create(Arc::clone(&chain), &entropy))

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use bytes::BufMut as _;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
+use ultrakv_cluster::ClusterHandle;
 use ultrakv_cluster::block::Location;
+use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{CACHED, KEYS_MAX};
 
@@ -19,6 +21,7 @@ impl Session {
         &mut self,
         mut request: Request,
         mut unresolved: &[&[u8]],
+        span: Option<&mut Span>,
     ) -> Result<Vec<u8>, Problem> {
         let cluster = &self.shared.state.cluster;
         let affinity = match self.socket.is_local() {
@@ -42,10 +45,11 @@ impl Session {
             // A busy prefetcher only costs time.
             let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
         }
-        let total = request.addresses().len() + unresolved.len();
-        let attached = self
-            .describe_hit(&request, found.holders.len(), total)
-            .await?;
+        let (attached, usable) = self.describe_hit(&request, found.holders.len()).await?;
+        request.count_lookup(cluster, unresolved, &found, usable);
+        if let Some(span) = span {
+            span.set("ultrakv.hit_blocks", usable);
+        }
         let located = |is_cached| move |node| Location { node, is_cached };
         let mut locations: Vec<Location> = found.holders.into_iter().map(located(true)).collect();
         let mut body = Vec::new();
@@ -85,36 +89,26 @@ impl Session {
         Ok(body)
     }
 
-    /// Returns one flag byte per attachment and cached block: 1 if that attachment of the block is cached too. If requested, it also counts
-    /// the hit of `cached` among `total` blocks in the statistics, and prefetches it from disk.
+    /// Returns one flag byte per attachment and cached block: 1 if that attachment of the block is cached too; and the blocks up to the
+    /// last that has them all. If requested, it also prefetches the hit from disk.
     async fn describe_hit(
         &self,
         request: &Request,
         cached: usize,
-        total: usize,
-    ) -> Result<Vec<u8>, Problem> {
+    ) -> Result<(Vec<u8>, usize), Problem> {
         let (cluster, start) = (&self.shared.state.cluster, request.start);
         let (chain, _) = request.addresses().split_at(start + cached);
         let mut wanted = request.prefetch.then(|| chain.split_at(start).1.to_vec());
         let (mut flags, mut usable) = (Vec::new(), cached);
         for name in &request.attachments {
-            let addresses: Vec<BlockAddress> = (start..chain.len())
-                .filter_map(|last| BlockAddress::attached(chain.get(..=last)?, name))
-                .collect();
-            let found = cluster
-                .find_attachments(&request.domain, chain, &addresses, request.deadline)
-                .await?;
+            let (addresses, found) = request.find_attachments(cluster, chain, name).await?;
             let end = found
                 .iter()
                 .rposition(|is_cached| *is_cached)
                 .map_or(0, |last| last + 1);
             usable = usable.min(end);
             if let Some(wanted) = &mut wanted {
-                // A load needs only the last window or state.
-                let backwards = addresses.iter().zip(&found).take(end).rev();
-                wanted.extend(
-                    backwards.map_while(|(address, is_cached)| is_cached.then_some(address)),
-                );
+                wanted.extend(last_attachments(&addresses, &found));
                 wanted.truncate(KEYS_MAX);
             }
             flags.extend(found.iter().map(|is_cached| u8::from(*is_cached)));
@@ -123,14 +117,34 @@ impl Session {
         if let Some(wanted) = wanted {
             cluster.cache().prefetch_from_disk(request.domain, wanted);
         }
-        if let Some((service, model)) = &request.count_as {
-            let tokens = |blocks| u64::try_from(blocks).unwrap_or(0) * u64::from(request.tokens);
-            cluster.count_lookup(
-                service,
-                model,
-                (tokens(usable), tokens(total - start - usable)),
-            );
-        }
-        Ok(flags)
+        Ok((flags, usable))
     }
+}
+
+impl Request {
+    /// The addresses of an attachment of the blocks from `start` on, and whether each is cached.
+    pub(super) async fn find_attachments(
+        &self,
+        cluster: &ClusterHandle,
+        chain: &[BlockAddress],
+        name: &str,
+    ) -> Result<(Vec<BlockAddress>, Vec<bool>), Problem> {
+        let addresses =
+            (self.start..chain.len()).filter_map(|last| self.attached(chain.get(..=last)?, name));
+        let addresses = Vec::from_iter(addresses);
+        let found = cluster
+            .find_attachments(&self.domain, chain, &addresses, self.deadline)
+            .await?;
+        Ok((addresses, found))
+    }
+}
+
+/// The last consecutive attachments that are cached, backwards. A load needs only that window or state.
+pub(super) fn last_attachments(
+    addresses: &[BlockAddress],
+    found: &[bool],
+) -> impl Iterator<Item = BlockAddress> {
+    let backwards = addresses.iter().zip(found).rev();
+    let backwards = backwards.skip_while(|(_, is_cached)| !**is_cached);
+    backwards.map_while(|(address, is_cached)| is_cached.then_some(*address))
 }

@@ -7,6 +7,7 @@ mod handles;
 mod load;
 mod locate;
 mod namespace;
+mod prompt;
 mod region;
 mod session;
 mod socket;
@@ -93,6 +94,9 @@ struct NodesResponse {
     /// Whether the caller's service compresses or quantizes blocks, so that declaring their layout pays. Only in `HELLO`.
     #[serde(skip_serializing_if = "Option::is_none")]
     codecs: Option<bool>,
+    /// Whether the node takes the options for users, tickets, traces and retention. Only in `HELLO`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prompts: Option<bool>,
     /// This node, then the other members that are up.
     nodes: Vec<NodeAddress>,
 }
@@ -126,6 +130,7 @@ impl NodesResponse {
             block_bytes_max: state.cluster.cache().block_bytes_max(),
             gpus: gpus.iter().map(ToString::to_string).collect(),
             codecs: None,
+            prompts: None,
             nodes: nodes.collect(),
         }
     }

@@ -6,7 +6,10 @@ use std::time::Duration;
 use serde::Deserialize;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cache::{BlockAddress, BlockKind, BlockLayout, Dtype, LAYOUT_VERSION, Namespace};
+use ultrakv_cache::{
+    BlockAddress, BlockKind, BlockLayout, Dtype, LAYOUT_VERSION, Namespace, TTL_ADMITTED,
+};
+use ultrakv_cluster::prompt::{KEEP_MS_MAX, extend_hashes, hash_parts};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Admitted;
@@ -15,6 +18,7 @@ use ultrakv_wire::client::{Chain, Item, Kind, Prefix, VERSION};
 
 use super::Shared;
 use super::handles::Resolved;
+use super::prompt::PromptOptions;
 use super::region::Segment;
 use crate::KvState;
 use crate::blocks::next_use;
@@ -47,6 +51,9 @@ struct Options {
     #[serde(default)]
     attachments: Vec<String>,
     count_as: Option<String>,
+    user: Option<String>,
+    #[serde(default)]
+    prompt: PromptOptions,
 }
 
 impl Options {
@@ -78,9 +85,15 @@ impl Options {
                 "only LOAD takes segments, and at most {SEGMENTS_MAX}"
             )));
         }
+        if options.prompt.keep_ms > Some(KEEP_MS_MAX) {
+            return Err(invalid(
+                "a prompt is kept for at most 24 hours after each use",
+            ));
+        }
         let names_max = match kind {
             _ if version == VERSION => 0,
             Kind::Locate => ATTACHMENTS_MAX,
+            Kind::Expect if options.prompt.keep_ms.is_some() => ATTACHMENTS_MAX,
             Kind::Load | Kind::Store => 1,
             _ => 0,
         };
@@ -93,11 +106,12 @@ impl Options {
         Ok(options)
     }
 
+    /// The domain and the namespace, a digest of the model and the layout, and the blocks' shape.
     fn namespace(
         &self,
         state: &KvState,
         caller: &Caller,
-    ) -> Result<(Domain, Namespace, Option<Shape>), Problem> {
+    ) -> Result<(Domain, Namespace, u64, Option<Shape>), Problem> {
         let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
         let shape = self.layout.map(|it| it.shape().ok_or_else(unsized_layout));
         let (shape, salt) = (shape.transpose()?, self.salt.as_deref());
@@ -108,7 +122,15 @@ impl Options {
             }
         };
         let encoded = shape.as_ref().map_or(&[][..], |shape| &shape.encoded);
-        Ok((domain, Namespace::new(&domain, &self.model, encoded), shape))
+        let user = self.user.as_ref();
+        let user = user.and_then(|user| state.cluster.prompts().user_keys(&caller.service, user));
+        let namespace = Namespace::new(&domain, &self.model, encoded).for_user(user);
+        Ok((
+            domain,
+            namespace,
+            hash_parts(&[self.model.as_bytes(), encoded]),
+            shape,
+        ))
     }
 }
 
@@ -219,6 +241,11 @@ pub(super) struct Request {
     pub(super) ttl_ms: Option<u64>,
     pub(super) next_use_ms: Option<u64>,
     pub(super) prefetch: bool,
+    pub(super) prompt: PromptOptions,
+    pub(super) user: Option<String>,
+    /// A digest of the model and the layout, and the seed of the prefixes' hashes, which differs by domain and user.
+    pub(super) space: u64,
+    seed: u64,
     admitted: Admitted,
 }
 
@@ -231,7 +258,7 @@ impl Request {
         version: u32,
         kind: Kind,
         prefix: Prefix,
-        mut chain: Chain<'a>,
+        chain: Chain<'a>,
         admitted: Admitted,
     ) -> Result<(Self, Vec<&'a [u8]>), Problem> {
         let (state, options) = (&shared.state, Options::parse(chain.options, version, kind)?);
@@ -241,7 +268,7 @@ impl Request {
         }
         metrics::counter!("ultrakv_binary_keys_total")
             .increment(u64::try_from(chain.keys.len()).unwrap_or(0));
-        let (domain, namespace, shape) = options.namespace(state, caller)?;
+        let (domain, namespace, space, shape) = options.namespace(state, caller)?;
         // A layout describes the chain's own blocks.
         let shape = shape.filter(|_| options.attachments.is_empty());
         let tokens = options
@@ -256,7 +283,7 @@ impl Request {
             domain,
             resolved: match has_handle {
                 true => shared.handles.get(prefix.handle, &namespace, prefix.kept)?,
-                false => Arc::new(Resolved::new(namespace, Vec::new())),
+                false => Arc::new(Resolved::new(namespace, Vec::new(), Vec::new())),
             },
             length: prefix.kept,
             has_handle,
@@ -275,21 +302,34 @@ impl Request {
             deadline: state
                 .clock
                 .deadline(timeout.min(state.settings.limits.request_timeout)),
-            ttl_ms: options.ttl_ms,
+            ttl_ms: options
+                .ttl_ms
+                .or(options.prompt.admit.then_some(TTL_ADMITTED)),
+            seed: hash_parts(&[
+                domain.effective.as_bytes(),
+                options.user.as_deref().unwrap_or_default().as_bytes(),
+            ]),
+            space,
+            prompt: options.prompt,
+            user: options.user,
             next_use_ms: next_use(options.next_use_ms)?,
             prefetch: options.prefetch.unwrap_or(false),
             admitted,
         };
-        let may_end_early =
-            version > VERSION && kind == Kind::Locate && !request.keep && !request.prefetch;
-        let first = if may_end_early {
-            start + LOOKUP_KEYS_FIRST
-        } else {
-            usize::MAX
-        };
-        let unresolved = chain.keys.split_off(first.min(chain.keys.len()));
-        request.extend(&chain.keys);
+        let unresolved =
+            request.resolve_first(chain.keys, version > VERSION && kind == Kind::Locate);
         Ok((request, unresolved))
+    }
+
+    /// Appends keys to the chain, and returns those that a lookup may not need.
+    fn resolve_first<'a>(&mut self, mut keys: Vec<&'a [u8]>, is_lookup: bool) -> Vec<&'a [u8]> {
+        let first = match is_lookup && !self.keep && !self.prefetch {
+            true => keys.len().min(self.start + LOOKUP_KEYS_FIRST),
+            false => keys.len(),
+        };
+        let unresolved = keys.split_off(first);
+        self.extend(&keys);
+        unresolved
     }
 
     /// Appends keys to the chain.
@@ -298,8 +338,9 @@ impl Request {
             let (namespace, mut addresses) =
                 (self.resolved.namespace.clone(), self.addresses().to_vec());
             namespace.extend(&mut addresses, keys.iter().copied());
+            let hashes = self.hashes_with(keys);
             (self.length, self.has_handle) = (addresses.len(), false);
-            self.resolved = Arc::new(Resolved::new(namespace, addresses));
+            self.resolved = Arc::new(Resolved::new(namespace, addresses, hashes));
         }
     }
 
@@ -308,12 +349,30 @@ impl Request {
         self.resolved.addresses.split_at(self.length).0
     }
 
+    /// The hash of every prefix of the chain.
+    pub(super) fn hashes(&self) -> &[u64] {
+        self.resolved.hashes.split_at(self.length).0
+    }
+
+    /// The same, if the chain went on with `keys`.
+    pub(super) fn hashes_with(&self, keys: &[&[u8]]) -> Vec<u64> {
+        let mut hashes = self.hashes().to_vec();
+        extend_hashes(&mut hashes, self.seed, keys);
+        hashes
+    }
+
+    /// The address of an attachment of the last block of `chain`.
+    pub(super) fn attached(&self, chain: &[BlockAddress], name: &str) -> Option<BlockAddress> {
+        self.resolved.namespace.attached(chain, name)
+    }
+
     /// Returns the request's chain of addresses, to be stored under a new handle.
     pub(super) fn resolved(&self) -> Arc<Resolved> {
         match self.has_handle {
             true => Arc::new(Resolved::new(
                 self.resolved.namespace.clone(),
                 self.addresses().to_vec(),
+                self.hashes().to_vec(),
             )),
             false => Arc::clone(&self.resolved),
         }
@@ -335,7 +394,7 @@ impl Request {
     pub(super) fn block_of(&self, item: &Item) -> Option<(BlockAddress, &[BlockAddress])> {
         let chain = self.addresses().get(..=item.position())?;
         match self.attachments.first() {
-            Some(name) => Some((BlockAddress::attached(chain, name)?, chain)),
+            Some(name) => Some((self.attached(chain, name)?, chain)),
             None => chain.split_last().map(|(last, before)| (*last, before)),
         }
     }

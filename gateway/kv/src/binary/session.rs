@@ -129,18 +129,26 @@ impl Session {
             chain,
             admitted,
         )?;
-        match kind {
+        let mut span = request.span(kind);
+        let outcome = match kind {
             Kind::Load => self.load(&request).await,
             Kind::Store => self.store(&request).await,
+            Kind::Expect if request.prompt.keep_ms.is_some() => {
+                Box::pin(request.retain(&shared.state, &caller.service)).await
+            }
             Kind::Expect if request.next_use_ms.is_none() => {
-                Err(malformed("EXPECT needs the option next_use_ms"))
+                Err(malformed("EXPECT needs the option next_use_ms or keep_ms"))
             }
             Kind::Expect => {
                 request.hint(&shared.state).await;
                 Ok(Vec::new())
             }
-            _ => self.locate(request, &unresolved).await,
+            _ => self.locate(request, &unresolved, span.as_mut()).await,
+        };
+        if let Some((span, problem)) = span.as_mut().zip(outcome.as_ref().err()) {
+            span.fail(problem.code());
         }
+        outcome
     }
 
     /// Handles `REGISTER` and `UNREGISTER`.
@@ -220,6 +228,7 @@ impl Session {
         let is_plain = |encoding| matches!(encoding, Encoding::Raw | Encoding::Late(None));
         Ok(to_json(&NodesResponse {
             codecs: domain.map(|domain| !is_plain(domain.encoding())),
+            prompts: (self.version > VERSION).then_some(true),
             ..NodesResponse::of(state, self.version)
         }))
     }

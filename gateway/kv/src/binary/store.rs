@@ -18,7 +18,7 @@ use crate::KvState;
 use crate::blocks::check_block;
 use crate::upload::{STRIDE_BYTES, Upload};
 
-const NOT_STORED: u8 = 2;
+pub(super) const NOT_STORED: u8 = 2;
 /// The most blocks that are reserved and committed together. Such a batch is also limited to a 32nd of the cache's budget, and to one
 /// upload stride from the socket or one window from shared memory.
 const RUN_BLOCKS_MAX: usize = 64;
@@ -34,6 +34,7 @@ impl Session {
         // Blocks behind a gap could never be part of a prefix.
         while let Some(items @ [_, ..]) = request.items.get(outcomes.len()..)
             && outcomes.last() != Some(&NOT_STORED)
+            && !request.is_erased(&state.cluster)
         {
             self.store_branch(state, request, items, &mut attached, &mut outcomes)
                 .await?;
@@ -79,6 +80,7 @@ impl Session {
             Ok(writer) => writer,
             Err(error) => return self.decline(error.into(), first, outcomes).await,
         };
+        let begun = outcomes.len();
         if !request.attachments.is_empty() {
             writer.for_attachment();
         }
@@ -86,7 +88,8 @@ impl Session {
         let count = consecutive
             .take_while(|(item, position)| item.position() == *position)
             .count();
-        let (mut items, _) = items.split_at(count);
+        let (offered, _) = items.split_at(count);
+        let mut items = offered;
         let run_bytes = match self.are_in_memory(items) {
             true => WINDOW_BYTES_MAX,
             false => u64::try_from(STRIDE_BYTES).unwrap_or(0),
@@ -109,6 +112,12 @@ impl Session {
                 done.iter().map(|item| item.length).sum(),
             );
         }
+        request.report_store(
+            &state.cluster,
+            writer.node(),
+            offered,
+            outcomes.split_at(begun).1,
+        );
         writer
             .publish(items.iter().map(|item| item.length).sum(), request.deadline)
             .await;

@@ -4,6 +4,7 @@
 
 use serde::Serialize;
 use ultrakv_actors::GpuShardReport;
+use ultrakv_cluster::prompt::MissCount;
 use ultrakv_cluster::{Check, ModelLookups, PurgeReport};
 use ultrakv_gateway_inference::process::LatencyStats;
 use ultrakv_gateway_inference::service_actor::ServiceStats;
@@ -19,6 +20,9 @@ pub(super) struct StatsResponse {
     /// For each `model` of the calling service, the `hit_tokens` and `missed_tokens` of engines' lookups at this node.
     #[schema(value_type = Vec<Object>)]
     models: Vec<ModelLookups>,
+    /// For each `model` of the calling service, the missed `tokens` by `reason`, most first, each with `advice`.
+    #[schema(value_type = Vec<Object>)]
+    pub(super) misses: Vec<MissCount>,
     /// (Response hits + prefix hits) / successful requests.
     hit_rate: f64,
     /// 1 - `hit_rate`; 0 before the first response.
@@ -240,6 +244,7 @@ impl StatsResponse {
         let process = &node_stats.process;
         Self {
             models,
+            misses: Vec::new(),
             hit_rate: process.hit_rate,
             miss_rate: process.miss_rate,
             total_requests: process.total_requests,

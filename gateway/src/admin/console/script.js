@@ -172,18 +172,29 @@ function modelRows(nodes) {
   ]);
 }
 
+function missRow({ model, service, reason, tokens, last_used_s, advice }, all) {
+  const total = all.reduce((sum, row) => sum + (row.model === model && row.service === service ? row.tokens : 0), 0);
+  const age = last_used_s == null ? "" : `, last used ${count(last_used_s)} s before`;
+  return [model, service, reason.replace("_", " ") + age, bar(tokens, total, count(tokens)), element("small", "", advice)];
+}
+
 function finding({ code, is_problem, node, detail, advice }) {
   const label = element("span", `badge ${is_problem ? "bad" : "info"}`, code);
   return element("li", "", label, node ? `${node}: ${detail}` : detail, element("small", "", advice));
 }
 
-function draw({ cluster, nodes, tiers, services, activity, servers, jobs, findings }) {
+function draw({ cluster, nodes, tiers, services, activity, servers, misses, curve, jobs, findings }) {
   samples.push({ at: performance.now(), ...rates(nodes), services: serviceRates(nodes, activity) });
   if (samples.length > HISTORY_MAX) samples.shift();
   byId("cluster").textContent = cluster == null ? "standalone node" : `cluster ${cluster}`;
   const models = modelRows(nodes);
   const hasOnlyEngines = models.length && samples.every((sample) => !sample.requests.perSecond);
   table("models", ["Model", "Service", "Hit rate", "Hit tokens", "Missed tokens"], models);
+  table("misses", ["Model", "Service", "Reason", "Missed tokens", "What to change"], misses.map((row) => missRow(row, misses)));
+  table("curve", ["Tier", "Capacity", "Of the present", "Hit rate", "Evicted after"], curve.map((point) => [
+    point.tier, bytes(point.bytes), `${point.percent} %`, bar(point.hit_rate, 1, percent(point.hit_rate)),
+    shown(point.eviction_age_s, (seconds) => `${count(seconds)} s`),
+  ]));
   table("servers", ["Server", "State", "Active", "Pending tokens", "Requests", "Hit rate"], servers.map((server) => [
     server.name + (server.prefill ? " (prefill)" : ""), badge(server.state), count(server.active), count(server.pending_tokens),
     count(server.requests), bar(server.cached_tokens, server.prompt_tokens, percent(server.cached_tokens / (server.prompt_tokens || 1))),

@@ -1,6 +1,7 @@
 //! The checks that need the whole cluster: quorum, members, and why blocks are missed.
 
 use ultrakv_cluster::ClusterStatus;
+use ultrakv_cluster::prompt::CurvePoint;
 use ultrakv_gateway_inference::stats::ratio;
 
 use crate::overview::{Counters, Finding, NodeOverview};
@@ -16,6 +17,44 @@ const REPEATED_MIN: f64 = 0.2;
 
 /// The uptime after which the cache counts as warm for the hit rate check. It does so earlier once a block is discarded or expires.
 const WARM_UP_MS: u64 = 15 * 60 * 1_000;
+
+/// The gain in hit rate for which more capacity is advised.
+const GAIN_MIN: f64 = 0.05;
+
+/// What more memory or disk would buy, once the present memory evicts blocks.
+pub(super) fn capacity(curve: &[CurvePoint]) -> Option<Finding> {
+    let point = |tier, percent| {
+        curve
+            .iter()
+            .find(|it| it.tier == tier && it.percent == percent)
+    };
+    let (now, twice, disk) = (
+        point("host", 100)?,
+        point("host", 200)?,
+        point("disk", 100)?,
+    );
+    let rates = |tier| {
+        let points = curve.iter().filter(|it| it.tier == tier);
+        Vec::from_iter(points.map(|it| format!("{:.0} %", it.hit_rate * 100.0))).join(", ")
+    };
+    let detail = format!(
+        "memory evicts prompts {} s after their last use; at 0.5, 1, 2 and 4 times the memory the hit rate would be {}; with such a disk tier {}",
+        now.eviction_age_s?,
+        rates("host"),
+        rates("disk")
+    );
+    let advice = match (
+        twice.hit_rate - now.hit_rate >= GAIN_MIN,
+        disk.hit_rate - now.hit_rate >= GAIN_MIN,
+    ) {
+        (true, _) => "more memory pays: raise cache.bytes_max, add a node, or enable persistence",
+        (false, true) => "a disk tier pays, and twice the memory does not",
+        (false, false) => {
+            "more capacity gains little; `ultrakv stats` ranks the other reasons for misses"
+        }
+    };
+    Some(Finding::notice("hits", "capacity_curve", detail, advice))
+}
 
 /// Runs the cluster checks. `stalled` has the ids of the nodes whose shards do not respond.
 pub(super) fn findings(

@@ -41,6 +41,8 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         uptime_ms: u64::try_from(state.stats.uptime.elapsed().as_millis()).unwrap_or(u64::MAX),
         counters: counters(state, &stats, &writes),
         models: cluster.model_lookups(),
+        misses: cluster.prompts().miss_counts(),
+        curve: cluster.prompts().capacity_curve(),
         servers: state
             .processor
             .servers()

@@ -14,8 +14,8 @@ use ultrakv_gateway::overview::Overview;
 use super::chart::{self, Series};
 use super::rates::{Rates, ServiceRates, Traffic, float};
 use super::{
-    describe, gpu_cells, model_cells, node_cells, printable, server_cells, service_cells, summary,
-    usage,
+    curve_cells, describe, gpu_cells, model_cells, node_cells, printable, server_cells,
+    service_cells, summary, usage,
 };
 
 /// The most traffic samples that the dashboard keeps.
@@ -85,7 +85,7 @@ impl Screen {
             0 => 0,
             _ => u16::try_from(lines + 2).unwrap_or(u16::MAX),
         };
-        let services = service_cells(overview);
+        let (services, curve) = (service_cells(overview), curve_cells(overview));
         let [
             title,
             model_area,
@@ -93,6 +93,7 @@ impl Screen {
             charts,
             service_area,
             tiers,
+            curve_area,
             node_area,
             gpu_area,
             findings,
@@ -103,6 +104,7 @@ impl Screen {
             Fill(1),
             Length(height(services.len())),
             Length(height(overview.tiers.len())),
+            Length(height(curve.len())),
             Length(height(nodes.len())),
             Length(height(gpus.len())),
             Max(height(overview.findings.len())),
@@ -122,7 +124,12 @@ impl Screen {
         self.tiers(frame, tiers);
         frame.render_widget(table("Nodes", &nodes, &[]), node_area);
         frame.render_widget(table("GPUs", &gpus, &[]), gpu_area);
-        let lines = overview.findings.iter().map(|finding| {
+        frame.render_widget(table("Hit rate by capacity", &curve, &[]), curve_area);
+        self.findings(frame, findings);
+    }
+
+    fn findings(&self, frame: &mut Frame<'_>, area: Rect) {
+        let lines = self.latest.findings.iter().map(|finding| {
             let colour = if finding.is_problem {
                 Color::Red
             } else {
@@ -131,10 +138,7 @@ impl Screen {
             Line::styled(printable(&describe(finding)), colour)
         });
         let lines = Paragraph::new(lines.collect::<Vec<_>>());
-        frame.render_widget(
-            lines.block(panel("Findings (see ultrakv doctor)")),
-            findings,
-        );
+        frame.render_widget(lines.block(panel("Findings (see ultrakv doctor)")), area);
     }
 
     /// The rows of charts: requests, blocks and, if there are any, business services.

@@ -26,7 +26,7 @@ use super::rewrite::Rewriter;
 use super::stored::Ids;
 use crate::api::fields::Fields;
 use crate::api::request_head::{accepts_stale, cache_control};
-use crate::backend::{Api, BodyKind, Object, RawRequest, events_of};
+use crate::backend::{Api, BodyKind, Keep, Object, RawRequest, events_of};
 use crate::process::{
     CacheControl, CacheUse, Extension, Piece, ProcessError, ProcessRequest, ProcessStream,
     Processor, Prompt, Sampling,
@@ -85,7 +85,7 @@ pub(super) async fn relay(
     }
     let mut body = extract::Body::from_request(request, &()).await?;
     let cache_salt = read_body(std::mem::take(&mut body.bytes), &mut raw)?;
-    raw.reservation = Some(body);
+    (raw.reservation, raw.keep) = (Some(body), Keep::of(&raw));
     if !servers
         .serves(&raw.model)
         .await
@@ -151,6 +151,25 @@ impl ClientHead {
         })
     }
 
+    fn process_request(
+        &self,
+        raw: &RawRequest,
+        cache_salt: Option<String>,
+    ) -> (Route, ProcessRequest) {
+        let route = match raw.api {
+            Api::Completions => Route::Completion,
+            _ => Route::Chat,
+        };
+        let mut request = route.request(
+            Prompt::Text(String::new()),
+            sampling(raw),
+            cache_salt,
+            &HeaderMap::new(),
+        );
+        request.cache = self.cache;
+        (route, request)
+    }
+
     pub(super) async fn send(
         self,
         processor: &Processor,
@@ -161,21 +180,7 @@ impl ClientHead {
         ids: Option<Ids>,
     ) -> Result<Response, Problem> {
         let (api, is_stream) = (raw.api, raw.is_stream());
-        let route = if api == Api::Completions {
-            Route::Completion
-        } else {
-            Route::Chat
-        };
-        let request = route.request(
-            Prompt::Text(String::new()),
-            sampling(&raw),
-            cache_salt,
-            &HeaderMap::new(),
-        );
-        let request = ProcessRequest {
-            cache: self.cache,
-            ..request
-        };
+        let (route, request) = self.process_request(&raw, cache_salt);
         let mut rewriter = Rewriter::new(processor, route, &raw, ids);
         let extension = Extension::Relay {
             request: Box::new(raw),
@@ -199,6 +204,12 @@ impl ClientHead {
         let route =
             placement.and_then(|it| format!("{}; reason={}", it.server, it.reason).parse().ok());
         headers.extend(route.map(|it: HeaderValue| (header::HeaderName::from_static(ROUTE), it)));
+        let explanation = head.as_ref().and_then(|it| it.explanation.as_ref());
+        if let Some(explanation) =
+            explanation.filter(|_| !stream.is_shared() && status.is_success())
+        {
+            rewriter.cache_usage = explanation.add_headers(&mut headers).await;
+        }
         let body = match (head.as_ref().map(|it| it.body), first) {
             (Some(BodyKind::Events), Piece::Bytes(first)) => {
                 headers.insert("x-accel-buffering", HeaderValue::from_static("no"));

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::head::Head;
 use super::parameters::Route;
 use super::stored::Ids;
-use crate::backend::{Edit, Object, RawRequest, data_of, edit_data, event_end, json_text};
+use crate::backend::{
+    CacheUsage, Edit, Object, RawRequest, data_of, edit_data, event_end, json_text,
+};
 use crate::process::Processor;
 
 pub(super) struct Rewriter {
@@ -19,6 +21,8 @@ pub(super) struct Rewriter {
     head: OnceLock<Head>,
     route: Route,
     pub(super) wants_usage: bool,
+    /// Set if the client wants its prompt kept.
+    pub(super) cache_usage: Option<CacheUsage>,
     ids: Option<Ids>,
     server: Option<String>,
     /// Whether another request computed the response.
@@ -40,6 +44,7 @@ impl Rewriter {
             head: OnceLock::new(),
             route,
             wants_usage: raw.wants_usage(),
+            cache_usage: None,
             ids,
             server: None,
             is_shared: false,
@@ -52,7 +57,10 @@ impl Rewriter {
     }
 
     /// Rewrites a response that is not streamed, or the beginning of a long one.
-    pub(super) fn whole(&self, body: Bytes) -> Bytes {
+    pub(super) fn whole(&self, mut body: Bytes) -> Bytes {
+        if let Some(usage) = &self.cache_usage {
+            body = usage.add_to(&Object::parse_prefix(body));
+        }
         match &self.model {
             Some(_) => match Object::parse(body.clone()) {
                 Ok(response) => self.completed(&response, false),
@@ -64,7 +72,14 @@ impl Rewriter {
     }
 
     /// Rewrites some events. Most pass without being read.
-    pub(super) fn events(&mut self, bytes: Vec<u8>) -> Vec<u8> {
+    pub(super) fn events(&mut self, mut bytes: Vec<u8>) -> Vec<u8> {
+        if let Some(usage) = &self.cache_usage
+            && memchr::memmem::find(&bytes, b"input_tokens\"")
+                .or(memchr::memmem::find(&bytes, b"prompt_tokens\""))
+                .is_some()
+        {
+            bytes = edit_events(&bytes, |data| usage.add_to(data));
+        }
         if self.model.is_some() && self.lacks_id.is_none() {
             self.lacks_id = data_of(&bytes).map(|it| {
                 Object::parse_prefix(Bytes::copy_from_slice(it))
@@ -84,22 +99,15 @@ impl Rewriter {
         if !is_due {
             return bytes;
         }
-        let (mut rest, mut rewritten) = (bytes.as_slice(), Vec::with_capacity(bytes.len()));
-        while let Some(end) = event_end(rest, 0) {
-            let event;
-            (event, rest) = rest.split_at(end);
-            rewritten.extend(edit_data(event, |data| {
-                match (&self.model, data.nested("response")) {
-                    (Some(_), _) if data.raw("error").is_none() => self.completed(data, true),
-                    (None, Some(response)) => {
-                        data.edited(&[("response", Some(self.sealed(&response)))])
-                    }
-                    _ => data.text().clone(),
+        edit_events(&bytes, |data| {
+            match (&self.model, data.nested("response")) {
+                (Some(_), _) if data.raw("error").is_none() => self.completed(data, true),
+                (None, Some(response)) => {
+                    data.edited(&[("response", Some(self.sealed(&response)))])
                 }
-            }));
-        }
-        rewritten.extend_from_slice(rest);
-        rewritten
+                _ => data.text().clone(),
+            }
+        })
     }
 
     fn sealed(&self, response: &Object) -> Bytes {
@@ -167,4 +175,16 @@ impl Rewriter {
         }
         usage.edited(&edits)
     }
+}
+
+/// Changes the data of each whole event.
+fn edit_events(mut rest: &[u8], edit: impl Fn(&Object) -> Bytes) -> Vec<u8> {
+    let mut rewritten = Vec::with_capacity(rest.len());
+    while let Some(end) = event_end(rest, 0) {
+        let event;
+        (event, rest) = rest.split_at(end);
+        rewritten.extend(edit_data(event, &edit));
+    }
+    rewritten.extend_from_slice(rest);
+    rewritten
 }

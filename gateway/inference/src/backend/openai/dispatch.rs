@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::outbound::Call;
 
 use super::attempt::{AttemptError, Job, Opened, Ticket};
@@ -78,9 +79,14 @@ impl<'a> Dispatch<'a> {
         sink: &mut dyn Sink,
     ) -> Result<(Ticket<'a>, Opened), Failure> {
         let (mut running, mut latest) = (FuturesUnordered::new(), None);
+        let mut span = Span::step("ultrakv.route");
         loop {
             match self.next_ticket(running.is_empty()).await {
                 Some(ticket) => {
+                    if let Some(mut span) = span.take() {
+                        span.set("ultrakv.server", ticket.server.name.as_str());
+                        span.set("ultrakv.route.reason", ticket.reason);
+                    }
                     sink.report(UpstreamEvent::Sent);
                     latest = Some(Arc::clone(&ticket.server));
                     let number = self.sent;

@@ -8,10 +8,13 @@ mod attempt;
 mod chunks;
 mod dispatch;
 mod events;
+mod explain;
 mod fleet;
 mod health;
+mod keep;
 mod listing;
 mod manage;
+mod novelty;
 mod object;
 mod pattern;
 mod peers;
@@ -34,7 +37,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::Clock;
-use ultrakv_cluster::OnlyIf;
+use ultrakv_cluster::{ClusterHandle, OnlyIf};
 use ultrakv_config::ModelSettings;
 use ultrakv_gateway_core::outbound::{Outbound, OutboundError, end_to_end, sanitize_headers};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -43,10 +46,13 @@ pub(crate) use self::api::Api;
 use self::attempt::Job;
 pub(crate) use self::chunks::events_of;
 use self::dispatch::{Dispatch, keep_best};
+pub(crate) use self::explain::Explanation;
 pub use self::fleet::ServerReport;
 use self::fleet::{Fleet, Overrides, Server};
 use self::health::RetryBudget;
+pub(crate) use self::keep::{CacheUsage, Keep};
 use self::listing::ListedModel;
+use self::novelty::Texts;
 pub(crate) use self::object::{Edit, Object, json_text};
 use self::peers::Routing;
 use self::prefix::Prefixes;
@@ -72,6 +78,7 @@ pub struct Servers {
     overrides: tokio::sync::Mutex<(OnlyIf, Overrides)>,
     retries: Mutex<RetryBudget>,
     routing: Arc<Routing>,
+    texts: Texts,
 }
 
 /// The model server that a request was sent to, and the reason.
@@ -122,6 +129,7 @@ pub(crate) struct ResponseHead {
     pub(crate) headers: HeaderMap,
     pub(crate) body: BodyKind,
     pub(crate) placement: Option<Placement>,
+    pub(crate) explanation: Option<Arc<Explanation>>,
 }
 
 impl ResponseHead {
@@ -146,6 +154,7 @@ impl ResponseHead {
             headers,
             body,
             placement,
+            explanation: None,
         }
     }
 }
@@ -157,6 +166,8 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) form: Form,
     /// An opaque salt that determines which requests may share prefixes, and reveals nothing else.
     pub(crate) salt: &'a str,
+    /// The cluster, and the service that sends the request.
+    pub(crate) tenant: Option<(&'a ClusterHandle, &'a str)>,
     pub(crate) is_reproducible: bool,
     /// Whether a copy of the response is wanted for the cache.
     pub(crate) is_kept: bool,
@@ -239,6 +250,7 @@ impl Servers {
             overrides: tokio::sync::Mutex::default(),
             retries: Mutex::default(),
             routing: Arc::new(Routing::new(Clock::machine())),
+            texts: Texts::new(),
         }))
     }
 
@@ -300,15 +312,26 @@ impl Servers {
     /// Gets a response from one of the servers. Dropping the future ends the generation.
     pub(crate) async fn generate(
         &self,
-        request: UpstreamRequest<'_>,
+        mut request: UpstreamRequest<'_>,
         sink: &mut dyn Sink,
     ) -> Result<Completed, Failure> {
-        let UpstreamRequest {
-            raw, form, is_kept, ..
-        } = &request;
-        let (form, is_kept, salt) = (*form, *is_kept, self.salted.then_some(request.salt));
-        let job = self.job(&request, salt);
-        let prefilled = match self.prefill_request(raw, &job.prompt) {
+        let (form, is_kept, salt) = (
+            request.form,
+            request.is_kept,
+            self.salted.then_some(request.salt),
+        );
+        let (job, explanation) = {
+            let parts = prompt::parts(&request.raw);
+            (
+                self.job(&request, salt, &parts),
+                self.explain(&request, &parts).map(Arc::new),
+            )
+        };
+        request.raw.transfer_params = explanation
+            .as_ref()
+            .map(|it| it.transfer_params())
+            .unwrap_or_default();
+        let prefilled = match self.prefill_request(&request.raw, &job.prompt) {
             Some(raw) => Box::pin(prefill(&job, raw, salt, sink)).await,
             None => None,
         };
@@ -321,15 +344,24 @@ impl Servers {
             payload: Some(request.raw.into_payload(salt)),
             is_kept,
             has_head: false,
+            explanation,
         };
         let mut completed = run(dispatch, &mut transfer).await?;
         // Tokens that the prefill server computed are not a cache hit, although the decode server loaded them.
         let reused = &mut completed.output.reused_tokens;
         *reused = prefilled.map_or(*reused, |tokens| tokens.min(*reused));
+        if let Some((explanation, tenant)) = transfer.explanation.zip(request.tenant) {
+            explanation.count(tenant, &job.model, &completed.output);
+        }
         Ok(completed)
     }
 
-    fn job(&self, request: &UpstreamRequest<'_>, salt: Option<&str>) -> Job<'_> {
+    fn job(
+        &self,
+        request: &UpstreamRequest<'_>,
+        salt: Option<&str>,
+        parts: &[prompt::Part<'_>],
+    ) -> Job<'_> {
         let raw = &request.raw;
         // A server that has only counted a prompt's tokens does not have it.
         let space = if raw.api.uses_engine() {
@@ -338,7 +370,7 @@ impl Servers {
             raw.api.path()
         };
         let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(space.as_bytes()));
-        let prompt = Prefixes::new(seed, prompt::parts(raw).iter().map(|part| &**part));
+        let prompt = Prefixes::new(seed, parts.iter().map(|(_, part)| &**part));
         let tokens = prompt.bytes / TOKEN_BYTES_MIN + u64::from(raw.tokens_max().unwrap_or(0));
         Job {
             servers: self,
@@ -387,6 +419,7 @@ async fn prefill(
         payload: Some(raw.into_payload(salt)),
         is_kept: false,
         has_head: false,
+        explanation: None,
     };
     let completed = run(Dispatch::new(&job, true), &mut transfer).await.ok()?;
     Some(completed.output.reused_tokens)

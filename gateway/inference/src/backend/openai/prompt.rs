@@ -21,28 +21,26 @@ const MARKS_MAX: usize = 16;
 static BILLING: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new("\"x-anthropic-billing-header"));
 /// Clients move this field to the last message of each turn.
-static CACHE_CONTROL: LazyLock<Finder<'static>> =
+pub(super) static CACHE_CONTROL: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new("\"cache_control\""));
 
+/// The name of a field of the prompt, and its JSON text.
+pub(super) type Part<'a> = (&'static str, Cow<'a, [u8]>);
+
 /// The parts of the prompt, in the order in which chat templates have them.
-pub(super) fn parts(request: &RawRequest) -> Vec<Cow<'_, [u8]>> {
-    let (body, text) = (&request.body, &**request.body.text());
+pub(super) fn parts(request: &RawRequest) -> Vec<Part<'_>> {
+    let (body, text, name) = (&request.body, &**request.body.text(), request.api.prompt());
     if matches!(request.api, Api::Audio(_)) {
-        return text
-            .split_at(text.len() / 2)
-            .1
-            .chunks(AUDIO_BYTES)
-            .take(1)
-            .map(Cow::Borrowed)
-            .collect();
+        let middle = text.split_at(text.len() / 2).1.chunks(AUDIO_BYTES);
+        return middle.take(1).map(|it| (name, it.into())).collect();
     }
-    let Some(prompt) = body.raw(request.api.prompt()) else {
-        return vec![text.into()];
-    };
-    let before = ["tools", "system", "instructions"]
-        .into_iter()
-        .filter_map(|name| body.raw(name));
-    before.chain([prompt]).map(without_unseen).collect()
+    if body.raw(name).is_none() {
+        return vec![(name, text.into())];
+    }
+    let names = ["tools", "system", "instructions", name].into_iter();
+    names
+        .filter_map(|name| Some((name, without_unseen(body.raw(name)?))))
+        .collect()
 }
 
 /// Removes what the model never sees.

@@ -9,12 +9,13 @@ use ultrakv_gateway_core::extract::Body;
 use ultrakv_gateway_core::outbound::Call;
 
 use super::api::Api;
-use super::object::{Object, json_text};
+use super::keep::Keep;
+use super::object::{Edit, Object, json_text};
 use super::prompt;
 use crate::backend::ChatMessage;
 use crate::process::{Prompt, Sampling};
 
-const TRANSFER: &str = "kv_transfer_params";
+pub(super) const TRANSFER: &str = "kv_transfer_params";
 /// The most prompt bytes that count towards a request's estimated cost; the rest is mostly images.
 const PROMPT_BYTES_MAX: usize = 512 << 10;
 /// The bytes of a recording that count as one token.
@@ -54,6 +55,9 @@ pub(crate) struct RawRequest {
     pub(crate) server: Option<String>,
     /// The body's share of the listener's memory.
     pub(crate) reservation: Option<Body>,
+    pub(crate) keep: Option<Keep>,
+    /// The fields that this node adds to `kv_transfer_params`.
+    pub(super) transfer_params: Vec<Edit<'static>>,
 }
 
 /// A request as it is sent.
@@ -72,6 +76,8 @@ impl RawRequest {
             body,
             server: None,
             reservation: None,
+            keep: None,
+            transfer_params: Vec::new(),
         }
     }
 
@@ -188,8 +194,11 @@ impl RawRequest {
         // A stream is cached in its merged form, in which these lose their order or are missing.
         let has_logprobs = is_set("prompt_logprobs")
             || self.api == Api::Completions && (is_set("logprobs") || is_set("echo"));
-        // vLLM's disaggregated prefill responds with block handles that are valid once.
-        self.api.has_choices() && !is_set(TRANSFER) && !(has_logprobs && self.is_stream())
+        // vLLM's disaggregated prefill responds with block handles that are valid once. Only an engine can keep a prompt.
+        self.api.has_choices()
+            && !is_set(TRANSFER)
+            && self.keep.is_none()
+            && !(has_logprobs && self.is_stream())
     }
 
     /// Whether the response may depend on data that the request only names.
@@ -259,6 +268,7 @@ impl RawRequest {
         Some(Self {
             path: self.path.clone(),
             headers: self.headers.clone(),
+            transfer_params: self.transfer_params.clone(),
             ..Self::new(self.api, &self.model, body)
         })
     }
@@ -269,6 +279,10 @@ impl RawRequest {
             return self.body.text().clone();
         }
         let mut edits = vec![("cache_salt", salt.and_then(json_text))];
+        if !self.transfer_params.is_empty() {
+            let own = self.body.nested(TRANSFER).unwrap_or_default();
+            edits.push((TRANSFER, Some(own.edited(&self.transfer_params))));
+        }
         if self.api.has_choices() && self.is_stream() && !self.wants_usage() {
             let options = self.body.nested("stream_options").unwrap_or_default();
             edits.push((

@@ -174,6 +174,7 @@ async fn generate(
         raw: RawRequest::of("m", &prompt, &sampling),
         form: Form::Text,
         salt: "salt",
+        tenant: None,
         is_reproducible: sampling.is_reproducible(),
         is_kept: false,
     };

@@ -1,6 +1,7 @@
 //! Passes a response that has begun on to the caller, as it arrives.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderValue, header};
@@ -13,7 +14,7 @@ use super::progress::Progress;
 use super::request::Payload;
 use super::summary::{Fields, Summary};
 use super::wire::{Rejection, object};
-use super::{BodyKind, Completed, Form, ResponseHead, Sink, UpstreamEvent};
+use super::{BodyKind, Completed, Explanation, Form, ResponseHead, Sink, UpstreamEvent};
 use crate::process::ProcessError;
 
 /// How long a stream may be silent before the client gets a comment, so that proxies keep its connection open.
@@ -35,6 +36,7 @@ pub(super) struct Transfer<'a> {
     /// Whether a copy of the response is wanted for the cache.
     pub(super) is_kept: bool,
     pub(super) has_head: bool,
+    pub(super) explanation: Option<Arc<Explanation>>,
 }
 
 impl Transfer<'_> {
@@ -95,12 +97,13 @@ impl Transfer<'_> {
 
     fn send_head(&mut self, ticket: &Ticket<'_>, opened: &Opened, body: BodyKind) {
         if self.form != Form::Text && !std::mem::replace(&mut self.has_head, true) {
-            let head = ResponseHead::new(
+            let mut head = ResponseHead::new(
                 opened.reply.status,
                 &opened.reply.headers,
                 body,
                 Some(ticket.placement()),
             );
+            head.explanation.clone_from(&self.explanation);
             self.sink.report(UpstreamEvent::Head(head));
         }
     }

@@ -1,0 +1,118 @@
+//! What the cluster does with whole prompts: it explains their misses, retains them, and erases those of one user.
+//!
+//! A node cannot tell alone why a prompt missed, since the prompt may have been stored through any other. So each node reports its lookups
+//! and stores, as hashes, to two *observers*, which keep the history and respond with the reasons.
+
+mod curve;
+mod erase;
+#[cfg(test)]
+#[path = "../../src/tests/golden.rs"]
+mod golden;
+mod history;
+mod message;
+mod miss;
+mod observer;
+mod report;
+mod retain;
+mod ticket;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, broadcast, watch};
+use ultrakv_actors::clock::Clock;
+use ultrakv_actors::{CacheHandle, Domain, DomainTag, Entropy};
+use ultrakv_cluster_raft::Consensus;
+use ultrakv_cluster_transport::peer::Callers;
+use ultrakv_wire::NodeId;
+
+pub use self::curve::CurvePoint;
+pub use self::erase::{EraseError, Erased, ErasureReport};
+pub use self::message::HEADER;
+pub use self::miss::{Miss, MissCount, MissReason, Novelty, model_row};
+pub use self::report::{PromptLookup, PromptStore, extend_hashes, hash_parts};
+pub use self::retain::{KEEP_MS_MAX, RetainedList, RetainedRow};
+pub use self::ticket::{Awaited, PromptOutcome, Ticket};
+
+/// How many lookups a recorder of a trace may lag behind.
+const TRACE_LAG_MAX: usize = 256;
+
+/// What only the node's membership knows.
+pub trait LocalView: Send + Sync {
+    /// Whether a request to a member can be expected to get a response.
+    fn responds(&self, node: NodeId) -> bool;
+
+    /// The domain with this tag, for blocks that are addressed by their keys; `None` if it was purged.
+    fn domain(&self, tag: DomainTag) -> Option<Domain>;
+}
+
+/// The parts of a node that [`Prompts`] uses.
+#[expect(missing_docs, reason = "the types say it")]
+pub struct NodeParts {
+    pub me: NodeId,
+    pub consensus: Consensus,
+    pub cache: CacheHandle,
+    pub callers: Callers,
+    pub local: Arc<dyn LocalView>,
+    pub erased: Arc<Erased>,
+    pub clock: Clock,
+    pub entropy: Entropy,
+}
+
+/// A node's state for prompts.
+pub struct Prompts {
+    node: NodeParts,
+    /// The runtime of the client listeners.
+    runtime: tokio::runtime::Handle,
+    explains: AtomicBool,
+    queue: Mutex<report::Queue>,
+    /// Ends the reporter's wait.
+    urgent: Notify,
+    /// Empty until this node gets a report.
+    observer: Mutex<Option<observer::Observer>>,
+    ledger: Mutex<miss::Ledger>,
+    /// The requests of this node's gateway that have a ticket, by its number.
+    awaited: Mutex<BTreeMap<u64, watch::Sender<PromptOutcome>>>,
+    /// Whether this node's gateway needs `models`: the names under which engines look prompts up, anywhere in the cluster.
+    wants_models: AtomicBool,
+    models: ArcSwap<BTreeSet<String>>,
+    /// Whether a connector has ever reported on a ticket of this node.
+    has_outcomes: AtomicBool,
+    /// Held during an erasure.
+    erasing: tokio::sync::Mutex<()>,
+    traces: broadcast::Sender<PromptLookup>,
+}
+
+impl Prompts {
+    /// Creates the state, on the runtime that is to serve the peers' requests.
+    #[must_use]
+    pub fn new(node: NodeParts) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            runtime: tokio::runtime::Handle::current(),
+            explains: AtomicBool::new(false),
+            queue: Mutex::default(),
+            urgent: Notify::new(),
+            observer: Mutex::default(),
+            ledger: Mutex::default(),
+            awaited: Mutex::default(),
+            wants_models: AtomicBool::new(false),
+            models: ArcSwap::default(),
+            has_outcomes: AtomicBool::new(false),
+            erasing: tokio::sync::Mutex::default(),
+            traces: broadcast::Sender::new(TRACE_LAG_MAX),
+        })
+    }
+
+    /// Sends this node's reports, and releases the prompts that expire, until it is dropped.
+    pub async fn run(self: Arc<Self>) -> Infallible {
+        tokio::select! {
+            never = self.send_reports() => never,
+            never = self.expire_retained() => never,
+        }
+    }
+}

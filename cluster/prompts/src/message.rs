@@ -1,0 +1,128 @@
+//! The requests about prompts that nodes send each other, as MessagePack.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::{Deadline, DomainTag, RetainError, RetainedChain, RetainedPrompt};
+use ultrakv_cluster_protocol::metadata::ERASURES_SINCE;
+use ultrakv_cluster_transport::peer::PeerMessage;
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Kind;
+
+use crate::Prompts;
+use crate::miss::Miss;
+use crate::report::Batch;
+use crate::ticket::PromptOutcome;
+
+/// The header of requests and responses, with the version of their payload. Earlier releases refuse it as a malformed loan request.
+pub const HEADER: &[u8] = b"\xaaprompts-v1";
+/// The version from which a member serves these requests.
+pub(crate) const VERSION_MIN: u16 = ERASURES_SINCE;
+
+/// A larger batch is applied on a thread that may block.
+const INLINE_HASHES_MAX: usize = 2_048;
+
+/// A block key as big-endian words, which take less space than its bytes would.
+pub(crate) type Key = [u64; 4];
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Request {
+    Observe(Arc<Batch>),
+    /// For the gateway that issued the ticket with this number.
+    Outcome(u64, PromptOutcome),
+    Retain(DomainTag, RetainedPrompt, Vec<Vec<Key>>),
+    /// Releases a prompt, and if the flag is set even a pinned one.
+    Release(u64, bool),
+    Pin(u64),
+    List,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Response {
+    /// The miss of each lookup, and the names of the models that engines look up.
+    Observed(Vec<Miss>, BTreeSet<String>),
+    /// Why the chains are not retained, if they are not.
+    Retained(Option<RetainError>),
+    /// The number of chains that were changed.
+    Changed(usize),
+    Listed(Vec<RetainedChain>, BTreeMap<String, u64>),
+}
+
+fn encode(payload: &impl Serialize) -> Bytes {
+    rmp_serde::to_vec(payload).unwrap_or_default().into()
+}
+
+impl Prompts {
+    /// Sends a request to a member, which may be this one; `None` if it does not respond in time.
+    pub(crate) async fn call(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: Request,
+        deadline: Deadline,
+    ) -> Option<Response> {
+        if node == self.node.me {
+            let response = Arc::clone(self).serve(request);
+            return tokio::time::timeout(self.node.clock.remaining(deadline), response)
+                .await
+                .ok()?;
+        }
+        let request = PeerMessage {
+            kind: Kind::Rate,
+            header: Bytes::from_static(HEADER),
+            payload: encode(&request),
+        };
+        let response = self.node.callers.call(node, request, deadline);
+        rmp_serde::from_slice(&response.await.ok()?.payload).ok()
+    }
+
+    /// Responds to a peer, with nil if the request is not understood.
+    pub async fn respond(self: Arc<Self>, payload: Bytes) -> Bytes {
+        // The transport's threads also carry Raft, and must not be kept busy.
+        let runtime = self.runtime.clone();
+        let response =
+            runtime.spawn(async move { self.serve(rmp_serde::from_slice(&payload).ok()?).await });
+        encode(&response.await.ok().flatten())
+    }
+
+    /// Serves a request to its end, even if the caller stops waiting.
+    async fn serve(self: Arc<Self>, request: Request) -> Option<Response> {
+        let served = match request {
+            Request::Observe(batch) if batch.hashes() <= INLINE_HASHES_MAX => {
+                return Some(self.observe(&batch));
+            }
+            Request::Observe(batch) => tokio::task::spawn_blocking(move || self.observe(&batch)),
+            Request::Outcome(number, outcome) => {
+                self.learn(number, outcome);
+                return Some(Response::Changed(0));
+            }
+            Request::Retain(tag, prompt, chains) => tokio::spawn(async move {
+                Response::Retained(self.retain_here(tag, prompt, &chains).await.err())
+            }),
+            Request::Release(id, even_pinned) => tokio::spawn(async move {
+                let cache = &self.node.cache;
+                let released = cache.release_retained(|_, prompt, _, is_pinned| {
+                    prompt.id == id && (even_pinned || !is_pinned)
+                });
+                Response::Changed(released.await)
+            }),
+            Request::Pin(id) => return Some(Response::Changed(self.node.cache.pin_retained(id))),
+            Request::List => {
+                let (chains, bytes) = self.node.cache.retained(crate::retain::LISTED_MAX);
+                return Some(Response::Listed(chains, bytes));
+            }
+        };
+        served.await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<super::Request>("prompts", rmp_serde::to_vec);
+        crate::golden::check::<super::Response>("prompts.response", rmp_serde::to_vec);
+        crate::golden::check_bytes("prompts.head", super::HEADER);
+    }
+}

@@ -1,0 +1,86 @@
+//! Connects the crate for prompts to this node's membership and entries.
+
+use std::sync::Arc;
+
+use ultrakv_actors::{ChildSpec, Deadline, Domain, DomainTag};
+use ultrakv_wire::NodeId;
+
+use crate::block::{BlockLayout as _, BlockParts, NodeAvailability, domain_of};
+use crate::entry::{EntryError, EntrySlots, OnlyIf};
+use crate::handle::ClusterHandle;
+use crate::membership::ReconcilerShared;
+use crate::membership::layout::ClusterView;
+use crate::membership::worker::worker;
+use crate::prompt::{LocalView, NodeParts, Prompts};
+
+/// The names of the entries that nodes store for a request begin with this.
+const OWN_ENTRIES: &[u8] = b"\xffultrakv:";
+const SCAN_COUNT: usize = 1_024;
+
+impl LocalView for ClusterView {
+    fn responds(&self, node: NodeId) -> bool {
+        self.standing(node) <= NodeAvailability::Starting
+    }
+
+    fn domain(&self, tag: DomainTag) -> Option<Domain> {
+        Some(domain_of(tag, self.domains.load().arena(tag)?))
+    }
+}
+
+/// Creates a node's state for prompts, and the actor that maintains it.
+pub(crate) fn start(node: &ReconcilerShared, blocks: &BlockParts) -> (Arc<Prompts>, ChildSpec) {
+    let prompts = Prompts::new(NodeParts {
+        me: node.me,
+        consensus: node.consensus.clone(),
+        cache: node.cache.clone(),
+        callers: Arc::clone(&blocks.callers),
+        local: Arc::new(node.cluster_view.clone()),
+        erased: Arc::clone(&node.erased),
+        clock: node.clock.clone(),
+        entropy: node.entropy.clone(),
+    });
+    let own = Arc::clone(&prompts);
+    let child = worker("prompts", "PromptActor", move || {
+        let run = Arc::clone(&own).run();
+        async move { match run.await {} }
+    });
+    (prompts, child)
+}
+
+impl ClusterHandle {
+    /// The reasons for misses, the capacity curve, and the retention and erasure of prompts.
+    #[must_use]
+    pub fn prompts(&self) -> &Arc<Prompts> {
+        &self.inner.prompts
+    }
+
+    /// Deletes a domain's cached responses and conversations, and returns their number.
+    ///
+    /// # Errors
+    /// If a slot cannot be read or written.
+    pub async fn delete_own_entries(
+        &self,
+        domain: &Domain,
+        deadline: Deadline,
+    ) -> Result<usize, EntryError> {
+        let (entries, mut deleted) = (self.entries(self.strongest_entry_ack()), 0);
+        for slots in [EntrySlots::All, EntrySlots::Copies] {
+            let mut next = Some(0);
+            while let Some(cursor) = next {
+                let (cursor, names) = entries
+                    .scan((domain, slots), cursor, SCAN_COUNT, deadline)
+                    .await?;
+                let own = names.iter().filter(|name| name.starts_with(OWN_ENTRIES));
+                for names in Vec::from_iter(own).chunks(64) {
+                    let deletions = names
+                        .iter()
+                        .map(|name| entries.delete(domain, name, OnlyIf::Always, deadline));
+                    let existed = futures::future::try_join_all(deletions).await?;
+                    deleted += existed.into_iter().filter(|existed| *existed).count();
+                }
+                next = Some(cursor).filter(|cursor| *cursor != 0);
+            }
+        }
+        Ok(deleted)
+    }
+}

@@ -1,0 +1,200 @@
+//! Tells a client why its prompt missed, and whether it is kept. The engine's connector passes a ticket to the cache, which reports back.
+
+use std::fmt::{self, Write as _};
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use ultrakv_cluster::ClusterHandle;
+use ultrakv_cluster::prompt::{Awaited, Miss, MissReason, Novelty, PromptOutcome};
+use ultrakv_gateway_core::edge::spans::sampled_parent;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::api::Api;
+use super::keep::{CacheUsage, Keep};
+use super::novelty::Position;
+use super::object::{Edit, json_text};
+use super::prompt::Part;
+use super::{Servers, UpstreamRequest};
+use crate::process::ModelOutput;
+
+const MISS: &str = "x-ultrakv-miss";
+const RETENTION: &str = "x-ultrakv-retention";
+/// How long a response waits for its prompt to be stored and retained.
+const RETENTION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What is known of a request's use of the cache.
+pub(crate) struct Explanation {
+    api: Api,
+    text: Novelty,
+    position: Option<Position>,
+    keep: Option<Keep>,
+    awaited: Option<Awaited>,
+    /// Whether a connector may report on the request even if no lookup of it has been reported.
+    expects_report: bool,
+}
+
+impl fmt::Debug for Explanation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Explanation")
+    }
+}
+
+impl Servers {
+    /// Compares a prompt with its tenant's earlier ones, and issues a ticket if a connector may take it.
+    pub(super) fn explain(
+        &self,
+        request: &UpstreamRequest<'_>,
+        parts: &[Part<'_>],
+    ) -> Option<Explanation> {
+        let (raw, (cluster, service)) = (&request.raw, request.tenant?);
+        let explains = cluster.prompts().explains_misses();
+        (raw.api.generates() && (explains || raw.keep.is_some())).then_some(())?;
+        let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(request.salt.as_bytes()));
+        let (text, position) = match explains {
+            true => self.texts.compare(seed, parts),
+            false => Default::default(),
+        };
+        let has_connectors = cluster
+            .prompts()
+            .is_looked_up(|model| model == raw.model || self.fleet.lists(model));
+        // Without salts the tenants share blocks, and a reason would tell of the others' prompts. A server that takes no salt may also
+        // refuse the ticket's field.
+        let keep = raw
+            .keep
+            .filter(|it| self.salted || has_connectors || it.is_ours);
+        let needs_ticket = keep.is_some_and(|it| it.seconds.is_some())
+            || explains && self.salted && has_connectors;
+        Some(Explanation {
+            api: raw.api,
+            text,
+            position,
+            keep,
+            awaited: needs_ticket
+                .then(|| {
+                    cluster
+                        .prompts()
+                        .issue_ticket(service, self.salted.then_some(text))
+                })
+                .flatten(),
+            expects_report: has_connectors || !explains && cluster.prompts().has_outcomes(),
+        })
+    }
+}
+
+impl Explanation {
+    /// The fields to add to the request's `kv_transfer_params`.
+    pub(super) fn transfer_params(&self) -> Vec<Edit<'static>> {
+        // An engine that took it nonetheless would charge its own service.
+        let invalid = self.keep.filter(|it| it.is_ours && it.seconds.is_none());
+        let invalid = invalid.map(|_| ("ultrakv_keep", None));
+        let Some(awaited) = &self.awaited else {
+            return Vec::from_iter(invalid);
+        };
+        let tokens_after = self.keep.and_then(|it| i64::try_from(it.tokens_after).ok());
+        let mut params = vec![
+            ("ultrakv_ticket", json_text(&awaited.ticket)),
+            ("ultrakv_traceparent", sampled_parent().and_then(json_text)),
+            (
+                "ultrakv_keep",
+                self.keep.and_then(|it| json_text(it.seconds?)),
+            ),
+            (
+                "ultrakv_keep_tokens",
+                tokens_after
+                    .filter(|it| *it > 0)
+                    .and_then(|it| json_text(-it)),
+            ),
+        ];
+        params.retain(|(_, value)| value.is_some());
+        params.extend(invalid);
+        params
+    }
+
+    /// Counts the missed tokens of a response from a server without a connector.
+    pub(super) fn count(
+        &self,
+        (cluster, service): (&ClusterHandle, &str),
+        model: &str,
+        output: &ModelOutput,
+    ) {
+        let is_reported = |it: &Awaited| self.expects_report || it.outcome.borrow().miss.is_some();
+        if cluster.prompts().explains_misses() && !self.awaited.as_ref().is_some_and(is_reported) {
+            let missed = output.prompt_tokens.saturating_sub(output.reused_tokens);
+            let miss = Miss::of(
+                output.reused_tokens.into(),
+                MissReason::NeverSeen,
+                missed.into(),
+            );
+            cluster
+                .prompts()
+                .count_miss(service, model, &miss.refined(self.text));
+        }
+    }
+
+    async fn outcome(&self) -> PromptOutcome {
+        let Some(mut outcome) = self.awaited.as_ref().map(|it| it.outcome.clone()) else {
+            return PromptOutcome::default();
+        };
+        let has_connector = self.expects_report || outcome.borrow().miss.is_some();
+        if has_connector && self.keep.is_some_and(|it| it.seconds.is_some()) {
+            let kept = outcome.wait_for(|it| it.kept_tokens.is_some());
+            let _is_late = tokio::time::timeout(RETENTION_TIMEOUT, kept).await.is_err();
+        }
+        outcome.borrow().clone()
+    }
+
+    /// Adds the headers of a response that has begun. If its client wants the prompt kept, it waits for that, and returns what `usage`
+    /// should say.
+    pub(crate) async fn add_headers(&self, headers: &mut HeaderMap) -> Option<CacheUsage> {
+        let outcome = self.outcome().await;
+        let mut add = |name: &'static str, value: String| {
+            value
+                .parse()
+                .map(|value| headers.insert(name, value))
+                .is_ok()
+        };
+        let Novelty { changed, new } = self.text;
+        let by_text = if changed > new {
+            MissReason::PromptChanged
+        } else {
+            MissReason::NeverSeen
+        };
+        let reason = outcome
+            .miss
+            .as_ref()
+            .map_or((changed + new > 0).then_some(by_text), Miss::main_reason);
+        if let Some(reason) = reason {
+            let mut value = reason.describe().0.to_owned();
+            if let Some(miss) = outcome
+                .miss
+                .as_ref()
+                .filter(|_| reason == MissReason::Evicted)
+            {
+                let _infallible = write!(value, "; last_used={}", miss.last_used_ms / 1_000);
+            }
+            let _infallible = self
+                .position
+                .map(|position| write!(value, "; at={position}"));
+            add(MISS, value);
+        }
+        let seconds = self.keep?.seconds;
+        add(
+            RETENTION,
+            match (seconds, outcome.kept_tokens) {
+                (None, _) => "refused; reason=retention_invalid".to_owned(),
+                (Some(seconds), Some(Ok(tokens))) => {
+                    format!("kept; tokens={tokens}; ttl={seconds}")
+                }
+                (_, Some(Err(error))) => format!("refused; reason={}", error.code()),
+                (_, None) => "unconfirmed".to_owned(),
+            },
+        );
+        Some(CacheUsage {
+            api: self.api,
+            hit: outcome.miss.as_ref().map_or(0, |miss| miss.hit_tokens),
+            kept: outcome.kept_tokens.and_then(Result::ok).unwrap_or(0),
+            seconds: seconds?,
+        })
+        .filter(|_| outcome != PromptOutcome::default())
+    }
+}
