@@ -138,6 +138,7 @@ class Connection:
             self.block_bytes_max: int = description["block_bytes_max"]
             self.members = _members(description["nodes"])
             self.has_codecs: bool = description.get("codecs", False)
+            self._takes_prompt_options: bool = description.get("prompts", False)
             # The GPUs on which this connection can register pages.
             self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
         except BaseException:
@@ -200,7 +201,8 @@ class Connection:
         """The first `count` keys of a chain, by their handle if there is one."""
         # The node's deadline is a little earlier, so a slow request ends cleanly.
         timeout_ms = max(1, int((self.stream.deadline - monotonic()) * 900))
-        options = b'%s%s,"timeout_ms":%d}' % (chain.options, options, timeout_ms)
+        prompt = chain.prompt_options if self._takes_prompt_options else b""
+        options = b'%s%s%s,"timeout_ms":%d}' % (chain.options, options, prompt, timeout_ms)
         kept = count if handle else 0
         reference = _HANDLE.pack(handle, kept) if self.version > 1 else b""
         return _U32.pack(len(options)) + options + reference + chain.encode_keys(count - kept)
@@ -251,6 +253,11 @@ class Connection:
 
     def expect(self, chain: Chain) -> None:
         self._call(EXPECT, self._encode(chain, chain.count))
+
+    def keep(self, chain: Chain, query: Mapping[str, Any]) -> str:
+        if not self._takes_prompt_options:
+            raise RequestError("retention_unsupported", "the node cannot keep prompts", "upgrade it")
+        return str(json.loads(self._call(EXPECT, self._encode(chain, chain.count, options=_options(query))))["id"])
 
     def load(self, chain: Chain, batch: Batch) -> None:
         """Loads the rest of a batch, up to the first miss."""

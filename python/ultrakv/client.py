@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
+import hashlib
 import json
 import logging
 import math
@@ -400,6 +402,42 @@ class Namespace:
         self._options = options
         self._model = model
         self._attachment: str | None = None
+        self._user: str | None = None
+        self._prompt: dict[str, Any] = {}
+
+    def for_user(self, cache_salt: str | None) -> Namespace:
+        """The blocks of one user, which no other shares and which can be erased by `cache_salt`. `None` returns this namespace."""
+        if cache_salt is None or cache_salt == "":
+            return self
+        if not isinstance(cache_salt, str):
+            raise RequestError("option_invalid", "cache_salt must be a string")
+        # The salt separates users even on nodes that cannot erase them.
+        options, view = json.loads(self._options + b"}"), copy.copy(self)
+        options["salt"] = hashlib.sha256(json.dumps([options.get("salt"), cache_salt]).encode()).hexdigest()
+        view._options, view._user = json.dumps(options).encode()[:-1], cache_salt
+        return view
+
+    def for_request(
+        self,
+        *,
+        traceparent: str | None = None,
+        will_keep: bool = False,
+        began: float | None = None,
+        ticket: str | None = None,
+        is_too_slow: bool = False,
+    ) -> Namespace:
+        """A view of the same blocks, for the calls of one request.
+
+        Args:
+            traceparent: The W3C trace context under which nodes record the calls.
+            will_keep: `keep` will follow, so a full cache must not decline the stores.
+            began: The request's `time.time()`. Its stores are declined if its user was erased since.
+            ticket: The ``ultrakv_ticket`` that the gateway sent with the request.
+            is_too_slow: The engine will not load, so a counted lookup's hit is a miss.
+        """
+        prompt, view = {"traceparent": traceparent, "admit": will_keep, "ticket": ticket, "too_slow": is_too_slow}, copy.copy(self)
+        view._prompt = {name: value for name, value in (prompt | {"began_unix_ms": int((began or 0) * 1000)}).items() if value}
+        return view
 
     def attachment(self, name: str) -> Namespace:
         """A view whose loads and stores move the blocks' attachments of this name, such as a recurrent state, and not the blocks.
@@ -408,13 +446,15 @@ class Namespace:
         """
         if not isinstance(name, str) or not name:
             raise RequestError("option_invalid", "an attachment's name is a string that is not empty")
-        view = Namespace(self._client, self._options, self._model)
+        view = copy.copy(self)
         view._attachment = name
         return view
 
-    def _chain(self, keys: Sequence[bytes], hints: bytes = b"") -> Chain:
+    def _chain(self, keys: Sequence[bytes], hints: bytes = b"", **prompt: Any) -> Chain:
         chain = Chain(self._options + hints, keys, (self._client, self._options))
         chain.attachment = self._attachment
+        if self._user or self._prompt or prompt:
+            chain.prompt_options = b"," + json.dumps({"user": self._user, "prompt": self._prompt | prompt}).encode()[1:-1]
         return chain
 
     def lookup(self, keys: Sequence[bytes], *, timeout: float | None = None) -> int:
@@ -530,6 +570,33 @@ class Namespace:
             node = client._cluster.node(holder, deadline)
             with contextlib.suppress(UnavailableError):
                 client._cluster.run(node, lambda c: c.expect(hinted), deadline)
+
+    def keep(
+        self,
+        keys: Sequence[bytes],
+        seconds: float,
+        attachments: Iterable[str] = (),
+        *,
+        count_as: str | None = None,
+        is_partial: bool = False,
+        timeout: float | None = None,
+    ) -> str:
+        """Keeps a cached chain, and its last attachments of these names, for `seconds` after each load. Returns the prompt's id.
+
+        A refusal raises an `UltraKVError` whose code begins with ``retention_``. Operators see the
+        prompt under the model `count_as`. `is_partial` tells a ticket's gateway that more chains follow.
+        """
+        prompt = {"keep_ms": math.ceil(_seconds("seconds", seconds) * 1000), "partial": is_partial}
+        return self._keep(self._chain(keys, b"", **prompt), list(attachments), count_as, timeout)
+
+    def release(self, keys: Sequence[bytes], *, count_as: str | None = None, timeout: float | None = None) -> None:
+        """Undoes `keep` of the same keys, unless an operator has pinned the prompt. The blocks stay until they are evicted."""
+        self._keep(self._chain(keys, keep_ms=0), [], count_as, timeout)
+
+    def _keep(self, chain: Chain, attachments: list[str], count_as: str | None, timeout: float | None) -> str:
+        cluster, deadline = self._client._cluster, self._client._deadline(timeout)
+        query = {"attachments": attachments, "count_as": count_as or self._model}
+        return cluster.run(cluster.local_node(deadline), lambda connection: connection.keep(chain, query), deadline)
 
     def _load_call(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int, segments: Segments, timeout: float | None

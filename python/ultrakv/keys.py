@@ -127,6 +127,8 @@ class Chain:
         # The attachment that a LOAD or STORE moves in place of each block, and the parts of each buffer that a LOAD fills.
         self.attachment: str | None = None
         self.segments: Sequence[tuple[int, int]] = ()
+        # More options, for the nodes that take them.
+        self.prompt_options = b""
         self.route = self._keys._routes.setdefault(namespace, Route())
 
     def encode_keys(self, count: int) -> bytes:

@@ -125,7 +125,7 @@ MODULES = {
     "vllm.v1.worker.worker_base": {"WorkerBase": Worker},
 }
 CHECKED = {
-    "vllm.distributed.kv_events": "BlockStored",
+    "vllm.distributed.kv_events": "BlockRemoved BlockStored",
     "vllm.lora.request": "LoRARequest",
     "vllm.multimodal.inputs": "MultiModalFeatureSpec",
     "vllm.v1.core.block_pool": "BlockPool",

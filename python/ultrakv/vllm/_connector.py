@@ -88,7 +88,9 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
             return None if is_child else preferred_layout(vllm_config)
 
     def _namespace(self, name: Name) -> Namespace:
-        return self._client.namespace(name.model, name.layout, self._options.salt, tokens=self._parts.block_tokens)
+        cache = self._client.namespace(name.model, name.layout, self._options.salt, tokens=self._parts.block_tokens)
+        scope = name.scope._asdict()
+        return cache.for_user(scope.pop("cache_salt")).for_request(**scope)
 
     def shutdown(self) -> None:
         for half in ("_scheduler", "_worker"):
@@ -191,6 +193,8 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
         self._parts.managers = kv_cache_manager.coordinator.single_type_managers
         self._scheduler = Scheduler(self._vllm_config, self._options, kv_cache_manager, self._parts, self._namespace, self._counters)
+        # vLLM collects events only in its steps, and blocks are also removed while it is idle.
+        self._scheduler.events.publisher = next(filter(None, (getattr(it, "kv_event_publisher", None) for it in callers(object))), None)
         wrap(kv_cache_manager, "allocate_slots", self._scheduler.allocate)
         wrap(kv_cache_manager, "reset_prefix_cache", self._scheduler.reset)
         for core in set(callers(_release.engine_core())):
@@ -217,16 +221,14 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: Any) -> None:
         self._scheduler.update(connector_output)
 
-    def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, None]:
+    def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, str] | None]:
         return self.request_finished_all_groups(request, (block_ids,))
 
-    def request_finished_all_groups(self, request: Any, block_ids: tuple[list[int], ...]) -> tuple[bool, None]:
-        self._scheduler.finished(request, block_ids)
-        return False, None
+    def request_finished_all_groups(self, request: Any, block_ids: tuple[list[int], ...]) -> tuple[bool, dict[str, str] | None]:
+        return False, self._scheduler.finished(request, block_ids)
 
     def take_events(self) -> list[Any]:
-        events, self._scheduler.events = self._scheduler.events, []
-        return events
+        return self._scheduler.events.take()
 
     def has_pending_push_work(self) -> bool:
         return bool(self._scheduler.saves)

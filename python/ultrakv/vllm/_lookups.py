@@ -11,7 +11,7 @@ from ..client import Namespace
 from ..errors import UltraKVError
 from ..keys import Keys, Match
 from ._health import OUTAGES, Health
-from ._messages import Name, Names
+from ._messages import Chains, Name, Names, Scope, scoped
 from ._parts import Parts
 from ._stats import Counters
 
@@ -63,26 +63,26 @@ class Lookups:
         """Whether all workers have reported the names requested in `step`, or earlier ones."""
         return sum(bool(names.chains) or names.step >= step for names in self._names.get(adapter, {}).values()) >= self._workers
 
-    def _ranges(self, adapter: int) -> list[tuple[Name, ...]]:
+    def ranges(self, adapter: int, scope: Scope) -> Chains:
         """The chains of each distinct range of heads, or none if a worker cannot cache."""
         reports = [names.chains for names in self._names.get(adapter, {}).values()]
-        return list(dict.fromkeys(chains for ranges in reports for chains in ranges)) if all(reports) else []
+        return scoped(dict.fromkeys(chains for ranges in reports for chains in ranges), scope) if all(reports) else ()
 
     def _new(self) -> Lookup:
         return Lookup(now := monotonic(), now + self._timeout, ended=now)
 
-    def start(self, keys: list[bytes], adapter: int, count_as: str | None = None, *, prefetch: bool = False) -> Lookup:
+    def start(self, keys: list[bytes], adapter: int, scope: Scope, count_as: str | None = None, *, prefetch: bool = False) -> Lookup:
         lookup, pool = self._new(), self._background if prefetch else self._pool
-        for chains in self._ranges(adapter):
+        for chains in self.ranges(adapter, scope):
             for name in chains:
                 attachments = list(self._parts.attachments) if name is chains[0] else []
                 lookup.futures.append(pool.submit(self._match, lookup, name, keys, attachments, count_as, prefetch))
                 count_as = None
         return lookup
 
-    def count(self, keys: list[bytes], adapter: int, count_as: str) -> None:
+    def count(self, keys: list[bytes], adapter: int, scope: Scope, count_as: str) -> None:
         """Adds a prompt to the nodes' statistics."""
-        for chains in self._ranges(adapter)[:1]:
+        for chains in self.ranges(adapter, scope)[:1]:
             self._background.submit(self._match, self._new(), chains[0], keys, [], count_as, False)
 
     def _match(
@@ -105,14 +105,14 @@ class Lookups:
     def note_outage(self, cause: str) -> None:
         self._health.down.trip(cause, lambda: bool(self._open(_PING).match([b"ping"], timeout=self._timeout)))
 
-    def load_probe(self, keys: list[bytes], adapter: int, tokens: int) -> Callable[[], bool]:
+    def load_probe(self, keys: list[bytes], adapter: int, scope: Scope, tokens: int) -> Callable[[], bool]:
         """A test of whether a load of `tokens` would be quick enough now. It reads the last blocks of one of its chains."""
         ranges = next((names.chains for names in self._names.get(adapter, {}).values()), ())
 
         def probe() -> bool:
             if not ranges:
                 return True
-            name, chain = ranges[0][0], Keys(keys)
+            name, chain = ranges[0][0]._replace(scope=Scope(scope.cache_salt)), Keys(keys)
             cache = self._open(name)
             end = cache.match(chain, timeout=self._timeout).blocks
             count = min(end, max(1, _PROBE_BYTES // name.block_bytes), tokens // self._parts.block_tokens)

@@ -3,6 +3,7 @@
 # mypy: disable-error-code="import-not-found, misc"
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -11,12 +12,24 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadat
 from ..layout import Layout
 
 
+class Scope(NamedTuple):
+    """What a request adds to its calls: the arguments of `Namespace.for_user` and `for_request`."""
+
+    cache_salt: str | None = None
+    traceparent: str | None = None
+    ticket: str | None = None
+    will_keep: bool = False
+    began: float | None = None
+    is_too_slow: bool = False
+
+
 class Name(NamedTuple):
     """The namespace of a chain."""
 
     model: str
     layout: Layout | None
     block_bytes: int
+    scope: Scope = Scope()
 
 
 # A worker's chains, for each of its ranges of heads.
@@ -46,6 +59,7 @@ class Transfer:
     seconds: float = 0.0
     # The blocks of a save that the cluster probably has.
     known: int = 0
+    scope: Scope = field(default_factory=Scope)
 
     def follows(self, earlier: Transfer) -> bool:
         """Whether this save's chain has blocks that the earlier one may add."""
@@ -103,3 +117,7 @@ class Report(KVConnectorWorkerMetadata):
 
 def adapter_id(adapter: Any) -> int:
     return 0 if adapter is None else int(adapter.lora_int_id)
+
+
+def scoped(ranges: Iterable[tuple[Name, ...]], scope: Scope) -> Chains:
+    return tuple(tuple(name._replace(scope=scope) for name in chains) for chains in ranges)

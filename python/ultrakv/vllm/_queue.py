@@ -110,7 +110,8 @@ class Queue:
         # Further back the result would be an early one, so those requests are counted when they are admitted.
         counts = not state.is_counted and next(iter(self._waiting.values()), None) is state
         state.is_counted |= counts
-        state.lookup, state.lookup_step = self._lookups.start(self._keys(state), state.adapter, self._model if counts else None), self._step
+        state.lookup = self._lookups.start(self._keys(state), state.adapter, state.scope, self._model if counts else None)
+        state.lookup_step = self._step
 
     def _may_wait(self, state: RequestState, cause: str, seconds: float) -> bool:
         return monotonic() < state.waiting_since.setdefault(cause, monotonic()) + seconds
@@ -173,10 +174,12 @@ class Queue:
         self._admitted += self._waiting.pop(request.request_id, None) is not None
         if state.skipped:
             self._counters.skip(state.skipped)
+            if state.skipped == "loads_skipped_slow" and not state.is_counted and self._is_ready(state):
+                self._lookups.count(self._keys(state), state.adapter, state.scope._replace(is_too_slow=True), self._model)
         elif state.lookup:
             self._counters.add(missed_tokens=max(0, self._parts.last_hit(request.num_tokens) - end) * self._size)
             if not state.is_counted:
-                self._lookups.count(self._keys(state), state.adapter, self._model)
+                self._lookups.count(self._keys(state), state.adapter, state.scope, self._model)
         state.lookup, state.skipped, state.waiting_since, state.is_counted = None, None, {}, False
         # vLLM's own cache would give the pages to the next request.
         if state.may_save and not self._has_own_cache:
@@ -193,5 +196,5 @@ class Queue:
                     self._refresh(state)
                 if prefetches:
                     state.is_prefetched = True
-                    self._lookups.start(self._keys(state), state.adapter, prefetch=True)
+                    self._lookups.start(self._keys(state), state.adapter, state.scope, prefetch=True)
         self._admitted, self._deferred, self.refused, self._wait_left = 0, [], set(), _LOOKUP_WAIT_SECONDS

@@ -29,6 +29,7 @@ MEMBERS = {
     "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorTransferResults": "failed_recving finished_recving",
     "vllm.distributed.kv_events.BlockStored": """block_hashes block_size extra_keys group_idx kv_cache_spec_kind lora_id lora_name medium
         parent_block_hash token_ids""",
+    "vllm.distributed.kv_events.BlockRemoved": "block_hashes group_idx medium",
     "vllm.lora.request.LoRARequest": "load_inplace lora_int_id lora_name lora_path",
     "vllm.multimodal.inputs.MultiModalFeatureSpec": "data identifier mm_position modality",
     "vllm.v1.core.block_pool.BlockPool": "blocks free_blocks get_num_free_blocks touch",
@@ -42,9 +43,9 @@ MEMBERS = {
     "vllm.v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager": "get_num_skipped_tokens",
     "vllm.v1.engine.core.EngineCore": "collective_rpc set_weight_version",
     "vllm.v1.outputs.KVConnectorOutput": "finished_recving kv_connector_worker_meta",
-    "vllm.v1.request.Request": """all_token_ids block_hashes kv_transfer_params lora_request max_tokens mm_features num_computed_tokens
-        num_preemptions num_prompt_tokens num_tokens priority request_id shared_prefix_boundary update_block_hashes
-        skip_reading_prefix_cache|skip_reading_external_kv""",
+    "vllm.v1.request.Request": """all_token_ids block_hashes cache_salt kv_transfer_params lora_request max_tokens mm_features
+        num_computed_tokens num_preemptions num_prompt_tokens num_tokens priority request_id shared_prefix_boundary trace_headers
+        update_block_hashes skip_reading_prefix_cache|skip_reading_external_kv""",
 }
 
 Kind = Literal["full", "window", "state"]

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import copy
 import logging
+import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
 from ._lookups import Lookup
 from ._media import Media
-from ._messages import adapter_id
+from ._messages import Scope, adapter_id
 
 logger = logging.getLogger("vllm.ultrakv")
 
 _TTL_SECONDS_MAX = 10**9
+_TEXT_MAX = 512
 # The origin of pages that may be wrong under any weights.
 SUSPECT = -1
 
@@ -29,6 +31,14 @@ def save_options(request: Any) -> tuple[bool, float | None]:
     return False, None
 
 
+def scope_of(request: Any) -> Scope:
+    parameters, headers = request.kv_transfer_params or {}, getattr(request, "trace_headers", None) or {}
+    texts = parameters.get("ultrakv_traceparent") or headers.get("traceparent"), parameters.get("ultrakv_ticket")
+    traceparent, ticket = (text if isinstance(text, str) and text.isascii() and len(text) <= _TEXT_MAX else None for text in texts)
+    salt = getattr(request, "cache_salt", None)
+    return Scope(salt, traceparent, ticket, parameters.get("ultrakv_keep") is not None, time.time() if salt else None)
+
+
 @dataclass
 class RequestState:
     request: Any
@@ -38,7 +48,10 @@ class RequestState:
     ttl: float | None
     # Its prompt is computed for a decoder on another engine.
     is_prefill: bool
+    scope: Scope
 
+    # The outcome of keeping its prompt, once that is computed.
+    retention: Future[str] | None = None
     # The step that requested the workers' names.
     names_step: int = 0
     lookup: Lookup | None = None

@@ -6,6 +6,7 @@ it depends, and a worker refuses to save what is older than its weights.
 
 from __future__ import annotations
 
+import functools
 import heapq
 import itertools
 from collections.abc import Callable, Iterable
@@ -13,14 +14,15 @@ from typing import Any
 
 from ..client import Namespace
 from ._config import Options, hashes_cover_media
-from ._events import stored_events
+from ._events import Events
 from ._health import Health
+from ._keeps import Keeps
 from ._lookups import Lookups
 from ._media import Media
-from ._messages import Name, Run, Step, Transfer
+from ._messages import Name, Run, Scope, Step, Transfer, adapter_id
 from ._parts import Parts
 from ._queue import Queue
-from ._requests import SUSPECT, RequestState, save_options
+from ._requests import SUSPECT, RequestState, save_options, scope_of
 from ._saves import Saves
 from ._stats import Counters
 
@@ -44,10 +46,11 @@ class Scheduler:
         self._lookups = Lookups(parts, open_cache, workers, options.lookup_timeout, self._health, counters)
         self.saves = Saves(self._pool, workers)
         self._queue = Queue(config, options.timeout, parts, self._lookups, self.saves, self._health, counters)
-        self.events: list[Any] = []
+        self.events = Events(parts, manager, open_cache, options.timeout)
+        self._keeps = Keeps(parts, self._lookups, self.saves, open_cache, config.model_config.served_model_name)
         self._requests: dict[str, RequestState] = {}
-        # The keys, the adapter and the tokens of each load in progress.
-        self._loads: dict[str, tuple[list[bytes], int, int]] = {}
+        # Each load in progress, and its tokens.
+        self._loads: dict[str, tuple[Transfer, int]] = {}
         # The step that each page depends on, and its adapter.
         self._origins = [(SUSPECT, 0)] * len(self._pool.blocks)
         self._step = Step()
@@ -62,7 +65,8 @@ class Scheduler:
             is_prefill = is_marked or (not self._is_consumer and request.max_tokens == 1)
             is_cacheable, (may_save, ttl) = self._caches_media or not request.mm_features, save_options(request)
             may_load, may_save = is_cacheable and (self._is_consumer or is_prefill), is_cacheable and self._is_producer and may_save
-            state = self._requests[request.request_id] = RequestState(request, self._media, may_load, may_save, ttl, is_prefill)
+            state = RequestState(request, self._media, may_load, may_save, ttl, is_prefill, scope_of(request))
+            self._requests[request.request_id] = state
             if is_cacheable:
                 state.name_media()
             self._queue.add(state)
@@ -113,8 +117,8 @@ class Scheduler:
             runs.append(Run(number, end - len(pages), pages))
         keys, seconds = parts.keys(state.hashed(), end), self._health.time_limit(external_tokens)
         state.loaded, self._queue.loading[request.request_id] = end, parts.keys(request, end)
-        self._loads[request.request_id] = keys, state.adapter, external_tokens
-        self._step.loads[request.request_id] = Transfer(keys, runs, request.lora_request, seconds=seconds)
+        load = self._step.loads[request.request_id] = Transfer(keys, runs, request.lora_request, seconds=seconds, scope=state.scope)
+        self._loads[request.request_id] = load, external_tokens
 
     def _inherit(self, state: RequestState, tables: Any) -> None:
         """Passes the origin of the pages from vLLM's own cache on to the request, and to its other pages."""
@@ -177,6 +181,8 @@ class Scheduler:
                 ends = self._boundaries(state) | ({state.computed - self._parts.dropped} if is_victim else set())
                 seconds = self._health.time_limit(handover_tokens) if is_handover else 0.0
                 self._save(state, blocks.get_block_ids(request_id), ends, states, seconds)
+            if ends_prompt and state.scope.will_keep and state.retention is None:
+                self._keeps.add(state)
         total, step.is_idle = sum(scheduled.values()), not scheduled
         self._health.begin_step(step.number, total if prefill_tokens >= max(self._size, total / 2) else 0, loss)
         self._queue.end_step(is_idle=step.is_idle)
@@ -211,11 +217,16 @@ class Scheduler:
             ends.update(range(0, state.computed + 1, max(1, (self._retention or 0) // self._size)))
         return {end for end in ends if state.saved < end <= state.computed}
 
-    def finished(self, request: Any, tables: Any) -> None:
+    def finished(self, request: Any, tables: Any) -> dict[str, str] | None:
+        """Returns the response's `kv_transfer_params`."""
         self._queue.remove(request.request_id)
         state = self._requests.pop(request.request_id, None)
         if state is not None and request.num_computed_tokens >= state.computed * self._size > state.saved * self._size:
             self._save(state, tables, {state.computed - self._parts.dropped})
+        # The gateway learns it from the cache.
+        if state is None or not state.scope.will_keep or state.scope.ticket:
+            return None
+        return {"ultrakv_retention": state.retention.result() if state.retention and state.retention.done() else "unconfirmed"}
 
     def _save(self, state: RequestState, tables: Any, ends: set[int], states: Any = (), seconds: float = 0.0) -> None:
         """Saves the chains from block 0, which also fills holes in the cache, the windows before `ends`, and vLLM's offered states."""
@@ -244,10 +255,11 @@ class Scheduler:
                     covered = end
 
         def announce(end: int) -> None:
-            self.events += stored_events(parts, self._manager, request, start, end)
+            ranges = functools.partial(self._lookups.ranges, state.adapter, Scope(state.scope.cache_salt))
+            self.events.stored(request, ranges, keys[:end], start)
 
         keys = parts.keys(state.hashed(), state.computed)
-        transfer = Transfer(keys, runs, request.lora_request, state.since, state.ttl, seconds, max(start, state.cached))
+        transfer = Transfer(keys, runs, request.lora_request, state.since, state.ttl, seconds, max(start, state.cached), state.scope)
         self._step.saves[self.saves.add(transfer, announce if self._has_events else None)], state.saved = transfer, state.computed
 
     def update(self, output: Any) -> None:
@@ -262,8 +274,9 @@ class Scheduler:
                 self._lookups.note_outage(cause)
             # A load takes as long as its slowest worker, whose time replaces the others.
             for request_id, seconds in dict(sorted(report.loads)).items():
-                keys, adapter, tokens = self._loads[request_id]
-                self._health.loaded(tokens, seconds, self._lookups.load_probe(keys, adapter, tokens))
+                load, tokens = self._loads[request_id]
+                self._health.loaded(tokens, seconds, self._lookups.load_probe(load.keys, adapter_id(load.adapter), load.scope, tokens))
+        self._keeps.start_saved()
         for request_id in output.finished_recving or ():
             self._loads.pop(request_id, None)
             self._queue.loading.pop(request_id, None)
@@ -287,5 +300,7 @@ class Scheduler:
 
     def close(self) -> None:
         self._health.close()
+        self.events.close()
+        self._keeps.close()
         self._lookups.close()
         self._media.close()

@@ -60,9 +60,8 @@ class Shard:
     def own_runs(self, runs: list[Run]) -> list[Run]:
         return [run for run in runs if self.parts.all[run.part].group in self.groups]
 
-    def load(self, job: Job, runs: list[Run], weights: Identity) -> Iterator[int]:
+    def load(self, job: Job, runs: list[Run], names: Chains) -> Iterator[int]:
         """Fills the pages in order, up to the first miss. Yields counts as it goes."""
-        names = self.names(weights)
         for run in runs if names else ():
             left = len(run.pages)
             for count in self._move(job, names, run, load=True):

@@ -15,7 +15,7 @@ from ..keys import Keys
 from ._config import Options
 from ._copier import Job
 from ._health import OUTAGES
-from ._messages import Chains, Names, Report, Step, Transfer
+from ._messages import Chains, Names, Report, Step, Transfer, scoped
 from ._shard import Shard
 from ._stats import Counters
 from ._weights import Identity, Weights
@@ -110,7 +110,7 @@ class Worker:
             # Loads that wait behind a late one would be late too.
             if job.created > self._late_at:
                 job.began, job.deadline = began, min(job.deadline, began + load.seconds)
-                for count in self._shard.load(job, runs, weights):
+                for count in self._shard.load(job, runs, scoped(self._shard.names(weights), load.scope)):
                     job.loaded += count
         except Exception as error:  # vLLM recomputes, whatever went wrong.
             self._counters.warn("A load from UltraKV failed: %s", error)
@@ -133,7 +133,7 @@ class Worker:
         try:
             if not (names := self._shard.names(weights)):
                 return 0
-            blocks = self._shard.save(job, save.runs, names)
+            blocks = self._shard.save(job, save.runs, scoped(names, save.scope))
         except Exception as error:  # It only costs a later miss.
             if not job.is_abandoned:
                 self._counters.warn("A save to UltraKV failed: %s", error)

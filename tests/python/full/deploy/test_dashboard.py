@@ -65,7 +65,7 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, con
             while queries or query(port, "sum(up)") != ["3"]:
                 assert time.monotonic() < deadline, f"no data for {queries or 'some nodes'}"
                 cache.store(keys := testbed.chain(1), [b"block"])
-                cache.lookup(keys)
+                cache.lookup(keys + testbed.chain(1))
                 # A miss, a prefix hit and a response hit.
                 prefix = f"{time.time()} " + "word " * 30
                 for ending in "abb":
