@@ -37,7 +37,8 @@ class Keeps:
         else:
             # Windows and states are saved only at the end of a prompt.
             tokens = len(range(request.num_prompt_tokens)[: None if parts.attachments else tokens])
-            keys = parts.keys(state.hashed(), min(state.computed, math.ceil(tokens / parts.block_tokens)))
+            loadable = min(state.computed, parts.last_hit(request.num_prompt_tokens) + parts.dropped)
+            keys = parts.keys(state.hashed(), min(loadable, math.ceil(tokens / parts.block_tokens)))
             # A prompt without a whole block is refused by the node, which also tells the gateway.
             self._waiting.append((state, keys or [b"\0"], seconds))
 

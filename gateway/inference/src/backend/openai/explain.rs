@@ -1,6 +1,7 @@
 //! Tells a client why its prompt missed, and whether it is kept. The engine's connector passes a ticket to the cache, which reports back.
 
 use std::fmt::{self, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
@@ -31,6 +32,8 @@ pub(crate) struct Explanation {
     awaited: Option<Awaited>,
     /// Whether a connector may report on the request even if no lookup of it has been reported.
     expects_report: bool,
+    /// Whether the server had far more of the prompt cached than this gateway has seen, so that the text explains nothing.
+    is_known_elsewhere: AtomicBool,
 }
 
 impl fmt::Debug for Explanation {
@@ -76,6 +79,7 @@ impl Servers {
                         .issue_ticket(service, self.salted.then_some(text))
                 })
                 .flatten(),
+            is_known_elsewhere: AtomicBool::new(false),
             expects_report: has_connectors || !explains && cluster.prompts().has_outcomes(),
         })
     }
@@ -117,9 +121,13 @@ impl Explanation {
         model: &str,
         output: &ModelOutput,
     ) {
+        let missed = output.prompt_tokens.saturating_sub(output.reused_tokens);
+        let unseen =
+            u64::from(output.prompt_tokens) * u64::from(self.text.changed + self.text.new) / 1_000;
+        self.is_known_elsewhere
+            .store(u64::from(missed) < unseen / 2, Ordering::Relaxed);
         let is_reported = |it: &Awaited| self.expects_report || it.outcome.borrow().miss.is_some();
         if cluster.prompts().explains_misses() && !self.awaited.as_ref().is_some_and(is_reported) {
-            let missed = output.prompt_tokens.saturating_sub(output.reused_tokens);
             let miss = Miss::of(
                 output.reused_tokens.into(),
                 MissReason::NeverSeen,
@@ -154,6 +162,7 @@ impl Explanation {
                 .is_ok()
         };
         let Novelty { changed, new } = self.text;
+        let is_unseen = changed + new > 0 && !self.is_known_elsewhere.load(Ordering::Relaxed);
         let by_text = if changed > new {
             MissReason::PromptChanged
         } else {
@@ -162,7 +171,7 @@ impl Explanation {
         let reason = outcome
             .miss
             .as_ref()
-            .map_or((changed + new > 0).then_some(by_text), Miss::main_reason);
+            .map_or(is_unseen.then_some(by_text), Miss::main_reason);
         if let Some(reason) = reason {
             let mut value = reason.describe().0.to_owned();
             if let Some(miss) = outcome
