@@ -59,11 +59,14 @@ impl Curve {
         let disk = PERCENTS.map(|percent| {
             let bytes = part(shape.disk_bytes, percent);
             let both = bytes.saturating_add(shape.memory_bytes);
+            // Larger blocks keep the sampling rate that of the smallest disk, so that a larger one never seems worse.
+            let smallest = part(shape.disk_bytes, 50).saturating_add(shape.memory_bytes);
+            let scaled = u128::from(block_bytes) * u128::from(both) / u128::from(smallest.max(1));
             (
                 "disk",
                 percent,
                 bytes,
-                Prediction::new(lru, both, block_bytes),
+                Prediction::new(lru, both, u64::try_from(scaled).unwrap_or(u64::MAX)),
             )
         });
         Self {
