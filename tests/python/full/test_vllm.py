@@ -173,6 +173,23 @@ def test_stored_blocks_are_announced_as_vllm_announces_its_own(own_node, model):
     assert ours == theirs and len(ours) == 2
 
 
+def test_an_idle_engine_announces_the_removal_of_an_erased_users_blocks(own_node, model):
+    def stored(llm):
+        llm.batches = []
+        scheduler(llm).kv_event_publisher.publish = llm.batches.append
+        generate(llm, PROMPTS, cache_salt="ann")
+        return hashes(llm, "BlockStored")
+
+    def hashes(llm, kind):
+        events = (event for batch in list(llm.batches) for event in batch.events if event.medium == "STORAGE")
+        return {one for event in events if type(event).__name__ == kind for one in event.block_hashes}
+
+    with Engine(model, connector(own_node), kv_events_config=events_config()) as served:
+        announced = served.run(stored)
+        assert own_node.post("/api/v1/kv-cache/erase", {"cache_salt": "ann"})[0] == 200
+        assert testbed.wait_until(lambda: served.run(lambda llm: hashes(llm, "BlockRemoved")), "the removal") == announced
+
+
 def events_config():
     from vllm.config import KVEventsConfig
 

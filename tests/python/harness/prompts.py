@@ -133,9 +133,9 @@ def await_tickets(node):
     """Returns once the gateway knows that its servers have connectors, which is when it learns the age of a prompt that is gone."""
 
     def has_reason():
-        chat(node, text := prose(random.random(), 40), service="probe", cache_salt="probe")
+        chat(node, text := prose(random.random(), 40), service="probe", cache_salt="probe", max_tokens=1)
         send(node, {"cache_salt": "probe"}, "/api/v1/kv-cache/erase", service="probe")
-        return (chat(node, text, service="probe", cache_salt="probe").miss or "").startswith("evicted")
+        return (chat(node, text, service="probe", cache_salt="probe", max_tokens=1).miss or "").startswith("evicted")
 
     testbed.wait_until(has_reason, "the gateway to issue tickets")
 
