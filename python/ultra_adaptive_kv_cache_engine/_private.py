@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import http.client
 import json
 import pathlib
 import shutil
@@ -59,14 +61,24 @@ class PrivateNode:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors, start_new_session=True)
         self.stop = weakref.finalize(self, _stop, process, folder)
         deadline = time.monotonic() + timeout
-        while not announce.exists():
+        while not self._is_ready(announce, timeout):
             if process.poll() is not None or time.monotonic() > deadline:
                 reason = log.read_text(errors="replace").strip()[-_LOG_CHARACTERS:] or f"not ready within {timeout:g} seconds"
                 self.stop()
                 raise EngineError("node_not_started", reason, "correct the config, or give the engine a longer timeout")
             time.sleep(_POLL_SECONDS)
-        addresses = json.loads(announce.read_text())
-        self.url, self.admin_url = f"http://{addresses['http']}", f"http://{addresses['admin']}"
+
+    def _is_ready(self, announce: pathlib.Path, timeout: float) -> bool:
+        """Whether the node listens and has loaded its disk tier. Until then, it would neither find blocks there nor save any."""
+        try:
+            addresses = json.loads(announce.read_text())
+            self.url, self.admin_url = f"http://{addresses['http']}", f"http://{addresses['admin']}"
+            with contextlib.closing(http.client.HTTPConnection(addresses["admin"], timeout=timeout)) as connection:
+                connection.request("GET", "/status")
+                disk = json.load(connection.getresponse()).get("disk") or {}
+        except (OSError, http.client.HTTPException):
+            return False
+        return disk.get("status") != "loading"
 
 
 def start(config: KVCacheConfig, timeout: float) -> tuple[PrivateNode, list[str]]:
