@@ -1,6 +1,6 @@
 //! Marks in block keys, by which all blocks of one user are found without an index.
 //!
-//! A *user* is whoever sends one `cache_salt`. Bytes 16 to 23 of the keys of that user's blocks are a mark; the other 192 bits remain a
+//! Each `cache_salt` stands for one *user*. Bytes 16 to 23 of the keys of that user's blocks are a mark; the other 192 bits remain a
 //! digest. No table hashes or orders keys by those bytes.
 
 use crate::key::{BlockKey, EffectiveDomain};

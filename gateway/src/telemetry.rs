@@ -78,6 +78,7 @@ pub fn describe() {
         "Blocks that failed their checksum on read and were reported as missing."
     );
     describe_binary();
+    describe_prompts();
     describe_resp();
     describe_admission();
     describe_tasks();
@@ -103,6 +104,28 @@ fn describe_model_servers() {
         "ultrakv_model_server_pending_tokens",
         Unit::Count,
         "An estimate of the prompt tokens that it has yet to compute."
+    );
+}
+
+fn describe_prompts() {
+    describe_counter!(
+        "ultrakv_missed_tokens_total",
+        Unit::Count,
+        "Prompt tokens that were not cached, by service, model and reason."
+    );
+    describe_gauge!(
+        "ultrakv_predicted_hit_ratio",
+        "The share of looked-up tokens that would hit if a tier had this percentage of its capacity."
+    );
+    describe_gauge!(
+        "ultrakv_predicted_eviction_age_seconds",
+        Unit::Seconds,
+        "The mean time from a block's last use to its eviction at that capacity; 0 if none would be evicted."
+    );
+    describe_counter!(
+        "ultrakv_spans_dropped_total",
+        Unit::Count,
+        "Trace spans that did not reach the collector."
     );
 }
 
