@@ -321,12 +321,26 @@ impl Table {
 
     /// The holds, those that end last first.
     pub(crate) fn chains(&self) -> impl Iterator<Item = RetainedChain> {
-        self.by_expiry.iter().rev().filter_map(|(until, name)| {
-            Some(RetainedChain {
-                prompt: self.holds.get(name)?.1.0.clone(),
-                blocks: self.blocks.get(&name.0)?.length,
-                until_unix_ms: Some(*until).filter(|until| *until != NEVER),
-            })
+        let names = self.by_expiry.iter().rev();
+        names.filter_map(|(_, name)| self.chain(name))
+    }
+
+    fn chain(&self, name: &(BlockKey, u64)) -> Option<RetainedChain> {
+        let (until, owner) = self.holds.get(name)?;
+        Some(RetainedChain {
+            prompt: owner.0.clone(),
+            blocks: self.blocks.get(&name.0)?.length,
+            until_unix_ms: Some(*until).filter(|until| *until != NEVER),
+        })
+    }
+
+    /// The holds with their domains and their blocks, parents first.
+    pub(crate) fn paths(&self) -> impl Iterator<Item = (RetainedChain, DomainTag, Vec<BlockKey>)> {
+        self.holds.iter().filter_map(|(name, (_, owner))| {
+            let parent = |key: &BlockKey| self.blocks.get(key)?.parent;
+            let mut keys = Vec::from_iter(std::iter::successors(Some(name.0), parent));
+            keys.reverse();
+            Some((self.chain(name)?, owner.1, keys))
         })
     }
 

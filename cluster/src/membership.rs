@@ -47,6 +47,7 @@ use crate::membership::layout::ClusterView;
 use crate::membership::worker::Failed;
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::Transports;
+use crate::prompt::{Erased, Prompts};
 use crate::throttle::Throttle;
 
 /// The longest interval between passes of the membership reconciler.
@@ -98,7 +99,8 @@ pub(crate) struct ReconcilerShared {
     pub(crate) leftovers: Mutex<Leftovers>,
     /// What this node saved in its disk tier before it last stopped.
     pub(crate) disk: FoundDisk,
-    pub(crate) erased: Arc<crate::prompt::Erased>,
+    pub(crate) erased: Arc<Erased>,
+    pub(crate) prompts: OnceLock<Arc<Prompts>>,
     /// A lock that is held while the disk tier's state file is saved, so that saves stay in order.
     pub(crate) saving: tokio::sync::Mutex<()>,
     pub(crate) clock: Clock,
@@ -417,7 +419,8 @@ impl Reconciler {
         // A job that ended before this incarnation is marked as draining would neither keep slots away from it nor let it leave.
         let me = view.members().get(shared.me);
         let is_draining = me.is_some_and(|me| me.state == MemberState::Draining);
-        let (state, reason, done) = if progress.is_drained && is_draining {
+        let has_no_prompts = || shared.prompts.get().is_none_or(|it| it.begin_hand_over());
+        let (state, reason, done) = if progress.is_drained && is_draining && has_no_prompts() {
             (JobState::Done, String::new(), job.total)
         } else {
             (JobState::Running, drain_reason(&progress), job.done)

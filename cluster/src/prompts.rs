@@ -39,7 +39,7 @@ pub(crate) fn start(node: &ReconcilerShared, blocks: &BlockParts) -> (Arc<Prompt
         clock: node.clock.clone(),
         entropy: node.entropy.clone(),
     });
-    let own = Arc::clone(&prompts);
+    let own = Arc::clone(node.prompts.get_or_init(|| Arc::clone(&prompts)));
     let child = worker("prompts", "PromptActor", move || {
         let run = Arc::clone(&own).run();
         async move { match run.await {} }

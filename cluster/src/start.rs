@@ -453,6 +453,7 @@ fn reconciler_shared(
         leftovers: Mutex::default(),
         disk: FoundDisk::default(),
         erased: Arc::default(),
+        prompts: OnceLock::new(),
         saving: tokio::sync::Mutex::default(),
         clock: node.clock().clone(),
         entropy: node.entropy().clone(),

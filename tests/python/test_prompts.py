@@ -107,6 +107,27 @@ def test_a_kept_chain_outlasts_other_traffic_until_it_is_released(binary, connec
         wait_until(lambda: flood(cache, 16 * MIB) or cache.lookup(keys) == 0, "the chain to be evicted")
 
 
+@pytest.mark.parametrize("has_disk", [False, True])
+def test_a_drain_moves_kept_and_pinned_prompts(binary, connect, has_disk):
+    settings = persistence.settings(16 * MIB, 32 * MIB) if has_disk else {"cache": {"bytes_max": 16 * MIB}}
+    settings["cache"]["policy"] = "lru"
+    with testbed.start_cluster(binary, 2, settings) as cluster:
+        staying, leaving = cluster.nodes
+        cache, chains = connect(leaving).namespace("m", tokens=16), [chain(8), chain(8)]
+        assert [cache.store(keys, [testbed.payload(b"kept", BLOCK_BYTES)] * 8) for keys in chains] == [8, 8]
+        names = [cache.keep(keys, 3600) for keys in chains]
+        assert command(binary, leaving, "prompts", "pin", names[0]).returncode == 0
+        drained = command(binary, staying, "node", "drain", json.loads(leaving.get("/v1/kv/nodes")[1])["node"], "--leave", "--wait")
+        assert drained.returncode == 0, drained.stderr
+        testbed.kill(leaving)
+        cache, rows = connect(staying).namespace("m", tokens=16), json.loads(staying.get("/v1/prompts", "admin")[1])["prompts"]
+        assert [(row["id"], row["until_unix_ms"] is None) for row in rows] == [(names[0], True), (names[1], False)]
+        flood(cache, 100 * MIB)
+        assert [cache.lookup(keys) for keys in chains] == [8, 8]
+        cache.release(chains[1])
+        wait_until(lambda: flood(cache, 16 * MIB) or cache.lookup(chains[1]) == 0, "the released chain to be evicted")
+
+
 def test_the_providers_fields_keep_a_prompt_within_the_quota(binary, start, tmp_path):
     node, _ = start()
     assert command(binary, node, "quota", "set", "other", "--pinned-bytes", "300KiB").returncode == 0

@@ -176,6 +176,22 @@ impl CacheHandle {
         })
     }
 
+    /// Up to `chains_max` retained chains with their domains and their blocks, parents first.
+    #[must_use]
+    pub fn retained_paths(
+        &self,
+        chains_max: usize,
+    ) -> Vec<(RetainedChain, DomainTag, Vec<BlockKey>)> {
+        let retention = &self.inner.retention;
+        retention.with(|table| table.paths().take(chains_max).collect())
+    }
+
+    /// Whether this node retains a block.
+    #[must_use]
+    pub fn is_retained(&self, key: &BlockKey) -> bool {
+        self.inner.retention.contains(key)
+    }
+
     /// Releases the chains that have expired, and returns the size of the table that remains.
     pub async fn expire_retained(&self) -> usize {
         let retention = &self.inner.retention;

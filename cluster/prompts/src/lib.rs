@@ -8,6 +8,7 @@ mod erase;
 #[cfg(test)]
 #[path = "../../src/tests/golden.rs"]
 mod golden;
+mod hand_over;
 mod history;
 mod message;
 mod miss;
@@ -82,6 +83,8 @@ pub struct Prompts {
     models: ArcSwap<BTreeSet<String>>,
     /// Whether a connector has ever reported on a ticket of this node.
     has_outcomes: AtomicBool,
+    /// Whether a drain has copied this node's blocks, so that it passes its retained prompts on and takes no more.
+    is_handing_over: AtomicBool,
     /// Held during an erasure.
     erasing: tokio::sync::Mutex<()>,
     traces: broadcast::Sender<PromptLookup>,
@@ -103,12 +106,13 @@ impl Prompts {
             wants_models: AtomicBool::new(false),
             models: ArcSwap::default(),
             has_outcomes: AtomicBool::new(false),
+            is_handing_over: AtomicBool::new(false),
             erasing: tokio::sync::Mutex::default(),
             traces: broadcast::Sender::new(TRACE_LAG_MAX),
         })
     }
 
-    /// Sends this node's reports, and releases the prompts that expire, until it is dropped.
+    /// Sends this node's reports, releases the prompts that expire and hands the rest over in a drain, until it is dropped.
     pub async fn run(self: Arc<Self>) -> Infallible {
         tokio::select! {
             never = self.send_reports() => never,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{Deadline, DomainTag, RetainError, RetainedChain, RetainedPrompt};
+use ultrakv_cache::BlockKey;
 use ultrakv_cluster_protocol::metadata::ERASURES_SINCE;
 use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::NodeId;
@@ -26,6 +27,11 @@ const INLINE_HASHES_MAX: usize = 2_048;
 
 /// A block key as big-endian words, which take less space than its bytes would.
 pub(crate) type Key = [u64; 4];
+
+pub(crate) fn words(key: &BlockKey) -> Key {
+    let mut words = key.as_bytes().as_chunks().0.iter();
+    [(); 4].map(|()| words.next().copied().map_or(0, u64::from_be_bytes))
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {

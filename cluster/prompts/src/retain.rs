@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -12,13 +13,13 @@ use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
-use crate::message::{Key, Request, Response, VERSION_MIN};
+use crate::message::{Key, Request, Response, VERSION_MIN, words};
 
 /// The longest time for which a client can have a prompt retained after its last use.
 pub const KEEP_MS_MAX: u64 = 24 * 3_600_000;
 /// The most chains that a node lists.
 pub(crate) const LISTED_MAX: usize = 2_048;
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The table of retained blocks is saved whole, so the interval grows by a second for each multiple of this many.
 const SAVED_BLOCKS_PER_SECOND: usize = 20_000;
@@ -63,6 +64,9 @@ impl Prompts {
         chains: &[Vec<Key>],
     ) -> Result<(), RetainError> {
         let (cache, view) = (&self.node.cache, self.node.consensus.view());
+        if self.is_handing_over.load(Ordering::SeqCst) {
+            return Err(RetainError::Unavailable);
+        }
         let domain = self.node.local.domain(tag).ok_or(RetainError::NotCached)?;
         let part =
             |bytes: u64, parts: usize| bytes / u64::try_from(parts.max(1)).unwrap_or(u64::MAX);
@@ -91,11 +95,12 @@ impl Prompts {
     }
 
     /// Releases what has expired or was purged, and saves the rest.
-    pub(crate) async fn expire_retained(&self) -> Infallible {
+    pub(crate) async fn expire_retained(self: &Arc<Self>) -> Infallible {
         let (cache, mut unsaved_s, mut known) = (&self.node.cache, 0, Vec::new());
         loop {
             tokio::time::sleep(INTERVAL).await;
             self.publish_curve();
+            self.hand_over().await;
             let blocks = cache.expire_retained().await;
             let view = self.node.consensus.view();
             let domains = view.services().iter().filter(|_| blocks > 0);
@@ -133,17 +138,16 @@ impl Prompts {
     ) -> Result<(), RetainError> {
         let last = holders.last().filter(|_| holders.len() == chain.len());
         let last = *last.ok_or(RetainError::NotCached)?;
-        let words = |address: &BlockAddress| -> Key {
-            let mut words = address.key.as_bytes().as_chunks().0.iter();
-            [(); 4].map(|()| words.next().copied().map_or(0, u64::from_be_bytes))
-        };
         let mut keys: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
         for (node, address) in holders.iter().zip(chain) {
-            keys.entry(*node).or_default().push(words(address));
+            keys.entry(*node).or_default().push(words(&address.key));
         }
         let calls = keys.into_iter().map(|(node, keys)| {
             let attached = attachments.iter().filter(|_| node == last);
-            let chains = attached.map(|it| vec![words(it)]).chain([keys]).collect();
+            let chains = attached
+                .map(|it| vec![words(&it.key)])
+                .chain([keys])
+                .collect();
             self.call(
                 node,
                 Request::Retain(domain.tag, prompt.clone(), chains),

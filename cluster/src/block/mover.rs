@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use ultrakv_actors::clock::{Clock, Now};
-use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, RequestError};
-use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed};
+use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, LeasedBlock, RequestError};
+use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed, Pin, TTL_ADMITTED};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
 
@@ -495,6 +495,23 @@ impl Inner {
         frames
     }
 
+    fn put_of(&self, copy: &Copy, block: LeasedBlock) -> BlockPut {
+        // A retained block's pin ends with its hold, which the receiver does not have.
+        let (pin, ttl_ms) = match self.parts.cache.is_retained(&copy.address.key) {
+            true => (Pin::None, block.ttl_ms.or(Some(TTL_ADMITTED))),
+            false => (copy.listed.pin, block.ttl_ms),
+        };
+        BlockPut {
+            address: copy.address,
+            parent: copy.listed.parent,
+            depth: copy.listed.depth.into(),
+            header: block.header,
+            payload: block.payload,
+            pin,
+            ttl_ms,
+        }
+    }
+
     /// Sends one frame to a node, and records the result of each block.
     async fn send_frame(&self, node: NodeId, frame: Vec<Copy>, results: &mut CopyResults) {
         let parts = &self.parts;
@@ -511,18 +528,8 @@ impl Inner {
             return;
         };
         // Blocks that were evicted meanwhile need no copy.
-        let puts = frame.iter().zip(blocks).filter_map(|(copy, block)| {
-            let block = block?;
-            Some(BlockPut {
-                address: copy.address,
-                parent: copy.listed.parent,
-                depth: copy.listed.depth.into(),
-                header: block.header,
-                payload: block.payload,
-                pin: copy.listed.pin,
-                ttl_ms: block.ttl_ms,
-            })
-        });
+        let puts = frame.iter().zip(blocks);
+        let puts = puts.filter_map(|(copy, block)| Some(self.put_of(copy, block?)));
         let puts: Vec<BlockPut> = puts.collect();
         let sent = parts
             .writer
