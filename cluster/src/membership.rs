@@ -40,7 +40,7 @@ use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_wire::{Incarnation, NodeId};
 
-use crate::block::{BlockMover, BlockReports, Progress};
+use crate::block::{BlockMover, BlockReports};
 use crate::domains::Domains;
 use crate::entry::{EntryHost, LiveMembers, SlotState};
 use crate::membership::layout::ClusterView;
@@ -419,11 +419,13 @@ impl Reconciler {
         // A job that ended before this incarnation is marked as draining would neither keep slots away from it nor let it leave.
         let me = view.members().get(shared.me);
         let is_draining = me.is_some_and(|me| me.state == MemberState::Draining);
-        let has_no_prompts = || shared.prompts.get().is_none_or(|it| it.begin_hand_over());
-        let (state, reason, done) = if progress.is_drained && is_draining && has_no_prompts() {
-            (JobState::Done, String::new(), job.total)
-        } else {
-            (JobState::Running, drain_reason(&progress), job.done)
+        let obstacle = match progress.is_drained && is_draining {
+            true => shared.prompts.get().and_then(|it| it.hand_over()),
+            false => Some(progress.lacks.reason()),
+        };
+        let (state, reason, done) = match obstacle {
+            None => (JobState::Done, String::new(), job.total),
+            Some(obstacle) => (JobState::Running, drain_reason(&obstacle), job.done),
         };
         // The leader sets the job's reason until only blocks are left.
         let is_reason_new = job.reason.starts_with(DRAIN_BLOCKS) && job.reason != reason;
@@ -453,8 +455,7 @@ fn slot_state(slot: u16, view: &View) -> Option<SlotState> {
 }
 
 /// Returns the status text of a drain job that has blocks left to move.
-fn drain_reason(progress: &Progress) -> String {
-    let lacking = progress.lacks.reason();
+fn drain_reason(lacking: &str) -> String {
     if lacking.is_empty() {
         DRAIN_BLOCKS.to_owned()
     } else {

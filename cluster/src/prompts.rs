@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use ultrakv_actors::{ChildSpec, Deadline, Domain, DomainTag};
+use ultrakv_cache::BlockKey;
 use ultrakv_wire::NodeId;
 
-use crate::block::{BlockLayout as _, BlockParts, NodeAvailability, domain_of};
+use crate::block::{BlockLayout as _, BlockMover, BlockParts, NodeAvailability, domain_of};
 use crate::entry::{EntryError, EntrySlots, OnlyIf};
 use crate::handle::ClusterHandle;
 use crate::membership::ReconcilerShared;
@@ -17,13 +19,26 @@ use crate::prompt::{LocalView, NodeParts, Prompts};
 const OWN_ENTRIES: &[u8] = b"\xffultrakv:";
 const SCAN_COUNT: usize = 1_024;
 
-impl LocalView for ClusterView {
+struct Local {
+    view: ClusterView,
+    mover: Option<BlockMover>,
+}
+
+impl LocalView for Local {
     fn responds(&self, node: NodeId) -> bool {
-        self.standing(node) <= NodeAvailability::Starting
+        self.view.standing(node) <= NodeAvailability::Starting
     }
 
     fn domain(&self, tag: DomainTag) -> Option<Domain> {
-        Some(domain_of(tag, self.domains.load().arena(tag)?))
+        Some(domain_of(tag, self.view.domains.load().arena(tag)?))
+    }
+
+    fn send_chain<'a>(&'a self, node: NodeId, keys: &'a [BlockKey]) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if let Some(mover) = &self.mover {
+                mover.send_chain(node, keys).await;
+            }
+        })
     }
 }
 
@@ -34,7 +49,10 @@ pub(crate) fn start(node: &ReconcilerShared, blocks: &BlockParts) -> (Arc<Prompt
         consensus: node.consensus.clone(),
         cache: node.cache.clone(),
         callers: Arc::clone(&blocks.callers),
-        local: Arc::new(node.cluster_view.clone()),
+        local: Arc::new(Local {
+            view: node.cluster_view.clone(),
+            mover: node.mover.clone(),
+        }),
         erased: Arc::clone(&node.erased),
         clock: node.clock.clone(),
         entropy: node.entropy.clone(),

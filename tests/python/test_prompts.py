@@ -117,8 +117,14 @@ def test_a_drain_moves_kept_and_pinned_prompts(binary, connect, has_disk):
         assert [cache.store(keys, [testbed.payload(b"kept", BLOCK_BYTES)] * 8) for keys in chains] == [8, 8]
         names = [cache.keep(keys, 3600) for keys in chains]
         assert command(binary, leaving, "prompts", "pin", names[0]).returncode == 0
-        drained = command(binary, staying, "node", "drain", json.loads(leaving.get("/v1/kv/nodes")[1])["node"], "--leave", "--wait")
-        assert drained.returncode == 0, drained.stderr
+        assert command(binary, staying, "quota", "set", "default", "--pinned-bytes", "16KiB").returncode == 0
+        name = json.loads(leaving.get("/v1/kv/nodes")[1])["node"]
+        job = f"/v1/cluster/jobs/{common.post(staying.admin, f'/v1/nodes/{name}/drain', {})[1]['id']}"
+        wait_until(lambda: b"retention_quota" in staying.get(job, "admin")[1], "the drain to stall")
+        # The receiver evicts the copies meanwhile.
+        flood(connect(staying).namespace("m", tokens=16), 100 * MIB)
+        assert command(binary, staying, "quota", "set", "default", "--pinned-bytes", "1MiB").returncode == 0
+        wait_until(lambda: json.loads(staying.get(job, "admin")[1])["state"] == "done", "the drain to end")
         testbed.kill(leaving)
         cache, rows = connect(staying).namespace("m", tokens=16), json.loads(staying.get("/v1/prompts", "admin")[1])["prompts"]
         assert [(row["id"], row["until_unix_ms"] is None) for row in rows] == [(names[0], True), (names[1], False)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome};
+use ultrakv_cache::{BlockAddress, BlockKey, Listed, Pin, PinOutcome};
 
 use super::CacheHandle;
 use crate::clock::Deadline;
@@ -190,6 +190,15 @@ impl CacheHandle {
     #[must_use]
     pub fn is_retained(&self, key: &BlockKey) -> bool {
         self.inner.retention.contains(key)
+    }
+
+    /// The pin for a copy of a block. That of a retained block ends with its hold, which a copy does not have.
+    #[must_use]
+    pub fn pin_of_copy(&self, block: &Listed) -> Pin {
+        match block.pin {
+            Pin::Hard if self.disk().is_none() && self.is_retained(&block.key) => Pin::None,
+            pin => pin,
+        }
     }
 
     /// Releases the chains that have expired, and returns the size of the table that remains.

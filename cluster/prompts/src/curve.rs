@@ -135,20 +135,28 @@ impl Prompts {
     /// The cluster's hit rate at other capacities. Only one member has it, once engines have looked up and stored prompts.
     #[must_use]
     pub fn capacity_curve(&self) -> Vec<CurvePoint> {
-        if self.observers().first() != Some(&self.node.me) {
-            return Vec::new();
+        match self.observers().first() == Some(&self.node.me) {
+            true => self.own_points(),
+            false => Vec::new(),
         }
+    }
+
+    fn own_points(&self) -> Vec<CurvePoint> {
         let observer = self.observer.lock();
         let curve = observer.as_ref().and_then(|it| it.curve.as_ref());
         curve.map(Curve::points).unwrap_or_default()
     }
 
+    /// Sets the gauges. A gauge cannot be removed, so those of all but the first observer are not numbers.
     pub(crate) fn publish_curve(&self) {
-        for point in self.capacity_curve() {
+        let is_first = self.observers().first() == Some(&self.node.me);
+        let shown = |value: f64| if is_first { value } else { f64::NAN };
+        for point in self.own_points() {
             let labels = [("tier", point.tier), ("percent", point.percent.to_string())];
-            metrics::gauge!("ultrakv_predicted_hit_ratio", &labels).set(point.hit_rate);
+            metrics::gauge!("ultrakv_predicted_hit_ratio", &labels).set(shown(point.hit_rate));
             let age_s = u32::try_from(point.eviction_age_s.unwrap_or(0)).unwrap_or(u32::MAX);
-            metrics::gauge!("ultrakv_predicted_eviction_age_seconds", &labels).set(age_s);
+            metrics::gauge!("ultrakv_predicted_eviction_age_seconds", &labels)
+                .set(shown(age_s.into()));
         }
     }
 }

@@ -1,85 +1,143 @@
-//! The last step of a drain: the members that have received the blocks of retained prompts retain them instead.
+//! The last step of a drain: other members retain this node's prompts. A prompt is released here only once one of them does.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use ultrakv_actors::{DomainTag, RetainError, RetainedChain};
 use ultrakv_cache::BlockKey;
 use ultrakv_cluster_protocol::metadata::MemberState;
+use ultrakv_wire::NodeId;
 
 use crate::Prompts;
 use crate::message::{Request, Response, VERSION_MIN, words};
 use crate::retain::TIMEOUT;
 
-/// The most chains that are offered at once.
-const CHAINS_MAX: usize = 64;
+/// The chains of one step, and how many of them are offered at once.
+const STEP_CHAINS: usize = 256;
+const OFFERS_MAX: usize = 8;
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a refusal, since an attempt may copy blocks.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// How far a node has handed its retained prompts over.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum HandOver {
+    #[default]
+    Idle,
+    Running,
+    Refused(RetainError),
+    /// All were moved. Those that the node retains later follow them.
+    Done,
+}
+
+type Path = (RetainedChain, DomainTag, Vec<BlockKey>);
 
 impl Prompts {
-    /// Starts handing over, once a drain has copied this node's blocks. Returns whether no retained prompt is left.
-    pub fn begin_hand_over(&self) -> bool {
-        self.is_handing_over.store(true, Ordering::SeqCst);
-        self.node.cache.retained_paths(1).is_empty()
-    }
-
-    /// Offers the retained chains to the other members, until none is left or a member does not respond.
-    pub(crate) async fn hand_over(self: &Arc<Self>) {
-        while self.is_handing_over.load(Ordering::SeqCst) {
-            let view = self.node.consensus.view();
-            let me = view.members().get(self.node.me);
-            if me.is_some_and(|me| me.state == MemberState::Up) {
-                return self.is_handing_over.store(false, Ordering::SeqCst);
-            }
-            let paths = self.node.cache.retained_paths(CHAINS_MAX);
-            let offers = paths.iter().map(|(chain, tag, keys)| async move {
-                self.offer(chain, *tag, keys).await?;
-                Some((*keys.last()?, chain.prompt.id))
-            });
-            let ended = BTreeSet::from_iter(join_all(offers).await.into_iter().flatten());
-            self.node
-                .cache
-                .release_retained(|key, prompt, _, _| ended.contains(&(*key, prompt.id)))
-                .await;
-            if ended.len() < CHAINS_MAX {
-                return;
-            }
+    /// Starts handing over, once a drain has copied this node's blocks. Returns what the drain still waits for.
+    pub fn hand_over(&self) -> Option<String> {
+        let mut state = self.hand_over.lock();
+        if *state == HandOver::Idle {
+            *state = HandOver::Running;
+        }
+        match *state {
+            HandOver::Done => None,
+            _ if self.node.cache.retained_paths(1).is_empty() => None,
+            HandOver::Refused(error) => Some(format!(
+                "no other member takes a kept prompt ({}); release it, or raise the quota or capacity",
+                error.code()
+            )),
+            HandOver::Idle | HandOver::Running => Some("moving kept prompts".to_owned()),
         }
     }
 
-    /// Offers a chain to one member after another, until one that has its blocks retains it. `None` if the outcome is unknown.
-    async fn offer(
-        self: &Arc<Self>,
-        chain: &RetainedChain,
-        tag: DomainTag,
-        keys: &[BlockKey],
-    ) -> Option<()> {
-        let (view, prompt) = (self.node.consensus.view(), &chain.prompt);
-        let members = view.members().present().filter(|(node, it)| {
+    /// Moves the retained prompts from the call of [`Self::hand_over`] until the drain is undone.
+    pub(crate) async fn move_retained(self: &Arc<Self>) -> Infallible {
+        let mut pause = INTERVAL;
+        loop {
+            tokio::time::sleep(pause).await;
+            if *self.hand_over.lock() == HandOver::Idle {
+                continue;
+            }
+            let state = match self.members_up().contains(&self.node.me) {
+                true => HandOver::Idle,
+                false => self
+                    .move_all()
+                    .await
+                    .map_or_else(HandOver::Refused, |()| HandOver::Done),
+            };
+            *self.hand_over.lock() = state;
+            pause = match state {
+                HandOver::Refused(_) => RETRY_DELAY,
+                _ => INTERVAL,
+            };
+        }
+    }
+
+    fn members_up(&self) -> Vec<NodeId> {
+        let view = self.node.consensus.view();
+        let up = view.members().present().filter(|(node, it)| {
             it.state == MemberState::Up && it.versions.max >= VERSION_MIN && self.responds(*node)
         });
-        let request = Request::Retain(tag, prompt.clone(), vec![keys.iter().map(words).collect()]);
-        let mut reason = RetainError::NotCached;
-        for node in Vec::from_iter(members.map(|(node, _)| node)) {
-            let deadline = self.node.clock.deadline(TIMEOUT);
-            match self.call(node, request.clone(), deadline).await? {
-                Response::Retained(None) if chain.until_unix_ms.is_some() => return Some(()),
-                Response::Retained(None) => {
-                    let pinned = self.call(node, Request::Pin(prompt.id), deadline);
-                    return pinned.await.map(drop);
-                }
-                Response::Retained(Some(error)) if error != RetainError::NotCached => {
-                    reason = error
-                }
-                _ => {}
+        up.map(|(node, _)| node).collect()
+    }
+
+    async fn move_all(self: &Arc<Self>) -> Result<(), RetainError> {
+        let cache = &self.node.cache;
+        loop {
+            let paths = cache.retained_paths(STEP_CHAINS);
+            let offers = Vec::from_iter(paths.iter().map(|path| self.move_chain(path)));
+            let outcomes: Vec<_> = stream::iter(offers).buffered(OFFERS_MAX).collect().await;
+            let moved = paths.iter().zip(&outcomes).filter(|(_, it)| it.is_ok());
+            let moved = BTreeSet::from_iter(
+                moved.map(|((chain, _, keys), _)| (keys.last(), chain.prompt.id)),
+            );
+            cache
+                .release_retained(|key, prompt, _, _| moved.contains(&(Some(key), prompt.id)))
+                .await;
+            outcomes.into_iter().collect::<Result<(), _>>()?;
+            if paths.len() < STEP_CHAINS {
+                return Ok(());
             }
         }
-        tracing::warn!(
-            prompt = format!("{:016x}", prompt.id),
-            service = prompt.service,
-            code = reason.code(),
-            "no other member can keep a prompt of this drained node"
-        );
-        Some(())
+    }
+
+    /// Offers a chain to one member after another. Those that lack blocks get them only if no other takes it.
+    async fn move_chain(self: &Arc<Self>, path: &Path) -> Result<(), RetainError> {
+        let (mut outcome, mut lacking) = (Err(RetainError::Unavailable), Vec::new());
+        let mut members = self.members_up();
+        members.retain(|node| *node != self.node.me);
+        for node in members {
+            match self.offer(node, path).await {
+                Ok(()) => return Ok(()),
+                Err(RetainError::NotCached) => lacking.push(node),
+                refusal => outcome = refusal,
+            }
+        }
+        for node in lacking {
+            self.node.local.send_chain(node, &path.2).await;
+            outcome = self.offer(node, path).await;
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
+    async fn offer(self: &Arc<Self>, node: NodeId, path: &Path) -> Result<(), RetainError> {
+        let ((chain, tag, keys), deadline) = (path, self.node.clock.deadline(TIMEOUT));
+        let keys = keys.iter().map(words).collect();
+        let request = Request::Retain(*tag, chain.prompt.clone(), vec![keys]);
+        let Some(Response::Retained(refusal)) = self.call(node, request, deadline).await else {
+            return Err(RetainError::Unavailable);
+        };
+        refusal.map_or(Ok(()), Err)?;
+        if chain.until_unix_ms.is_none() {
+            let pinned = self.call(node, Request::Pin(chain.prompt.id), deadline);
+            pinned.await.ok_or(RetainError::Unavailable)?;
+        }
+        Ok(())
     }
 }

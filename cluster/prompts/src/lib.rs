@@ -23,10 +23,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast, watch};
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{CacheHandle, Domain, DomainTag, Entropy};
+use ultrakv_cache::BlockKey;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::peer::Callers;
 use ultrakv_wire::NodeId;
@@ -49,6 +51,9 @@ pub trait LocalView: Send + Sync {
 
     /// The domain with this tag, for blocks that are addressed by their keys; `None` if it was purged.
     fn domain(&self, tag: DomainTag) -> Option<Domain>;
+
+    /// Copies a chain of this node's blocks to a member, as far as both can.
+    fn send_chain<'a>(&'a self, node: NodeId, keys: &'a [BlockKey]) -> BoxFuture<'a, ()>;
 }
 
 /// The parts of a node that [`Prompts`] uses.
@@ -83,8 +88,7 @@ pub struct Prompts {
     models: ArcSwap<BTreeSet<String>>,
     /// Whether a connector has ever reported on a ticket of this node.
     has_outcomes: AtomicBool,
-    /// Whether a drain has copied this node's blocks, so that it passes its retained prompts on and takes no more.
-    is_handing_over: AtomicBool,
+    hand_over: Mutex<hand_over::HandOver>,
     /// Held during an erasure.
     erasing: tokio::sync::Mutex<()>,
     traces: broadcast::Sender<PromptLookup>,
@@ -106,7 +110,7 @@ impl Prompts {
             wants_models: AtomicBool::new(false),
             models: ArcSwap::default(),
             has_outcomes: AtomicBool::new(false),
-            is_handing_over: AtomicBool::new(false),
+            hand_over: Mutex::default(),
             erasing: tokio::sync::Mutex::default(),
             traces: broadcast::Sender::new(TRACE_LAG_MAX),
         })
@@ -117,6 +121,7 @@ impl Prompts {
         tokio::select! {
             never = self.send_reports() => never,
             never = self.expire_retained() => never,
+            never = self.move_retained() => never,
         }
     }
 }

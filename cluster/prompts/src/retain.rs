@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{Deadline, Domain, DomainTag, RetainError, RetainedPrompt};
 use ultrakv_cache::{BlockAddress, BlockKey};
+use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
@@ -64,9 +64,6 @@ impl Prompts {
         chains: &[Vec<Key>],
     ) -> Result<(), RetainError> {
         let (cache, view) = (&self.node.cache, self.node.consensus.view());
-        if self.is_handing_over.load(Ordering::SeqCst) {
-            return Err(RetainError::Unavailable);
-        }
         let domain = self.node.local.domain(tag).ok_or(RetainError::NotCached)?;
         let part =
             |bytes: u64, parts: usize| bytes / u64::try_from(parts.max(1)).unwrap_or(u64::MAX);
@@ -76,7 +73,11 @@ impl Prompts {
             .and_then(|it| it.pinned_bytes_max);
         // Without quotas, no service can take another's share.
         let share = || part(cache.retained_bytes_max(), view.services().iter().count());
-        let bytes_max = quota.map_or_else(share, |bytes| part(bytes, view.quota_parts()));
+        // A draining member passes its prompts on, and so its part of the quota.
+        let members = view.members().present();
+        let draining = members.filter(|(_, it)| it.state == MemberState::Draining);
+        let parts = view.quota_parts().saturating_sub(draining.count());
+        let bytes_max = quota.map_or_else(share, |bytes| part(bytes, parts));
         let key = |words: &Key| {
             words
                 .map(u64::to_be_bytes)
@@ -95,12 +96,11 @@ impl Prompts {
     }
 
     /// Releases what has expired or was purged, and saves the rest.
-    pub(crate) async fn expire_retained(self: &Arc<Self>) -> Infallible {
+    pub(crate) async fn expire_retained(&self) -> Infallible {
         let (cache, mut unsaved_s, mut known) = (&self.node.cache, 0, Vec::new());
         loop {
             tokio::time::sleep(INTERVAL).await;
             self.publish_curve();
-            self.hand_over().await;
             let blocks = cache.expire_retained().await;
             let view = self.node.consensus.view();
             let domains = view.services().iter().filter(|_| blocks > 0);

@@ -116,7 +116,7 @@ async fn list(
             run: listed.run.map(|run| *run.as_bytes()),
             parent: listed.parent.map(|parent| *parent.as_bytes()),
             depth: listed.depth,
-            pin: match listed.pin {
+            pin: match node.cache.pin_of_copy(listed) {
                 Pin::None => PinKind::None,
                 Pin::Soft => PinKind::Soft,
                 Pin::Hard => PinKind::Hard,

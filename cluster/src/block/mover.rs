@@ -29,7 +29,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, LeasedBlock, RequestError};
-use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed, Pin, TTL_ADMITTED};
+use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed, TTL_ADMITTED};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
 
@@ -188,6 +188,22 @@ impl BlockMover {
             progress.is_draining = is_wanted;
             progress.is_drained = false;
         });
+    }
+
+    /// Sends a chain of this node's blocks to a member now, as far as both can.
+    pub(crate) async fn send_chain(&self, node: NodeId, keys: &[BlockKey]) {
+        let (inner, mut copies) = (&self.inner, Vec::new());
+        for key in keys {
+            let found = inner.describe(Some(*key)).await.ok().flatten();
+            copies.extend(found.and_then(|(listed, _)| inner.copy_of(listed)));
+        }
+        let mut results = CopyResults::default();
+        for frame in inner.frames(copies) {
+            inner.send_frame(node, frame, &mut results).await;
+            if results.taken.len() + results.known.len() < results.others.len() {
+                return;
+            }
+        }
     }
 
     /// Returns the block mover's current progress.
@@ -496,19 +512,16 @@ impl Inner {
     }
 
     fn put_of(&self, copy: &Copy, block: LeasedBlock) -> BlockPut {
-        // A retained block's pin ends with its hold, which the receiver does not have.
-        let (pin, ttl_ms) = match self.parts.cache.is_retained(&copy.address.key) {
-            true => (Pin::None, block.ttl_ms.or(Some(TTL_ADMITTED))),
-            false => (copy.listed.pin, block.ttl_ms),
-        };
+        let cache = &self.parts.cache;
+        let admitted = cache.is_retained(&copy.address.key).then_some(TTL_ADMITTED);
         BlockPut {
             address: copy.address,
             parent: copy.listed.parent,
             depth: copy.listed.depth.into(),
             header: block.header,
             payload: block.payload,
-            pin,
-            ttl_ms,
+            pin: cache.pin_of_copy(&copy.listed),
+            ttl_ms: block.ttl_ms.or(admitted),
         }
     }
 

@@ -239,7 +239,10 @@ impl Inner {
         Ok(nodes)
     }
 
-    async fn describe(&self, key: Option<BlockKey>) -> Result<Option<(Listed, u32)>, RequestError> {
+    pub(super) async fn describe(
+        &self,
+        key: Option<BlockKey>,
+    ) -> Result<Option<(Listed, u32)>, RequestError> {
         match key {
             Some(key) => {
                 self.parts
