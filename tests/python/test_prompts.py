@@ -119,7 +119,8 @@ def test_a_drain_moves_kept_and_pinned_prompts(binary, connect, has_disk):
         assert command(binary, leaving, "prompts", "pin", names[0]).returncode == 0
         assert command(binary, staying, "quota", "set", "default", "--pinned-bytes", "16KiB").returncode == 0
         name = json.loads(leaving.get("/v1/kv/nodes")[1])["node"]
-        job = f"/v1/cluster/jobs/{common.post(staying.admin, f'/v1/nodes/{name}/drain', {})[1]['id']}"
+        job = wait_until(lambda: common.post(staying.admin, f"/v1/nodes/{name}/drain", {})[1].get("id"), "the join to end")
+        job = f"/v1/cluster/jobs/{job}"
         wait_until(lambda: b"retention_quota" in staying.get(job, "admin")[1], "the drain to stall")
         # The receiver evicts the copies meanwhile.
         flood(connect(staying).namespace("m", tokens=16), 100 * MIB)
