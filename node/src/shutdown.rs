@@ -31,6 +31,7 @@ pub(crate) struct Grace {
 pub(crate) struct Interrupts {
     terminate: Signal,
     interrupt: Signal,
+    has_received: bool,
 }
 
 impl Interrupts {
@@ -45,15 +46,26 @@ impl Interrupts {
         Ok(Self {
             terminate: on(SignalKind::terminate(), "SIGTERM")?,
             interrupt: on(SignalKind::interrupt(), "SIGINT")?,
+            has_received: false,
         })
     }
 
     /// Waits for the next signal, and returns its name.
     pub(crate) async fn next(&mut self) -> &'static str {
-        tokio::select! {
+        let name = tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
+        };
+        self.has_received = true;
+        name
+    }
+
+    /// Waits for the second signal. A parent may close stdin and send one signal, and those arrive in either order.
+    async fn second(&mut self) -> &'static str {
+        if !self.has_received {
+            self.next().await;
         }
+        self.next().await
     }
 }
 
@@ -87,7 +99,7 @@ pub(crate) async fn close(
 ) -> Result<(), Failure> {
     tokio::select! {
         outcome = close_in_order(running, grace) => outcome,
-        name = interrupts.next() => {
+        name = interrupts.second() => {
             tracing::warn!(signal = name, "received a second signal: exiting now");
             Err(Failure::reported(Status::Failed))
         }

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import subprocess
 import uuid
 import warnings
 
@@ -69,6 +70,15 @@ def test_a_private_node_has_the_config_and_its_blocks_outlast_it(binary, monkeyp
         assert ["unreachable with lossless" in warning for warning in engine.validate_configuration()["warnings"]] == [True]
     with pytest.raises(EngineError, match="max_memory_mb"):
         UltraAdaptiveKVCacheEngine(KVCacheConfig(max_memory_mb=1), private=True).process_request_sync(request)
+
+
+def test_a_signal_after_stdin_has_closed_does_not_cut_the_stop_short(binary):
+    flags = "--stop-with-stdin --http 127.0.0.1:0 --admin 127.0.0.1:0 --set limits.shutdown_delay=2s"
+    with subprocess.Popen([binary, "start", *flags.split()], stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        next(line for line in process.stderr if "stdin closed" in line)
+        process.terminate()
+        assert "second signal" not in process.stderr.read()
+    assert process.returncode == 0
 
 
 def test_a_config_starts_a_private_node_only_if_no_other_runs(binary, monkeypatch, node):
