@@ -95,7 +95,7 @@ async fn visit(
     budget: &mut Budget,
 ) -> Outcome<Ended> {
     let (entries, is_forwarded) = (&scope.service.entries, received.is_some());
-    let names = || transaction.names.iter().chain(&transaction.undeclared);
+    let names = || transaction.all_names();
     let reply_bytes_max = if is_forwarded {
         MESSAGE_BYTES_MAX
     } else {

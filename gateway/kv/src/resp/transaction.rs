@@ -57,7 +57,7 @@ pub(super) enum Ended {
     Cancelled,
     /// Its replies are larger than allowed, and nothing was written.
     TooLarge,
-    /// It has conflicts, and its scripts use these undeclared keys. Nothing was written.
+    /// It has conflicts and must start again, with these keys that its scripts use undeclared. Nothing was written.
     Undeclared(Vec<Name>),
 }
 
@@ -157,7 +157,19 @@ impl<'a> Transaction<'a> {
             if scope.store().is_late() {
                 return Err(failed(Problem::deadline()));
             }
+            // The keys have moved, or their owner did not take the transaction. From here it would lose against every one that runs there.
+            let entries = &scope.service.entries;
+            if attempts.conflicts > CONFLICTS_WITHOUT_DELAY + 1
+                && entries.has_appends()
+                && !self.all_names().any(|it| entries.owns(&it.1))
+            {
+                return Ok(Ended::Undeclared(self.undeclared.clone()));
+            }
         }
+    }
+
+    pub(super) fn all_names(&self) -> impl Iterator<Item = &Name> {
+        self.names.iter().chain(&self.undeclared)
     }
 
     /// Tries the transaction once. Returns `None` if it must be tried again.
