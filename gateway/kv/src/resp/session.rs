@@ -138,6 +138,9 @@ impl<'a> Session<'a> {
             if let Some(Login(service)) = self.login {
                 service.commands.add(u64::from(commands));
             }
+            // Other connections' commands run first, so that the replies leave together. Waking a client's thread for each one costs more
+            // than a command.
+            tokio::task::yield_now().await;
             let is_counted = self.reply_budget.is_counted() || self.has_large_queue();
             let input_bytes = self.connection.input.len();
             if !self.connection.flush(is_counted).await {
