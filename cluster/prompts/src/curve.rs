@@ -44,7 +44,7 @@ pub(crate) struct Curve {
 
 impl Curve {
     pub(crate) fn new(shape: Shape, block_bytes: u64) -> Self {
-        let part = |bytes: u64, percent: u64| (bytes / 100).saturating_mul(percent);
+        let part = |bytes: u64, percent: u64| bytes.saturating_mul(percent) / 100;
         let memory = PERCENTS.map(|percent| {
             let bytes = part(shape.memory_bytes, percent);
             (
