@@ -49,7 +49,7 @@ routes:
       words: &words {running: processing, paused: queued}
       prompt: |
         {% if request.business_area %}Area of business: {{ request.business_area }}
-        {% endif %}{% if request.format == 'pptx' %}Form: slides, each with a `## ` title and at most five points
+        {% endif %}{% if request.format == 'pptx' %}Form: slides, each with its title after ## and at most five points
         {% endif %}Language: {{ request.language or language_of(request.query, none) }}
         Request:
         {{ request.query }}
@@ -110,7 +110,7 @@ routes:
       prompt: |
         {% if request.business_area %}Area of business: {{ request.business_area }}
         {% endif %}{% if request.document_type %}Type of document: {{ request.document_type }}
-        {% endif %}{% if (request.document_type or '') | lower in ['presentation', 'presentación'] or request.format == 'pptx' %}Form: slides, each with a `## ` title and at most five points
+        {% endif %}{% if (request.document_type or '') | lower in ['presentation', 'presentación'] or request.format == 'pptx' %}Form: slides, each with its title after ## and at most five points
         {% endif %}Language: {{ request.language or language_of(request.query, none) }}
         Request:
         {{ request.query }}
