@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use reqwest::StatusCode;
 use serde_json::Value;
 
 use crate::client::{innermost, one_line};
 use crate::exit::{Failure, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+const LOADING_SECONDS_MAX: u32 = 60;
 const LIST_BYTES_MAX: usize = 1 << 20;
 
 /// The first model that the server lists. It blocks.
@@ -29,16 +31,19 @@ async fn list(url: &str) -> Result<String, String> {
     let client = reqwest::Client::builder()
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none());
-    let sent = client
-        .timeout(TIMEOUT)
-        .build()
-        .map_err(failed)?
-        .get(url)
-        .send()
-        .await;
-    let mut response = sent
-        .and_then(reqwest::Response::error_for_status)
-        .map_err(failed)?;
+    let client = client.timeout(TIMEOUT).build().map_err(failed)?;
+    let mut response = client.get(url).send().await.map_err(failed)?;
+    // llama.cpp listens while it loads its model.
+    for _ in 0..LOADING_SECONDS_MAX {
+        if response.status() != StatusCode::SERVICE_UNAVAILABLE {
+            break;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        response = client.get(url).send().await.map_err(failed)?;
+    }
+    if !response.status().is_success() {
+        return Err(format!("its status is {}", response.status()));
+    }
     let mut body = Vec::new();
     while body.len() < LIST_BYTES_MAX
         && let Some(chunk) = response.chunk().await.map_err(failed)?

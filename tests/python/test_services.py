@@ -203,6 +203,22 @@ def test_one_command_starts_a_cluster_with_the_services_on_a_model_server(binary
     assert (absent.returncode, "start the server first" in absent.stderr) == (2, True)
 
 
+def test_a_start_waits_for_a_server_that_loads_and_names_a_refusal(binary):
+    with ModelServer("m") as server:
+        statuses = iter([401, 503])
+
+        def next_status(*_):
+            server.play(models_status=next(statuses, 200))
+            return True
+
+        server.verify_request = next_status
+        refused = subprocess.run([binary, "start", "--model", server.url], capture_output=True, text=True)
+        assert (refused.returncode, "401 Unauthorized" in refused.stderr) == (2, True)
+        with testbed.start_node(binary, arguments=["--model", server.url]) as node:
+            assert node.get("/v1/models")[0] == 200
+        server.shutdown()
+
+
 def test_the_setup_script_works_without_docker(binary, tmp_path):
     for folder in ("scripts", "docker", "config/templates"):
         shutil.copytree(common.ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("secrets"))
