@@ -237,7 +237,7 @@ pub(crate) struct StartArguments {
     /// Once ready, write the node's addresses, process id and node id to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub(crate) announce: Option<PathBuf>,
-    /// Run a temporary cluster of so many nodes on this machine. Each node's ports are 10 above the previous one's.
+    /// Run a temporary cluster of so many nodes on this machine. Each node's ports are at least 10 above the previous one's.
     #[arg(
         long,
         value_name = "N",

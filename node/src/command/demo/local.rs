@@ -14,8 +14,8 @@ use crate::hub::{self, Part};
 use crate::shutdown::Interrupts;
 use crate::{output, settings};
 
-/// The distance between the ports of consecutive nodes.
-const PORT_STEP: u16 = 10;
+/// The least distance between the ports of consecutive nodes.
+const PORT_STEP_MIN: u16 = 10;
 
 /// Settings that name a file or an address of one node.
 const SINGLE_NODE_KEYS: [&str; 11] = [
@@ -100,7 +100,14 @@ async fn start(
     if LONG_TIMEOUTS.iter().all(is_unset) {
         defaults.extend(LONG_TIMEOUTS);
     }
+    let services = || settings.services.iter().filter(|it| it.1.profile.is_some());
+    let ports = listeners
+        .iter()
+        .filter_map(|(_, it)| Some(it.as_ref()?.port()));
+    let ports = Vec::from_iter(ports.chain(services().filter_map(|it| it.1.port)));
+    let step = port_step(&ports, count);
     for index in 0..count {
+        let offset = step.saturating_mul(index);
         let mut own = Vec::from_iter(defaults.iter().map(|&it| it.to_owned()));
         own.extend(
             sources
@@ -110,14 +117,14 @@ async fn start(
         );
         for (key, address) in listeners {
             if let Some(address) = address {
-                own.push(format!("{key}={}", shifted(address, index)?));
+                own.push(format!("{key}={}", shifted(address, offset)?));
             }
         }
-        for (name, service) in settings.services.iter().filter(|it| it.1.profile.is_some()) {
+        for (name, service) in services() {
             let address = SocketAddr::new(settings.service_doors.host, service.port.unwrap_or(0));
             own.push(format!(
                 "services.{name}.port={}",
-                shifted(address, index)?.port()
+                shifted(address, offset)?.port()
             ));
         }
         cluster.add(own, &files).await?;
@@ -125,13 +132,37 @@ async fn start(
     Ok(())
 }
 
-/// The address for the node with this index. Port 0 stays.
-fn shifted(mut address: SocketAddr, index: u16) -> Result<SocketAddr, Failure> {
-    let step = if address.port() == 0 { 0 } else { PORT_STEP };
-    let Some(port) = address.port().checked_add(step * index) else {
+/// The distance between consecutive nodes' ports at which no two listeners get the same.
+fn port_step(ports: &[u16], count: u16) -> u16 {
+    let collide = |step: u16, low: u16, high: u16| {
+        0 < low && low < high && (high - low).is_multiple_of(step) && (high - low) / step < count
+    };
+    let is_free = |step: &u16| {
+        let is_taken = |low: &u16| ports.iter().any(|high| collide(*step, *low, *high));
+        !ports.iter().any(is_taken)
+    };
+    (PORT_STEP_MIN..=u16::MAX).find(is_free).unwrap_or(u16::MAX)
+}
+
+/// The address with a port that is this much higher. Port 0 stays.
+fn shifted(mut address: SocketAddr, offset: u16) -> Result<SocketAddr, Failure> {
+    let offset = if address.port() == 0 { 0 } else { offset };
+    let Some(port) = address.port().checked_add(offset) else {
         let message = format!("{address}: leaves no ports for the further nodes");
         return Err(Failure::new(Status::Usage, message).hint("use a lower port"));
     };
     address.set_port(port);
     Ok(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::port_step;
+
+    #[test]
+    fn the_step_grows_only_if_ports_would_collide() {
+        assert_eq!(port_step(&[7800, 7801, 8000, 8005, 0, 0], 3), 10);
+        assert_eq!(port_step(&[8000, 8020], 2), 10);
+        assert_eq!(port_step(&[8020, 8000, 8011], 3), 12);
+    }
 }
