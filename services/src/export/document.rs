@@ -247,6 +247,10 @@ pub struct Document {
     pub(crate) is_rtl: bool,
 }
 
+// A picture is decoded at most once, and never changes after that.
+impl std::panic::UnwindSafe for Document {}
+impl std::panic::RefUnwindSafe for Document {}
+
 impl Document {
     /// Validates and parses a source.
     ///
