@@ -113,8 +113,8 @@ def test_a_drain_moves_kept_and_pinned_prompts(binary, connect, has_disk):
     settings["cache"]["policy"] = "lru"
     with testbed.start_cluster(binary, 2, settings) as cluster:
         staying, leaving = cluster.nodes
-        cache, chains = connect(leaving).namespace("m", tokens=16), [chain(8), chain(8)]
-        assert [cache.store(keys, [testbed.payload(b"kept", BLOCK_BYTES)] * 8) for keys in chains] == [8, 8]
+        cache, chains = connect(leaving).namespace("m", tokens=16), [chain(8) for _ in range(4)]
+        assert [cache.store(keys, [testbed.payload(b"kept", BLOCK_BYTES)] * 8) for keys in chains] == [8] * 4
         names = [cache.keep(keys, 3600) for keys in chains]
         assert command(binary, leaving, "prompts", "pin", names[0]).returncode == 0
         assert command(binary, staying, "quota", "set", "default", "--pinned-bytes", "16KiB").returncode == 0
@@ -122,15 +122,23 @@ def test_a_drain_moves_kept_and_pinned_prompts(binary, connect, has_disk):
         job = wait_until(lambda: common.post(staying.admin, f"/v1/nodes/{name}/drain", {})[1].get("id"), "the join to end")
         job = f"/v1/cluster/jobs/{job}"
         wait_until(lambda: b"retention_quota" in staying.get(job, "admin")[1], "the drain to stall")
+        moved = testbed.metric(leaving, "ultrakv_blocks_moved_total")
+        assert common.post(leaving.admin, f"{job}/throttle", {"throttle_bytes_per_second": 1})[0] == 200
         # The receiver evicts the copies meanwhile.
         flood(connect(staying).namespace("m", tokens=16), 100 * MIB)
         assert command(binary, staying, "quota", "set", "default", "--pinned-bytes", "1MiB").returncode == 0
+        wait_until(lambda: testbed.metric(leaving, "ultrakv_blocks_moved_total") > moved, "the blocks to be sent again")
+        # The throttle holds the prompts back, so these reach the receiver first.
+        assert command(binary, staying, "prompts", "pin", names[2]).returncode == 0
+        assert command(binary, staying, "prompts", "release", names[3]).returncode == 0
+        assert json.loads(staying.get(job, "admin")[1])["state"] == "running"
+        assert common.post(leaving.admin, f"{job}/throttle", {"throttle_bytes_per_second": None})[0] == 200
         wait_until(lambda: json.loads(staying.get(job, "admin")[1])["state"] == "done", "the drain to end")
         testbed.kill(leaving)
         cache, rows = connect(staying).namespace("m", tokens=16), json.loads(staying.get("/v1/prompts", "admin")[1])["prompts"]
-        assert [(row["id"], row["until_unix_ms"] is None) for row in rows] == [(names[0], True), (names[1], False)]
+        assert {row["id"]: row["until_unix_ms"] is None for row in rows} == {names[0]: True, names[1]: False, names[2]: True}
         flood(cache, 100 * MIB)
-        assert [cache.lookup(keys) for keys in chains] == [8, 8]
+        assert [cache.lookup(keys) for keys in chains[:3]] == [8] * 3
         cache.release(chains[1])
         wait_until(lambda: flood(cache, 16 * MIB) or cache.lookup(chains[1]) == 0, "the released chain to be evicted")
 

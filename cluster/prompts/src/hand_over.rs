@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use ultrakv_actors::{DomainTag, RetainError, RetainedChain};
 use ultrakv_cache::BlockKey;
@@ -21,6 +22,8 @@ const OFFERS_MAX: usize = 8;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a refusal, since an attempt may copy blocks.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The most pins and releases that wait for the end of a step.
+const CHANGES_MAX: usize = 4_096;
 
 /// How far a node has handed its retained prompts over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,15 +45,39 @@ impl Prompts {
         if *state == HandOver::Idle {
             *state = HandOver::Running;
         }
+        let is_empty = self.node.cache.retained_paths(1).is_empty();
         match *state {
             HandOver::Done => None,
-            _ if self.node.cache.retained_paths(1).is_empty() => None,
+            _ if is_empty && self.changes.lock().is_empty() => None,
             HandOver::Refused(error) => Some(format!(
                 "no other member takes a kept prompt ({}); release it, or raise the quota or capacity",
                 error.code()
             )),
             HandOver::Idle | HandOver::Running => Some("moving kept prompts".to_owned()),
         }
+    }
+
+    /// Records a pin or release, which may reach the other members before the prompt does. Returns false if too many wait.
+    pub(crate) fn record_change(&self, request: &Request) -> bool {
+        if *self.hand_over.lock() == HandOver::Idle {
+            return true;
+        }
+        let mut changes = self.changes.lock();
+        let has_room = changes.len() < CHANGES_MAX;
+        changes.extend(has_room.then(|| request.clone()));
+        has_room
+    }
+
+    /// Sends the recorded pins and releases to the other members, in their order.
+    async fn repeat_changes(self: &Arc<Self>) {
+        let (changes, mut members) = (self.changes.lock().clone(), self.members_up());
+        members.retain(|node| *node != self.node.me);
+        let deadline = self.node.clock.deadline(TIMEOUT);
+        for change in &changes {
+            let call = |node: &NodeId| self.call(*node, change.clone(), deadline);
+            join_all(members.iter().map(call)).await;
+        }
+        self.changes.lock().drain(..changes.len());
     }
 
     /// Moves the retained prompts from the call of [`Self::hand_over`] until the drain is undone.
@@ -62,7 +89,10 @@ impl Prompts {
                 continue;
             }
             let state = match self.members_up().contains(&self.node.me) {
-                true => HandOver::Idle,
+                true => {
+                    self.repeat_changes().await;
+                    HandOver::Idle
+                }
                 false => self
                     .move_all()
                     .await
@@ -97,6 +127,7 @@ impl Prompts {
             cache
                 .release_retained(|key, prompt, _, _| moved.contains(&(Some(key), prompt.id)))
                 .await;
+            self.repeat_changes().await;
             outcomes.into_iter().collect::<Result<(), _>>()?;
             if paths.len() < STEP_CHAINS {
                 return Ok(());

@@ -89,6 +89,8 @@ pub struct Prompts {
     /// Whether a connector has ever reported on a ticket of this node.
     has_outcomes: AtomicBool,
     hand_over: Mutex<hand_over::HandOver>,
+    /// The pins and releases that arrived during a step of the hand-over.
+    changes: Mutex<Vec<message::Request>>,
     /// Held during an erasure.
     erasing: tokio::sync::Mutex<()>,
     traces: broadcast::Sender<PromptLookup>,
@@ -111,6 +113,7 @@ impl Prompts {
             models: ArcSwap::default(),
             has_outcomes: AtomicBool::new(false),
             hand_over: Mutex::default(),
+            changes: Mutex::default(),
             erasing: tokio::sync::Mutex::default(),
             traces: broadcast::Sender::new(TRACE_LAG_MAX),
         })

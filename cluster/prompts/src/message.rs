@@ -106,6 +106,7 @@ impl Prompts {
             Request::Retain(tag, prompt, chains) => tokio::spawn(async move {
                 Response::Retained(self.retain_here(tag, prompt, &chains).await.err())
             }),
+            Request::Release(..) | Request::Pin(_) if !self.record_change(&request) => return None,
             Request::Release(id, even_pinned) => tokio::spawn(async move {
                 let cache = &self.node.cache;
                 let released = cache.release_retained(|_, prompt, _, is_pinned| {

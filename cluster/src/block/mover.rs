@@ -190,7 +190,7 @@ impl BlockMover {
         });
     }
 
-    /// Sends a chain of this node's blocks to a member now, as far as both can.
+    /// Sends a chain of this node's blocks to a member, as far as both can, at the drain's rate.
     pub(crate) async fn send_chain(&self, node: NodeId, keys: &[BlockKey]) {
         let (inner, mut copies) = (&self.inner, Vec::new());
         for key in keys {
@@ -200,6 +200,12 @@ impl BlockMover {
         let mut results = CopyResults::default();
         for frame in inner.frames(copies) {
             inner.send_frame(node, frame, &mut results).await;
+            inner.charge(std::mem::take(&mut results.sent_bytes));
+            // In ticks, since the drain may end or get another limit.
+            while let Some(wait) = inner.wait().filter(|_| self.progress().is_draining) {
+                let tick = Duration::from_millis(inner.parts.options.move_tick_ms);
+                tokio::time::sleep(wait.min(tick)).await;
+            }
             if results.taken.len() + results.known.len() < results.others.len() {
                 return;
             }
@@ -220,15 +226,24 @@ impl BlockMover {
 }
 
 impl Inner {
-    /// Accounts for `bytes` that were just sent, and returns when this node's rate limit allows more. A job's limit replaces the
-    /// node's own.
-    fn ready_at(&self, bytes: u64, now: Now) -> Now {
-        let throttle = &self.parts.throttle;
+    /// Accounts for `bytes` that were just sent. A job's rate limit replaces the node's own.
+    fn charge(&self, bytes: u64) {
+        let (throttle, now) = (&self.parts.throttle, self.parts.clock.now());
         throttle.sent(bytes, now);
-        if throttle.is_limited() {
-            return now;
-        }
-        now.add_ms(transfer_ms(bytes, self.parts.options.move_bytes_per_s))
+        let own_ms = transfer_ms(bytes, self.parts.options.move_bytes_per_s);
+        let mut round = self.round.lock();
+        round.ready_at = match throttle.is_limited() {
+            true => now,
+            false => round.ready_at.max(now).add_ms(own_ms),
+        };
+    }
+
+    /// The time until the rate limit allows the next transfer, unless it does now.
+    fn wait(&self) -> Option<Duration> {
+        let now = self.parts.clock.now();
+        let own_ms = self.round.lock().ready_at.0.saturating_sub(now.0);
+        let wait_ms = own_ms.max(self.parts.throttle.wait_ms(now));
+        (wait_ms > 0).then(|| Duration::from_millis(wait_ms))
     }
 
     /// Starts a round if one is due, and returns whether a round is in progress.
@@ -314,16 +329,9 @@ impl Inner {
 
     /// Processes one page of the local blocks. Returns the delay before the next one, or `None` at the end of the round.
     async fn step(&self) -> Option<Duration> {
-        let now = self.parts.clock.now();
-        let (at, ready_at) = {
-            let round = self.round.lock();
-            (round.at, round.ready_at)
-        };
-        let (shard, from) = at?;
-        let own_ms = ready_at.0.saturating_sub(now.0);
-        let wait_ms = own_ms.max(self.parts.throttle.wait_ms(now));
-        if wait_ms > 0 {
-            return Some(Duration::from_millis(wait_ms));
+        let (shard, from) = self.round.lock().at?;
+        if let Some(wait) = self.wait() {
+            return Some(wait);
         }
         let is_draining = self.progress.borrow().is_draining;
         let lost = self.round.lock().lost.clone();
@@ -345,10 +353,10 @@ impl Inner {
             progress.total_blocks.saturating_sub(progress.done_blocks),
         );
 
+        // Always charge the bytes, even if the round ends here: the next round then waits.
+        self.charge(bytes);
         let mut round = self.round.lock();
         let now = self.parts.clock.now();
-        // Always charge the bytes, even if the round ends here: the next round then waits.
-        round.ready_at = self.ready_at(bytes, now);
         // A drain was started or stopped meanwhile, so the round restarts.
         round.at.filter(|at| *at == (shard, from))?;
         let copies = copies.min(round.planned.len());
