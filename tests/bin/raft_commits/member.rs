@@ -13,9 +13,10 @@ use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use ultrakv_actors::{BootId, Clock, Entropy};
+use ultrakv_cluster::directory::{BatchBuilder, DirectoryIncarnation, Section};
 use ultrakv_cluster::metadata::{
-    Addresses, COMMANDS_VERSION, ClusterId, Command, Found, MemberCapacity, MemberJoin,
-    MemberState, VersionRange,
+    Addresses, COMMANDS_VERSION, ClusterId, Command, DirectoryBatch, Found, MemberCapacity,
+    MemberJoin, MemberState, VersionRange,
 };
 use ultrakv_cluster::peer::{Callers, MessageStream, PeerMessage, Refused, Responder};
 use ultrakv_cluster::raft::{
@@ -229,14 +230,13 @@ impl Member {
             let joined = self.consensus.join(&via, member_join, deadline).await?;
             ensure!(joined.outcome.is_applied(), "{joined:?}");
         }
-        let mut commands = Vec::new();
+        let mut batch = BatchBuilder::new();
         for (shard, simulated) in (0_u16..).zip(&self.shards) {
-            commands.push(Command::shard_start(
-                self.incarnation,
-                shard,
-                simulated.boot,
-            ));
+            let (node, boot) = (self.incarnation.node, simulated.boot);
+            let open = Section::Open(DirectoryIncarnation { node, shard, boot });
+            ensure!(batch.push(&open), "too many shards");
         }
+        let mut commands = vec![Command::Directory(DirectoryBatch(batch.finish()))];
         if self.arguments_number != 1 {
             commands.push(Command::member_state(
                 self.incarnation,

@@ -72,8 +72,10 @@ def test_latent_pages_arrive_with_the_same_bytes(node, tmp_path):
         return cached, llm.collective_rpc(lambda worker: [layer[pages].numpy().tobytes() for layer in worker.model_runner.kv_caches])
 
     model, results = write_model("deepseek_v3", tmp_path), []
+    connector = vllm_servers.connector(testbed.url(node), lookup_timeout=30)
     for _ in range(2):
-        with Engine(model, vllm_servers.connector(testbed.url(node), lookup_timeout=30), max_num_batched_tokens=1024) as engine:
+        # On a processor with AMX, the default backend refuses float32.
+        with Engine(model, connector, max_num_batched_tokens=1024, attention_backend="CPU_MLA") as engine:
             results += engine.run(pages_of_the_prompt)
     assert results[::2] == [[0], [576]] and any(results[1][0][0]) and results[1] == results[3]
 
