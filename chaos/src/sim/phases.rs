@@ -11,7 +11,7 @@ use super::clock::now_ms;
 use super::messages::{Msg, index_of};
 use super::oracle::InvariantFailure;
 use super::scheduler::SCHEDULER_TICK_US;
-use super::world::World;
+use super::world::{Host, World};
 use crate::history::{Op, Outcome};
 use crate::linear;
 use crate::network::Us;
@@ -230,6 +230,10 @@ impl World {
 
     /// Returns the first deviation from the plan, or `None` if the cluster has settled.
     fn not_settled(&self) -> Option<InvariantFailure> {
+        // A suspension within a request ends by itself, and can outlast its period of faults.
+        if self.hosts.iter().any(Host::is_suspended) {
+            return Some(InvariantFailure::anywhere("a node is suspended".to_owned()));
+        }
         let Some(leader) = self.leader() else {
             return Some(InvariantFailure::anywhere("there is no leader".to_owned()));
         };
