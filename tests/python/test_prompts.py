@@ -128,7 +128,7 @@ def test_a_drain_moves_kept_and_pinned_prompts(binary, connect, has_disk):
         flood(connect(staying).namespace("m", tokens=16), 100 * MIB)
         assert command(binary, staying, "quota", "set", "default", "--pinned-bytes", "1MiB").returncode == 0
         wait_until(lambda: testbed.metric(leaving, "ultrakv_blocks_moved_total") > moved, "the blocks to be sent again")
-        # The throttle holds the prompts back, so these reach the receiver first.
+        # The throttle holds all but one prompt back, so these reach the receiver first.
         assert command(binary, staying, "prompts", "pin", names[2]).returncode == 0
         assert command(binary, staying, "prompts", "release", names[3]).returncode == 0
         assert json.loads(staying.get(job, "admin")[1])["state"] == "running"

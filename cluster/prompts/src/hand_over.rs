@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use ultrakv_actors::{DomainTag, RetainError, RetainedChain};
 use ultrakv_cache::BlockKey;
@@ -22,8 +21,6 @@ const OFFERS_MAX: usize = 8;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a refusal, since an attempt may copy blocks.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The most pins and releases that wait for the end of a step.
-const CHANGES_MAX: usize = 4_096;
 
 /// How far a node has handed its retained prompts over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,10 +42,9 @@ impl Prompts {
         if *state == HandOver::Idle {
             *state = HandOver::Running;
         }
-        let is_empty = self.node.cache.retained_paths(1).is_empty();
         match *state {
             HandOver::Done => None,
-            _ if is_empty && self.changes.lock().is_empty() => None,
+            _ if self.node.cache.retained_paths(1).is_empty() => None,
             HandOver::Refused(error) => Some(format!(
                 "no other member takes a kept prompt ({}); release it, or raise the quota or capacity",
                 error.code()
@@ -57,27 +53,24 @@ impl Prompts {
         }
     }
 
-    /// Records a pin or release, which may reach the other members before the prompt does. Returns false if too many wait.
-    pub(crate) fn record_change(&self, request: &Request) -> bool {
-        if *self.hand_over.lock() == HandOver::Idle {
-            return true;
+    /// Responds to a pin or release of this many chains, and records it if the prompt is moving.
+    pub(crate) fn changed(&self, id: u64, request: Request, chains: usize) -> Response {
+        if let Some(change) = self.moving.lock().get_mut(&id).filter(|_| chains > 0) {
+            *change = Some(request);
         }
-        let mut changes = self.changes.lock();
-        let has_room = changes.len() < CHANGES_MAX;
-        changes.extend(has_room.then(|| request.clone()));
-        has_room
+        Response::Changed(chains)
     }
 
-    /// Sends the recorded pins and releases to the other members, in their order.
-    async fn repeat_changes(self: &Arc<Self>) {
-        let (changes, mut members) = (self.changes.lock().clone(), self.members_up());
-        members.retain(|node| *node != self.node.me);
-        let deadline = self.node.clock.deadline(TIMEOUT);
-        for change in &changes {
-            let call = |node: &NodeId| self.call(*node, change.clone(), deadline);
-            join_all(members.iter().map(call)).await;
-        }
-        self.changes.lock().drain(..changes.len());
+    fn change_of(&self, chain: &RetainedChain) -> Option<Request> {
+        self.moving.lock().get(&chain.prompt.id).cloned().flatten()
+    }
+
+    fn begin_step(&self) -> Vec<Path> {
+        let mut moving = self.moving.lock();
+        let paths = self.node.cache.retained_paths(STEP_CHAINS);
+        moving.clear();
+        moving.extend(paths.iter().map(|(chain, ..)| (chain.prompt.id, None)));
+        paths
     }
 
     /// Moves the retained prompts from the call of [`Self::hand_over`] until the drain is undone.
@@ -89,10 +82,7 @@ impl Prompts {
                 continue;
             }
             let state = match self.members_up().contains(&self.node.me) {
-                true => {
-                    self.repeat_changes().await;
-                    HandOver::Idle
-                }
+                true => HandOver::Idle,
                 false => self
                     .move_all()
                     .await
@@ -117,7 +107,7 @@ impl Prompts {
     async fn move_all(self: &Arc<Self>) -> Result<(), RetainError> {
         let cache = &self.node.cache;
         loop {
-            let paths = cache.retained_paths(STEP_CHAINS);
+            let paths = self.begin_step();
             let offers = Vec::from_iter(paths.iter().map(|path| self.move_chain(path)));
             let outcomes: Vec<_> = stream::iter(offers).buffered(OFFERS_MAX).collect().await;
             let moved = paths.iter().zip(&outcomes).filter(|(_, it)| it.is_ok());
@@ -127,7 +117,6 @@ impl Prompts {
             cache
                 .release_retained(|key, prompt, _, _| moved.contains(&(Some(key), prompt.id)))
                 .await;
-            self.repeat_changes().await;
             outcomes.into_iter().collect::<Result<(), _>>()?;
             if paths.len() < STEP_CHAINS {
                 return Ok(());
@@ -148,6 +137,10 @@ impl Prompts {
             }
         }
         for node in lacking {
+            let _copying = self.copying.lock().await;
+            if self.change_of(&path.0).is_some() || self.members_up().contains(&self.node.me) {
+                break;
+            }
             self.node.local.send_chain(node, &path.2).await;
             outcome = self.offer(node, path).await;
             if outcome.is_ok() {
@@ -159,15 +152,22 @@ impl Prompts {
 
     async fn offer(self: &Arc<Self>, node: NodeId, path: &Path) -> Result<(), RetainError> {
         let ((chain, tag, keys), deadline) = (path, self.node.clock.deadline(TIMEOUT));
+        // The next step sees what has become of it.
+        if self.change_of(chain).is_some() {
+            return Err(RetainError::Unavailable);
+        }
         let keys = keys.iter().map(words).collect();
         let request = Request::Retain(*tag, chain.prompt.clone(), vec![keys]);
         let Some(Response::Retained(refusal)) = self.call(node, request, deadline).await else {
             return Err(RetainError::Unavailable);
         };
         refusal.map_or(Ok(()), Err)?;
-        if chain.until_unix_ms.is_none() {
-            let pinned = self.call(node, Request::Pin(chain.prompt.id), deadline);
-            pinned.await.ok_or(RetainError::Unavailable)?;
+        let is_pinned = chain.until_unix_ms.is_none();
+        let pin = is_pinned.then_some(Request::Pin(chain.prompt.id));
+        // A change may have reached the member before the offer did.
+        for request in pin.into_iter().chain(self.change_of(chain)) {
+            let response = self.call(node, request, deadline).await;
+            response.ok_or(RetainError::Unavailable)?;
         }
         Ok(())
     }

@@ -89,8 +89,10 @@ pub struct Prompts {
     /// Whether a connector has ever reported on a ticket of this node.
     has_outcomes: AtomicBool,
     hand_over: Mutex<hand_over::HandOver>,
-    /// The pins and releases that arrived during a step of the hand-over.
-    changes: Mutex<Vec<message::Request>>,
+    /// The prompts of the hand-over's latest step, each with its last pin or release since that began.
+    moving: Mutex<BTreeMap<u64, Option<message::Request>>>,
+    /// Held while a chain is copied and offered. One at a time, so that the receiver has little time to evict it.
+    copying: tokio::sync::Mutex<()>,
     /// Held during an erasure.
     erasing: tokio::sync::Mutex<()>,
     traces: broadcast::Sender<PromptLookup>,
@@ -113,7 +115,8 @@ impl Prompts {
             models: ArcSwap::default(),
             has_outcomes: AtomicBool::new(false),
             hand_over: Mutex::default(),
-            changes: Mutex::default(),
+            moving: Mutex::default(),
+            copying: tokio::sync::Mutex::default(),
             erasing: tokio::sync::Mutex::default(),
             traces: broadcast::Sender::new(TRACE_LAG_MAX),
         })

@@ -106,15 +106,17 @@ impl Prompts {
             Request::Retain(tag, prompt, chains) => tokio::spawn(async move {
                 Response::Retained(self.retain_here(tag, prompt, &chains).await.err())
             }),
-            Request::Release(..) | Request::Pin(_) if !self.record_change(&request) => return None,
             Request::Release(id, even_pinned) => tokio::spawn(async move {
                 let cache = &self.node.cache;
                 let released = cache.release_retained(|_, prompt, _, is_pinned| {
                     prompt.id == id && (even_pinned || !is_pinned)
                 });
-                Response::Changed(released.await)
+                self.changed(id, Request::Release(id, even_pinned), released.await)
             }),
-            Request::Pin(id) => return Some(Response::Changed(self.node.cache.pin_retained(id))),
+            Request::Pin(id) => {
+                let chains = self.node.cache.pin_retained(id);
+                return Some(self.changed(id, Request::Pin(id), chains));
+            }
             Request::List => {
                 let (chains, bytes) = self.node.cache.retained(crate::retain::LISTED_MAX);
                 return Some(Response::Listed(chains, bytes));

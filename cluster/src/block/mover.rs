@@ -199,13 +199,13 @@ impl BlockMover {
         }
         let mut results = CopyResults::default();
         for frame in inner.frames(copies) {
-            inner.send_frame(node, frame, &mut results).await;
-            inner.charge(std::mem::take(&mut results.sent_bytes));
             // In ticks, since the drain may end or get another limit.
             while let Some(wait) = inner.wait().filter(|_| self.progress().is_draining) {
                 let tick = Duration::from_millis(inner.parts.options.move_tick_ms);
                 tokio::time::sleep(wait.min(tick)).await;
             }
+            inner.send_frame(node, frame, &mut results).await;
+            inner.charge(std::mem::take(&mut results.sent_bytes));
             if results.taken.len() + results.known.len() < results.others.len() {
                 return;
             }
