@@ -124,7 +124,8 @@ impl Prompts {
     /// [`EraseError`]; repeating the call is safe.
     pub async fn erase(
         &self,
-        (service, cache_salt): (&str, &str),
+        service: &str,
+        cache_salt: &str,
         server_salt: fn(&EffectiveDomain) -> String,
         delete_entries: impl Future<Output = Result<usize, String>>,
         deadline: Deadline,

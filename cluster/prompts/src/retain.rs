@@ -132,7 +132,8 @@ impl Prompts {
         self: &Arc<Self>,
         domain: &Domain,
         prompt: RetainedPrompt,
-        (chain, holders): (&[BlockAddress], &[NodeId]),
+        chain: &[BlockAddress],
+        holders: &[NodeId],
         attachments: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<(), RetainError> {

@@ -153,10 +153,9 @@ async fn erase(
         };
         Ok(lossy + delete(&plain).await?)
     };
-    let user = (caller.service.as_str(), cache_salt.as_str());
     let report = cluster
         .prompts()
-        .erase(user, server_salt, entries, deadline)
+        .erase(&caller.service, &cache_salt, server_salt, entries, deadline)
         .await?;
     tracing::info!(
         service = caller.service,

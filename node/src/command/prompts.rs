@@ -36,7 +36,8 @@ pub(super) async fn run(command: &PromptsCommand) -> Result<(), Failure> {
                 prompt.reach.output,
                 &response.into_result()?,
                 done,
-                ("silent", repeat),
+                "silent",
+                repeat,
             )
         }
         PromptsCommand::Warm(arguments) => warm(arguments).await,
@@ -57,7 +58,8 @@ pub(super) async fn run(command: &PromptsCommand) -> Result<(), Failure> {
                 arguments.client.output,
                 &response,
                 "erased",
-                ("pending_nodes", later),
+                "pending_nodes",
+                later,
             )
         }
     }
@@ -68,7 +70,8 @@ fn report(
     format: Output,
     response: &Value,
     done: &str,
-    (field, remark): (&str, &str),
+    field: &str,
+    remark: &str,
 ) -> Result<(), Failure> {
     output::result(format, response, || {
         match response.get(field).filter(|nodes| nodes.get(0).is_some()) {

@@ -54,7 +54,7 @@ impl Processor {
         let salt = request.cache_salt.as_deref();
         let domain = inner.store.lasting_domain(&caller.service, salt)?;
         let conversation =
-            Conversation::resume(inner, (domain, salt), session, text, deadline).await?;
+            Conversation::resume(inner, domain, salt, session, text, deadline).await?;
         request.prompt = Prompt::Text(conversation.history.clone());
         let mut stream = self.open(caller, request, deadline).await?;
         stream.set_conversation(conversation);
@@ -65,7 +65,8 @@ impl Processor {
 impl Conversation {
     async fn resume(
         inner: &Inner,
-        (domain, salt): (Domain, Option<&str>),
+        domain: Domain,
+        salt: Option<&str>,
         session: &str,
         text: &str,
         deadline: Deadline,

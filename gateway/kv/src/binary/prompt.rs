@@ -187,10 +187,16 @@ impl Request {
         let found = cluster
             .locate_chain(&self.domain, (chain, 0), Affinity::None, self.deadline)
             .await?;
-        let held = (chain, found.holders.as_slice());
         let outcome = cluster
             .prompts()
-            .retain(&self.domain, prompt, held, &attachments, self.deadline)
+            .retain(
+                &self.domain,
+                prompt,
+                chain,
+                &found.holders,
+                &attachments,
+                self.deadline,
+            )
             .await;
         if let Some(ticket) = ticket.filter(|_| outcome.is_err() || !self.prompt.partial) {
             cluster

@@ -117,7 +117,8 @@ impl Explanation {
     /// Counts the missed tokens of a response from a server without a connector.
     pub(super) fn count(
         &self,
-        (cluster, service): (&ClusterHandle, &str),
+        cluster: &ClusterHandle,
+        service: &str,
         model: &str,
         output: &ModelOutput,
     ) {

@@ -350,8 +350,8 @@ impl Servers {
         // Tokens that the prefill server computed are not a cache hit, although the decode server loaded them.
         let reused = &mut completed.output.reused_tokens;
         *reused = prefilled.map_or(*reused, |tokens| tokens.min(*reused));
-        if let Some((explanation, tenant)) = transfer.explanation.zip(request.tenant) {
-            explanation.count(tenant, &job.model, &completed.output);
+        if let Some((explanation, (cluster, service))) = transfer.explanation.zip(request.tenant) {
+            explanation.count(cluster, service, &job.model, &completed.output);
         }
         Ok(completed)
     }
