@@ -10,9 +10,11 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks that a queued request's blocks are prefetched from another node. Needs one generation slot per node, and a slow model.
 pub(super) fn blocks_come_from_another_node_while_their_request_waits(cluster: &TestCluster) {
-    let anonymous = "Without a session, nothing is prefetched. ".repeat(2);
+    let unasked = "For a session alone, nothing is prefetched. ".repeat(2);
     for at in 0..3 {
-        process(&client_for(cluster, at), &format!("{anonymous}{at}"), &[]);
+        let body = json!({"text": format!("{unasked}{at}"), "max_length": 4, "session_id": "two"});
+        let response = client_for(cluster, at).call_json("POST", PROCESS, &body);
+        response.expect("a completion");
     }
     // Fifteen blocks, of which the node with the fewest lacks most.
     let text = "What one node computed, others need not compute. ".repeat(5);
@@ -45,7 +47,8 @@ pub(super) fn blocks_come_from_another_node_while_their_request_waits(cluster: &
 
 /// Sends a request of which nothing is stored. It is served until its connection is dropped.
 fn send(client: &HttpClient, text: &str, max_length: u32) -> TcpStream {
-    let body = json!({"text": text, "max_length": max_length, "temperature": 0, "stream": true, "session_id": "one"});
+    let body = json!({"text": text, "max_length": max_length, "temperature": 0, "stream": true,
+        "session_id": "one", "next_use_ms": 600_000});
     let body = body.to_string();
     let head = format!(
         "POST {PROCESS} HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {}\r\ncontent-type: application/json\r\n\

@@ -181,7 +181,7 @@ impl RequestContext {
             .into()
     }
 
-    /// Tokenizes the prompt on a blocking thread, and notifies the prefetcher if the request names a session.
+    /// Tokenizes the prompt on a blocking thread, and notifies the prefetcher if the request announces a session's next turn.
     async fn encode(&self, backend: &Arc<dyn Backend>) -> Result<TokenizedPrompt, ProcessError> {
         let block_tokens = backend.key_inputs().block_tokens;
         let backend = Arc::clone(backend);
@@ -206,8 +206,10 @@ impl RequestContext {
             Err(ProcessError::Lost)
         })?;
         let chain = tokenized.chain.matchable();
-        // Prefetching for the queue has shown no gain with this engine, so it is left to clients that name their sessions.
-        if self.inner.limits.cache && !chain.is_empty() && self.request.session_id.is_some() {
+        // Prefetching for the queue has shown no gain with this engine, so it is left to clients that ask for it.
+        let is_asked =
+            self.request.session_id.is_some() && self.request.hints.next_use_ms.is_some();
+        if self.inner.limits.cache && !chain.is_empty() && is_asked {
             let prefetch_hint = self.prefetch_hint(chain, block_tokens);
             self.inner.store.arriving(self.domain, prefetch_hint);
         }
