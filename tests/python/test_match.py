@@ -78,6 +78,22 @@ def test_a_prefetch_brings_a_chain_to_the_node_on_this_machine(binary, connect):
         wait_until(lambda: cache.match(keys, prefetch=True) and blocks(near) == before + 100, "the prefetch")
 
 
+@pytest.mark.parametrize("cache", [{}, {"remote_read_ahead": True}])
+def test_blocks_are_read_ahead_from_other_nodes_only_on_request(binary, cache):
+    with testbed.start_cluster(binary, 2, {"cache": cache, "cluster": {"copy_on_second_hit": False}}) as cluster:
+        api, names = persistence.Api(cluster.nodes[1]), [f"block-{number}" for number in range(64)]
+        api.store(names, "&ack=committed")
+        api.batch("exists", names)
+        for first in range(0, len(names), 2):
+            assert len(api.read(names[first : first + 2])) == 2
+
+        def report():
+            return cluster.ask("/v1/prefetch")[1]
+
+        wait_until(lambda: report()["read_ahead"]["asked_blocks"] if cache else report()["missed_blocks"], "the statistics")
+        assert (report()["read_ahead"]["asked_blocks"] > 0) == bool(cache)
+
+
 def test_lookups_are_counted_for_a_bounded_number_of_models(binary, own_node, connect):
     client, keys = connect(own_node), chain(1000)
     cache = client.namespace('org/"model"\n', tokens=16)

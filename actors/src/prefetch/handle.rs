@@ -37,6 +37,7 @@ pub(crate) struct PrefetchPort {
     pub(super) fetches: Arc<Semaphore>,
     removed: Mutex<VecDeque<BlockKey>>,
     is_removal_signaled: AtomicBool,
+    reads_ahead: AtomicBool,
     /// Whether the prefetcher needs events for single-block requests. Set by the actor.
     pub(super) needs_demand_events: AtomicBool,
     pub(super) dropped_events: AtomicU64,
@@ -52,6 +53,7 @@ impl Default for PrefetchPort {
             fetches: Arc::new(Semaphore::new(FETCHES_MAX)),
             removed: Mutex::default(),
             is_removal_signaled: AtomicBool::new(false),
+            reads_ahead: AtomicBool::new(true),
             needs_demand_events: AtomicBool::new(false),
             dropped_events: AtomicU64::new(0),
             sink: OnceLock::new(),
@@ -118,6 +120,15 @@ impl PrefetchHandle {
         }
     }
 
+    /// Turns read-ahead from other nodes on or off; it starts on. The disk tier's is not affected.
+    pub fn set_reads_ahead(&self, is_on: bool) {
+        self.port.reads_ahead.store(is_on, Ordering::Relaxed);
+    }
+
+    fn reads_ahead(&self) -> bool {
+        self.port.reads_ahead.load(Ordering::Relaxed)
+    }
+
     /// Whether a sink is set. A standalone node has none, and cannot prefetch.
     #[must_use]
     pub fn is_connected(&self) -> bool {
@@ -149,7 +160,7 @@ impl PrefetchHandle {
     /// # Errors
     /// As [`PrefetchHandle::arrived`].
     pub fn listed(&self, domain: &Domain, chain: &[BlockAddress]) -> Result<(), RequestError> {
-        if chain.len() < 2 || !self.is_connected() {
+        if chain.len() < 2 || !self.is_connected() || !self.reads_ahead() {
             return Ok(());
         }
         let (arena, chain) = (domain.arena, chain.to_vec());
@@ -179,7 +190,11 @@ impl PrefetchHandle {
             blocks,
             found,
             is_whole,
-            read_ahead_blocks_max: domain.read_ahead_blocks_max,
+            read_ahead_blocks_max: if self.reads_ahead() {
+                domain.read_ahead_blocks_max
+            } else {
+                Some(0)
+            },
         };
         self.notify(Some(*domain), PrefetchEvent::Demanded(demand))
     }

@@ -264,6 +264,12 @@ pub(super) const KEYS: &[Key] = &[
         "Find the reason for each missed token, and the hit rate at other capacities."
     ),
     setting!(
+        "cache.remote_read_ahead",
+        Kind::Flag,
+        persistence.remote_read_ahead,
+        "Read ahead from other nodes too, and not only from disk."
+    ),
+    setting!(
         "cache.prefetch_blocks",
         PREFETCH_BLOCKS,
         cache.prefetch_blocks,

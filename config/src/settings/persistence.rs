@@ -25,6 +25,8 @@ pub struct PersistenceSettings {
     pub(crate) hardware: super::HardwareSettings,
     /// Likewise; see [`Settings::insight`].
     pub(crate) insight: super::InsightSettings,
+    /// `cache.remote_read_ahead`, likewise.
+    pub remote_read_ahead: bool,
 }
 
 impl Default for PersistenceSettings {
@@ -38,6 +40,7 @@ impl Default for PersistenceSettings {
             embedding: EmbeddingSettings::default(),
             hardware: super::HardwareSettings::default(),
             insight: super::InsightSettings::default(),
+            remote_read_ahead: false,
         }
     }
 }

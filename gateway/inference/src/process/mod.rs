@@ -160,6 +160,9 @@ impl Processor {
         cluster
             .prompts()
             .set_explains_misses(settings.insight().explain_misses);
+        cluster
+            .prefetch()
+            .set_reads_ahead(settings.persistence.remote_read_ahead);
         Ok(Self::from_parts(
             Arc::new(cluster),
             model,
