@@ -43,6 +43,8 @@ pub struct ClusterHandle {
     pub(crate) inner: Arc<Inner>,
 }
 
+ultrakv_actors::impl_send_sync!(ClusterHandle: inner);
+
 pub(crate) struct Inner {
     pub(crate) plan: ClusterPlan,
     pub(crate) cluster_name: Option<String>,

@@ -48,6 +48,9 @@ pub struct AppState {
     pub(crate) stats: StatsSources,
 }
 
+ultrakv_actors::impl_send_sync!(AppState: processor, tasks, cluster, engine, outbound, settings, warnings, clock, recorded,
+    access, certificates, backups, database_error, login, stats);
+
 impl FromRef<AppState> for Processor {
     fn from_ref(state: &AppState) -> Self {
         state.processor.clone()

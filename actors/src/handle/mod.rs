@@ -53,6 +53,8 @@ pub struct CacheHandle {
     inner: Arc<Inner>,
 }
 
+crate::impl_send_sync!(CacheHandle: inner);
+
 /// The components that a [`CacheHandle`] is built from.
 pub(crate) struct CacheParts {
     pub(crate) shards: Arc<[Arc<ShardPort>]>,

@@ -153,6 +153,8 @@ pub struct Consensus {
     loops: Arc<Loops>,
 }
 
+ultrakv_actors::impl_send_sync!(Consensus: inner, loops);
+
 impl std::fmt::Debug for Consensus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Consensus")

@@ -125,6 +125,8 @@ pub struct Processor {
     inner: Arc<Inner>,
 }
 
+ultrakv_actors::impl_send_sync!(Processor: inner);
+
 /// The processor's state, which all its clones share.
 struct Inner {
     store: Arc<dyn Store>,
