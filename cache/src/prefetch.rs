@@ -160,7 +160,7 @@ impl Prefetcher {
         match event {
             PrefetchEvent::Arrived(arrival) => self.arrived(arrival, now, effects),
             PrefetchEvent::Located { ticket, held } => self.located(ticket, &held, now),
-            PrefetchEvent::Listed { arena, chain } => self.edges.learn(arena, &chain),
+            PrefetchEvent::Listed { arena, chain } => self.learn(arena, &chain),
             PrefetchEvent::Demanded(demand) => self.demanded(&demand, now, effects),
             PrefetchEvent::Landed {
                 ticket,
@@ -226,8 +226,19 @@ impl Prefetcher {
         !self.ledger.is_empty() || (self.config.read_ahead_blocks_max > 0 && !self.edges.is_empty())
     }
 
+    /// Changes [`PrefetchConfig::read_ahead_blocks_max`]. With 0, the order of blocks is not learned either.
+    pub const fn set_read_ahead_blocks_max(&mut self, blocks: u32) {
+        self.config.read_ahead_blocks_max = blocks;
+    }
+
+    fn learn(&mut self, arena: ArenaId, chain: &[BlockAddress]) {
+        if self.config.read_ahead_blocks_max > 0 {
+            self.edges.learn(arena, chain);
+        }
+    }
+
     fn arrived(&mut self, arrival: Arrival, now: Now, effects: &mut Vec<PrefetchEffect>) {
-        self.edges.learn(arrival.arena, &arrival.chain);
+        self.learn(arrival.arena, &arrival.chain);
         if self.config.session {
             self.sessions.arrive(&arrival, now);
         }
@@ -368,7 +379,7 @@ impl Prefetcher {
         }
         if !demand.is_whole {
             // A whole chain was already learned when its request arrived.
-            self.edges.learn(demand.arena, &demand.blocks);
+            self.learn(demand.arena, &demand.blocks);
         }
         let last = demand.blocks.last().filter(|_| !demand.is_whole);
         if let Some(last) = last

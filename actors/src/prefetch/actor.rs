@@ -161,6 +161,11 @@ impl PrefetchActor {
     ) {
         let now = self.clock.now();
         let mut effects = std::mem::take(&mut state.effects);
+        let ahead = match self.port.reads_ahead.load(Ordering::Relaxed) {
+            true => self.plan.config.read_ahead_blocks_max,
+            false => 0,
+        };
+        state.prefetcher.set_read_ahead_blocks_max(ahead);
         state.prefetcher.handle(event, now, &mut effects);
         for effect in effects.drain(..) {
             match effect {

@@ -37,7 +37,7 @@ pub(crate) struct PrefetchPort {
     pub(super) fetches: Arc<Semaphore>,
     removed: Mutex<VecDeque<BlockKey>>,
     is_removal_signaled: AtomicBool,
-    reads_ahead: AtomicBool,
+    pub(super) reads_ahead: AtomicBool,
     /// Whether the prefetcher needs events for single-block requests. Set by the actor.
     pub(super) needs_demand_events: AtomicBool,
     pub(super) dropped_events: AtomicU64,
@@ -190,11 +190,7 @@ impl PrefetchHandle {
             blocks,
             found,
             is_whole,
-            read_ahead_blocks_max: if self.reads_ahead() {
-                domain.read_ahead_blocks_max
-            } else {
-                Some(0)
-            },
+            read_ahead_blocks_max: domain.read_ahead_blocks_max,
         };
         self.notify(Some(*domain), PrefetchEvent::Demanded(demand))
     }

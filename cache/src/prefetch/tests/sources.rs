@@ -221,6 +221,19 @@ fn a_chain_that_is_read_piece_by_piece_is_read_ahead() {
 }
 
 #[test]
+fn without_read_ahead_no_order_is_learned_and_single_reads_need_no_event() {
+    let mut fixture = Fixture::new(config());
+    fixture.prefetcher.set_read_ahead_blocks_max(0);
+    fixture.arrive(addresses(1, 0..8), None);
+    fixture.demand(addresses(1, 0..4), BlockLocation::Here, false);
+    assert_eq!(fixture.query(), None);
+    assert!(fixture.prefetcher.edges.is_empty() && !fixture.prefetcher.is_curious());
+    fixture.prefetcher.set_read_ahead_blocks_max(4);
+    fixture.demand(addresses(1, 0..4), BlockLocation::Here, false);
+    assert!(fixture.prefetcher.is_curious());
+}
+
+#[test]
 fn requester_overrides_the_read_ahead_limit() {
     let mut fixture = Fixture::new(PrefetchConfig {
         arrival: false,

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::{Deadline, Stopwatch};
+use ultrakv_cache::prefetch::{SessionHint, SessionName};
 use ultrakv_cache::{BlockAddress, KeySpace};
 use ultrakv_cluster::prompt::PromptLookup;
 use ultrakv_gateway_core::edge::spans::Span;
@@ -212,6 +213,12 @@ impl RequestContext {
         if self.inner.limits.cache && !chain.is_empty() && is_asked {
             let prefetch_hint = self.prefetch_hint(chain, block_tokens);
             self.inner.store.arriving(self.domain, prefetch_hint);
+        } else if let Some(session) = self.prefetch_hint(Vec::new(), block_tokens).session
+            && let Some(cluster) = self.inner.store.cluster()
+        {
+            // An earlier turn may have announced this one, whose blocks would be fetched again.
+            let prefetch = cluster.prefetch();
+            let _busy = prefetch.hinted(&self.domain, SessionName(session), SessionHint::Over);
         }
         Ok(tokenized)
     }
