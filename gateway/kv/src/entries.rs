@@ -195,13 +195,16 @@ async fn get_entry(
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ),
 )]
+#[expect(clippy::too_many_arguments, reason = "each is an extractor")]
 async fn put_entry(
     State(state): State<KvState>,
     Scope(domain): Scope,
     Name(name): Name,
     ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<PutParams>,
-    (caller, headers, body): (Caller, HeaderMap, Body),
+    caller: Caller,
+    headers: HeaderMap,
+    body: Body,
 ) -> Result<Response, Problem> {
     let ack = match (params.class, params.ack) {
         (Some(Class::Cached), Some(Ack::Disk)) => {
@@ -290,7 +293,8 @@ async fn delete_entry(
     Name(name): Name,
     ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<DeleteParams>,
-    (caller, headers): (Caller, HeaderMap),
+    caller: Caller,
+    headers: HeaderMap,
 ) -> Result<axum::Json<EntryDeleteResponse>, Problem> {
     let only_if = condition(&headers)?;
     let entries = state.cluster.entries(ack(params.ack, &state, &caller));
