@@ -83,11 +83,13 @@ def replay(clients, chains, block_tokens, block_bytes):
 
 def wait_until(condition, what, seconds=60):
     """Polls for a state of another process, and returns the condition's value."""
-    deadline = time.monotonic() + seconds
+    began = polled = time.monotonic()
     while not (value := condition()):
-        if time.monotonic() > deadline:
+        if (now := time.monotonic()) - began > seconds:
             raise TimeoutError(f"waited {seconds} s for {what}")
-        time.sleep(0.002)
+        # Costly polls would take a core from the awaited process. Cheap ones stay frequent, to catch a state that passes.
+        time.sleep(0.002 + min(2 * (now - polled), (now - began) / 20, 0.1))
+        polled = time.monotonic()
     return value
 
 
