@@ -120,6 +120,20 @@ fn the_budget_holds_and_blocks_in_use_outlive_the_others() {
 }
 
 #[test]
+fn used_blocks_that_fill_whole_segments_are_kept_without_a_gap() {
+    let store = start(&Arc::new(Simulated::default()), MIB);
+    for number in 0..2_000 {
+        offer(&store, block(number, 0, 848));
+        while number % 8 == 0 && store.write_queued(NOW) {}
+        (0..40).for_each(|used| store.touch(&key(used)));
+    }
+    assert_eq!(
+        (0..).position(|it| store.find(&key(it), NOW).is_none()),
+        Some(40)
+    );
+}
+
+#[test]
 fn expired_and_purged_blocks_are_gone_and_their_segments_removed() {
     let storage = Arc::new(Simulated::default());
     let store = start(&storage, MIB);

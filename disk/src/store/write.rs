@@ -169,14 +169,16 @@ impl Store {
         true
     }
 
-    /// Reclaims the oldest segments until `bytes` fit, with a segment to spare for the blocks that the next reclamation keeps.
+    /// Reclaims the oldest segments until `bytes` fit, with space to spare for the blocks that the next reclamation keeps. A segment
+    /// overshoots its size by up to a batch, and a used chain that lost that part would be useless from there on.
     fn reclaim(&self, writer: &mut Writer, bytes: u64, now_unix_ms: u64) {
         let newest = writer.last_number;
         loop {
             let state = self.state.lock();
             let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
             let oldest = state.index.segments.keys().next().copied();
-            let Some(oldest) = oldest.filter(|_| spare < bytes + writer.segment_bytes) else {
+            let Some(oldest) = oldest.filter(|_| spare < bytes + writer.segment_bytes * 3 / 2)
+            else {
                 return;
             };
             let mut blocks = state.index.blocks_of(oldest);
