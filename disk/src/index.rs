@@ -49,6 +49,11 @@ impl Summary {
         domain.0.starts_with(&self.domain)
     }
 
+    /// Whether the block was stored with the flag [`Record::UNLISTED`].
+    pub const fn is_unlisted(&self) -> bool {
+        self.slot & Record::UNLISTED != 0
+    }
+
     /// Whether both describe the same bytes with the same expiry, wherever they are stored.
     pub fn is_same_block(&self, other: &Self) -> bool {
         (self.key, self.checksum, self.expires_unix_ms)

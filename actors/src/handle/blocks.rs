@@ -56,9 +56,13 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        self.lend_resident(domain, addresses, false, deadline)
-            .await
-            .map(whole)
+        let leases = self
+            .lend_resident(domain, addresses, false, deadline)
+            .await?;
+        Ok(leases
+            .into_iter()
+            .map(|it| it.map(BlockLease::into_held))
+            .collect())
     }
 
     /// As [`CacheHandle::get`], for copying blocks elsewhere: it does not count as a use, and promotes nothing.

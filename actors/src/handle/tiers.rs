@@ -112,8 +112,11 @@ impl CacheHandle {
     }
 
     /// Copies a block from the disk or a GPU to its host shard, and returns whether either has it.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
     #[boxed]
-    pub(super) async fn bring_to_host(
+    pub async fn bring_to_host(
         &self,
         domain: &Domain,
         address: BlockAddress,

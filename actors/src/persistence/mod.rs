@@ -357,6 +357,13 @@ impl Disk {
         let (now, announcer) = (self.now(), self.inner.announcer.load());
         let watcher = announcer.as_ref().and_then(|it| it.watcher.as_ref());
         let is_listed = watcher.is_none_or(|watcher| watcher.is_listed(&block.key));
+        // A block that was listed after it was written is written again, unless a crash in between must not lose it.
+        if is_listed
+            && self.find(&block.key).is_some_and(|it| it.is_unlisted())
+            && !self.inner.retention.contains(&block.key)
+        {
+            self.forget(&block.key);
+        }
         let record = Record {
             key: block.key,
             run: block.run,

@@ -122,6 +122,31 @@ pub struct BlockLease {
     pub ttl_ms: Option<u64>,
 }
 
+/// A contiguous payload, and the pages that it may be a copy of.
+struct HeldPayload {
+    payload: Bytes,
+    _extents: Vec<Bytes>,
+}
+
+impl AsRef<[u8]> for HeldPayload {
+    fn as_ref(&self) -> &[u8] {
+        &self.payload
+    }
+}
+
+impl BlockLease {
+    /// Converts a lease to a contiguous block that keeps the lease, even if it has several extents.
+    pub(crate) fn into_held(self) -> LeasedBlock {
+        let extents = self.extents.clone();
+        let mut block = LeasedBlock::from(self);
+        block.payload = Bytes::from_owner(HeldPayload {
+            payload: block.payload,
+            _extents: extents,
+        });
+        block
+    }
+}
+
 impl From<LeasedBlock> for BlockLease {
     fn from(block: LeasedBlock) -> Self {
         Self {
@@ -216,5 +241,26 @@ impl Drop for Reservation {
                 reservation: self.id,
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_cache::BlockLayout;
+
+    use super::*;
+
+    #[test]
+    fn a_held_block_of_several_extents_keeps_them() {
+        let page = Bytes::from(vec![7]);
+        let lease = BlockLease {
+            header: BlockHeader::unsealed(BlockLayout::OPAQUE, 1, 2),
+            extents: vec![page.clone(); 2],
+            ttl_ms: None,
+        };
+        let held = lease.into_held();
+        assert!(*held.payload == [7, 7] && !page.is_unique());
+        drop(held);
+        assert!(page.is_unique());
     }
 }

@@ -262,3 +262,23 @@ fn two_paths_of_one_folder_are_refused() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chain_that_is_only_on_a_hung_disk_can_be_continued() {
+    let storage = Arc::default();
+    let (rig, _) = start(&storage, 1).await;
+    let chain = rig.chain(1, 2);
+    rig.put_chain(&chain[..1]).await;
+    rig.cache.persist(rig.deadline()).await.unwrap();
+    rig.node.stop(rig.deadline()).await;
+
+    let (rig, _) = start(&storage, 1).await;
+    let (parent, _paused) = (chain[0].key, storage.pause());
+    assert_eq!(rig.cache.children(parent, rig.deadline()).await, Ok(0));
+    let stored = rig
+        .cache
+        .put(&rig.domain, block(&chain[1], Some(parent)), rig.deadline());
+    assert_eq!(stored.await, Ok(Stored::Copies(1)));
+    let child = rig.cache.describe(chain[1].key, rig.deadline()).await;
+    assert_eq!(child.unwrap().unwrap().0.parent, Some(parent));
+}

@@ -148,6 +148,7 @@ impl Shard {
     pub(super) fn drop_block(&mut self, id: BlockId, is_evicted: bool) {
         self.newest.take_if(|newest| *newest == id);
         self.demoting.runs.remove(&id.0);
+        self.demoting.parents.remove(&id.0);
         let record = self.table.records[id.0];
         let extents = self.table.extents(id, self.config.page_bytes);
         let parent = self.forest.parent(id);

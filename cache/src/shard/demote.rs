@@ -51,6 +51,8 @@ pub(super) struct Demoting {
     pub(super) dropped: u64,
     /// The first key of the run of each block whose parent links do not reach it, because the lower tier has those blocks.
     pub(super) runs: BTreeMap<u32, BlockKey>,
+    /// The parent of each block that was stored while its parent was not in this shard.
+    pub(super) parents: BTreeMap<u32, BlockKey>,
 }
 
 impl Demoting {

@@ -57,12 +57,12 @@ impl Shard {
 
     pub(super) fn listed(&self, id: BlockId) -> Listed {
         let record = &self.table.records[id.0];
-        let parent = self.forest.parent(id);
+        let parent = self.forest.parent(id).map(|it| self.forest.key(it));
         Listed {
             key: *self.forest.key(id),
             slot: record.slot,
             run: self.run_of(id),
-            parent: parent.map(|parent| *self.forest.key(parent)),
+            parent: parent.or_else(|| self.demoting.parents.get(&id.0)).copied(),
             depth: self.forest.depth(id),
             arena: self.regions[record.arena].id,
             pin: record.pin(),

@@ -328,8 +328,13 @@ impl Shard {
             contract_id: block.retain.leeway,
         };
         self.table.put(id, &new);
-        if self.demoting.mode != Demotion::Off && self.run_of(id) != Some(block.run) {
-            self.demoting.runs.insert(id.0, block.run);
+        if self.demoting.mode != Demotion::Off {
+            if self.run_of(id) != Some(block.run) {
+                self.demoting.runs.insert(id.0, block.run);
+            }
+            if let (None, Some(key)) = (parent, block.parent) {
+                self.demoting.parents.insert(id.0, key);
+            }
         }
         self.payload_bytes += block.header.payload_bytes;
         self.timed_blocks += u64::from(new.expires.is_some());

@@ -25,7 +25,7 @@ use super::telemetry;
 use super::write::count_offered;
 
 /// The time within which the directory lists a newly stored block.
-const LISTED_WITHIN: Duration = Duration::from_secs(2);
+const LISTED_WITHIN: Duration = Duration::from_secs(3);
 
 /// The new blocks of a chain, which are stored on one node and on the nodes that hold their extra copies.
 pub(crate) struct Branch {
@@ -47,7 +47,9 @@ pub(crate) struct Branch {
     pub(super) is_named: bool,
     /// Whether each write waits until its record is committed.
     pub(super) is_committed: bool,
-    announcement: Option<JoinHandle<()>>,
+    /// Whether the previous block was on the branch's node already.
+    follows_known: bool,
+    announcements: Vec<JoinHandle<()>>,
 }
 
 impl Branch {
@@ -112,7 +114,8 @@ impl Branch {
             is_fork: false,
             is_named: false,
             is_committed: false,
-            announcement: None,
+            follows_known: false,
+            announcements: Vec::new(),
         }
     }
 
@@ -153,6 +156,25 @@ impl Branch {
         } else {
             Listing::Optional
         }
+    }
+
+    /// Finds a run's last new block that follows a known one, and begins the branch there. Engines that miss a shared head at the same time
+    /// all store it, so their prompts fork inside a store.
+    fn find_fork<'a>(
+        &mut self,
+        run: &'a [BlockPut],
+        are_known: impl Iterator<Item = bool>,
+    ) -> Option<&'a BlockPut> {
+        let mut fork = None;
+        for (put, is_known) in run.iter().zip(are_known) {
+            if std::mem::replace(&mut self.follows_known, is_known) && !is_known {
+                fork = Some(put);
+            }
+        }
+        let fork = fork.filter(|_| !self.is_named && !self.router.is_alone())?;
+        (self.first, self.is_fork) = (Some(fork.address), true);
+        self.announce();
+        Some(fork)
     }
 
     /// Selects the best-ranked nodes, one per copy, from different zones where possible.
@@ -211,7 +233,7 @@ impl Branch {
         let owner = router
             .slot_owner(&first)
             .filter(|owner| ![node, router.parts.me].contains(owner));
-        self.announcement = owner.map(|owner| {
+        self.announcements.extend(owner.map(|owner| {
             // The probe's own timeout bounds this task.
             tokio::spawn(trace::propagate(async move {
                 let deadline = router.parts.clock.deadline(PROBE_TIMEOUT);
@@ -219,7 +241,7 @@ impl Branch {
                     .probe(owner, &domain, &[first], Some(node), deadline)
                     .await;
             }))
-        });
+        }));
     }
 
     pub(crate) const fn domain(&self) -> &Domain {
@@ -280,7 +302,8 @@ impl Branch {
             &self.router.writer.local,
             BlockWriter::commit_run(writers, deadline),
         );
-        let mut committed = local.listing(listed, commit, deadline).await?.into_iter();
+        let committed = local.listing(&self.domain, listed, commit, deadline);
+        let mut committed = committed.await?.into_iter();
         let outcomes = settled
             .into_iter()
             .map(|settled| settled.or_else(|| committed.next()?.ok()));
@@ -313,6 +336,11 @@ impl Branch {
             });
             self.write_all(others, &copies.collect::<Vec<_>>(), deadline)
                 .await;
+        }
+        // A repair has the further copies listed.
+        if let Some(fork) = self.find_fork(run, outcomes.iter().map(|it| *it == Stored::Known)) {
+            let (local, fork) = (&self.router.writer.local, Some(&fork.address));
+            local.listing(&self.domain, fork, async {}, deadline).await;
         }
         for stored in &mut outcomes {
             if let Stored::Copies(copies) = stored {
@@ -359,6 +387,12 @@ impl Branch {
             }
         }
         self.has_parent = true;
+        let stored = codes.iter().take_while(|code| code.is_stored());
+        if let Some(fork) = self.find_fork(run, stored.map(|code| *code == Code::Known)) {
+            let fork = std::slice::from_ref(fork);
+            let list = |node: &NodeId| self.write(*node, fork, Listing::Required, deadline);
+            Box::pin(join_all(self.nodes.iter().map(list))).await;
+        }
         let copies = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
         let outcomes = (0..).zip(codes).map(|(index, code)| match code {
             Code::Done => Ok(Stored::Copies(copies)),
@@ -448,7 +482,7 @@ impl Branch {
 
     /// Waits until a lookup on any node finds what was stored.
     pub(super) async fn publish(&mut self) {
-        if let Some(announcement) = self.announcement.take() {
+        while let Some(announcement) = self.announcements.pop() {
             // It fails only when the runtime is shutting down.
             let _stopped = announcement.await;
         }

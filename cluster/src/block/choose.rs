@@ -1,5 +1,7 @@
 //! Chooses the nodes for the new blocks of a chain: gathers the candidates and their loads, for [`ultrakv_cache::placement`] to rank.
 
+use std::collections::BTreeMap;
+
 use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
@@ -55,41 +57,68 @@ impl Inner {
         let nodes = self
             .probed_candidates(domain, chain, first, survey, former, deadline)
             .await;
-        let loads = nodes.into_iter().map(|node| async move {
-            let load = if node == me {
-                Some(own)
-            } else {
-                self.peer_load(node, domain, deadline).await
-            };
-            Some((node, load?))
-        });
-        let loads: Vec<(NodeId, Load)> = join_all(loads).await.into_iter().flatten().collect();
-        let block_bytes = loads
-            .iter()
-            .map(|(_, load)| load.block_bytes)
-            .max()
-            .unwrap_or(0);
-        let head_bytes = block_bytes.saturating_mul(u64::try_from(first).unwrap_or(u64::MAX));
-        let candidate = |(node, load): (NodeId, Load)| {
-            let mut candidate = Candidate::default();
-            candidate.turnover = load.turnover;
-            candidate.is_full = load.is_full;
-            candidate.holds_parent = first > 0 && survey.holds(node, first - 1);
-            candidate.had_them = former == Some(node);
-            candidate.head_share = load.share(head_bytes);
-            let shares_machine = load.machine.is_some() && load.machine == own.machine;
-            if node == me || affinity == Affinity::Machine && shares_machine {
-                candidate.affinity = affinity;
-            }
-            ((node, load), candidate)
-        };
-        let mut candidates: Vec<_> = loads.into_iter().map(candidate).collect();
         let children = self.parent_children(chain, first, survey, deadline).await?;
         if let Some(parent) = first.checked_sub(1) {
             survey.children.insert(parent, children);
         }
-        placement::rank(&mut candidates, children >= SHARED_CHILDREN_MIN);
-        Ok(candidates.into_iter().map(|(node, _)| node).collect())
+        let rank = |loads: Vec<(NodeId, Load)>| -> Vec<(NodeId, Load)> {
+            let block_bytes = loads
+                .iter()
+                .map(|(_, load)| load.block_bytes)
+                .max()
+                .unwrap_or(0);
+            let head_bytes = block_bytes.saturating_mul(u64::try_from(first).unwrap_or(u64::MAX));
+            let candidate = |(node, load): (NodeId, Load)| {
+                let mut candidate = Candidate::default();
+                candidate.turnover = load.turnover;
+                candidate.is_full = load.is_full;
+                candidate.holds_parent = first > 0 && survey.holds(node, first - 1);
+                candidate.had_them = former == Some(node);
+                candidate.head_share = load.share(head_bytes);
+                let shares_machine = load.machine.is_some() && load.machine == own.machine;
+                if node == me || affinity == Affinity::Machine && shares_machine {
+                    candidate.affinity = affinity;
+                }
+                ((node, load), candidate)
+            };
+            let mut candidates: Vec<_> = loads.into_iter().map(candidate).collect();
+            placement::rank(&mut candidates, children >= SHARED_CHILDREN_MIN);
+            candidates.into_iter().map(|(node, _)| node).collect()
+        };
+        let beaten = self.beaten(&nodes, domain, own, rank);
+        let loads = nodes.into_iter().map(|node| {
+            let known = beaten.get(&node).copied().or((node == me).then_some(own));
+            async move {
+                match known {
+                    Some(load) => Some((node, load)),
+                    None => Some((node, self.peer_load(node, domain, deadline).await?)),
+                }
+            }
+        });
+        Ok(rank(join_all(loads).await.into_iter().flatten().collect()))
+    }
+
+    /// The peers that rank behind this node even by their last reports, so that no probe is needed to pass them over.
+    fn beaten(
+        &self,
+        nodes: &[NodeId],
+        domain: &Domain,
+        own: Load,
+        rank: impl Fn(Vec<(NodeId, Load)>) -> Vec<(NodeId, Load)>,
+    ) -> BTreeMap<NodeId, Load> {
+        let (me, now) = (self.parts.me, self.parts.clock.now());
+        let loads = self.parts.reports.loads.lock();
+        let known = nodes
+            .iter()
+            .filter_map(|node| match loads.peer(*node, domain, now) {
+                _ if *node == me => Some((me, own)),
+                (Some(_), false) if self.parts.options.copies <= 1 => {
+                    Some((*node, loads.at_least(*node, domain, now)?))
+                }
+                _ => None,
+            });
+        let ranked = rank(known.collect()).into_iter();
+        ranked.skip_while(|(node, _)| *node != me).skip(1).collect()
     }
 
     /// Returns the candidates, once the survey tells which of them hold the parent. `former` is the blocks' previous node.
@@ -192,10 +221,8 @@ impl Inner {
             return Ok(0);
         };
         let mut children = survey.children.get(&depth).copied().unwrap_or(0);
-        if survey.holds(self.parts.me, depth)
-            && let Some((_, here)) = self.parts.cache.describe(parent.key, deadline).await?
-        {
-            children = children.max(here);
+        if survey.holds(self.parts.me, depth) {
+            children = children.max(self.parts.cache.children(parent.key, deadline).await?);
         }
         Ok(children)
     }

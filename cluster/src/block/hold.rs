@@ -14,7 +14,7 @@ use ultrakv_wire::NodeId;
 use super::message::{BlockAction, Code, CodesResponse, NAMES_MAX, pin_number};
 use super::router::{BlockRouter, Inner, has_runs};
 use super::serve::{act_here, held_here};
-use super::survey::{PROBE_TIMEOUT, Survey};
+use super::survey::{HOLDER_TIMEOUT, PROBE_TIMEOUT, Probe, Survey};
 use super::write::request_error;
 
 /// Which blocks are cached on any node, and the leases that keep them.
@@ -36,7 +36,7 @@ impl Exists {
 }
 
 impl BlockRouter {
-    /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint, which for named blocks needs no
+    /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint, which for listed blocks needs no
     /// network request. With one, a holder has confirmed each block of the leading cached sequence, at one round trip per
     /// node.
     ///
@@ -60,24 +60,29 @@ impl BlockRouter {
             .filter(|(_, block)| block.is_none());
         cache.read_ahead(domain, absent.map(|(address, _)| address));
         let mut present = held_here(cache, domain, addresses, &here, lease_ms.is_some());
-        let mut survey = Survey::default();
+        let mut survey = Survey::of(addresses);
         if has_runs(addresses) && inner.parts.reports.listed.is_sparse() {
             survey = inner.survey(domain, addresses, 0, deadline).await?;
         }
+        let probes = inner.probes_of_last_holders(addresses, &present, &survey);
+        inner
+            .send_probes(domain, addresses, &mut survey, probes, deadline)
+            .await;
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, address) in addresses.iter().enumerate() {
             if present.get(index) != Some(&false) {
                 continue;
             }
-            let want = inner.want(address, survey.holders(index));
-            let holders = want.holders.iter();
-            let best = holders
+            let best = inner
+                .other_holders(address)
+                .into_iter()
                 .filter(|holder| inner.is_available(holder.node()))
                 .min_by_key(|holder| {
                     let node = holder.node();
                     (inner.parts.layout.standing(node), holder.form.tier(), node)
                 });
-            let node = best.map(|it| it.node()).or(want.likely.first().copied());
+            let probed = survey.holders(index).find(|node| *node != inner.parts.me);
+            let node = best.map(|it| it.node()).or(probed);
             if let Some(node) = node {
                 by_node.entry(node).or_default().push(index);
             }
@@ -189,6 +194,30 @@ impl BlockRouter {
 type HolderResponse = (NodeId, Vec<usize>, Result<Vec<Code>, RequestError>);
 
 impl Inner {
+    /// Probes of the nodes on which blocks without a record were last seen. The record may be late, or the block gone.
+    fn probes_of_last_holders(
+        &self,
+        addresses: &[BlockAddress],
+        is_here: &[bool],
+        survey: &Survey,
+    ) -> Vec<Probe> {
+        let mut ranges = BTreeMap::new();
+        for (index, (address, is_here)) in addresses.iter().zip(is_here).enumerate() {
+            if !is_here
+                && let Some(node) = self.writer.recent_writes(&address.key)
+                && !survey.was_probed(node, index)
+                && self.other_holders(address).is_empty()
+                && self.is_available(node)
+            {
+                ranges.entry(node).or_insert(index..index).end = index + 1;
+            }
+        }
+        let ranges = ranges.into_iter();
+        ranges
+            .map(|(node, range)| (node, range, HOLDER_TIMEOUT))
+            .collect()
+    }
+
     /// The nodes that may hold some of these blocks without a record. A hint goes to the holders of its chain. A deletion or a pin
     /// goes to every member that has started.
     fn unlisted_holders(&self, act: BlockAction, addresses: &[BlockAddress]) -> Vec<NodeId> {

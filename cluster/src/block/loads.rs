@@ -12,6 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a peer's load report is fresh. An older one is renewed before it is used to place a branch.
 const FRESH_MS: u64 = 250;
+/// For this long, a report shows how loaded its peer is at least. Turnover only grows, but a cache can be cleared.
+const BOUND_MS: u64 = 30_000;
 /// For this long, a peer that gave no report is not probed again and gets no new branch.
 const SILENT_MS: u64 = 1_000;
 /// The limit on stored load reports and per-domain turnovers. Beyond it they are cleared.
@@ -46,6 +48,8 @@ pub(super) struct Loads {
     turnovers: BTreeMap<Option<ArenaId>, f64>,
     /// Each peer's load report, if it gave one, and when the entry expires.
     peers: BTreeMap<(NodeId, DomainTag), (Option<Load>, Now)>,
+    /// The same reports without the bytes that were expected since, and their times.
+    reported: BTreeMap<(NodeId, DomainTag), (Load, Now)>,
 }
 
 impl Loads {
@@ -88,11 +92,20 @@ impl Loads {
         known.map_or((None, false), |(load, until)| (*load, now < *until))
     }
 
+    /// A load that a peer has at least.
+    pub(super) fn at_least(&self, node: NodeId, domain: &Domain, now: Now) -> Option<Load> {
+        let (load, at) = self.reported.get(&(node, domain.tag))?;
+        (now.since_ms(*at) < BOUND_MS).then_some(*load)
+    }
+
     /// Records a peer's load report, or that it gave none.
     pub(super) fn record(&mut self, node: NodeId, domain: &Domain, load: Option<Load>, now: Now) {
         if self.peers.len() >= ROWS_MAX {
             self.peers.clear();
+            self.reported.clear();
         }
+        self.reported
+            .extend(load.map(|load| ((node, domain.tag), (load, now))));
         let until = now.add_ms(if load.is_some() { FRESH_MS } else { SILENT_MS });
         self.peers.insert((node, domain.tag), (load, until));
     }

@@ -13,6 +13,7 @@ use ultrakv_wire::NodeId;
 use super::environment::{DirectorySource, RecordSink};
 use super::feed::{BlockReports, HOST_SHARD};
 use super::router::BlockParts;
+use super::survey::PROBE_TIMEOUT;
 
 /// What a write needs of the directory for its first block. Any block that other nodes list is listed too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +63,7 @@ impl LocalWriter {
                     .is_empty());
         let store = self.cache.put(domain, put, deadline);
         let listed = is_listed.then_some(&address);
-        let stored = self.listing(listed, store, deadline).await?;
+        let stored = self.listing(domain, listed, store, deadline).await?;
         if listing == Listing::Committed && stored != Stored::NotAdmitted {
             self.committed(&address, deadline).await?;
         }
@@ -72,6 +73,7 @@ impl LocalWriter {
     /// Awaits `store`, and has the block at `address` listed if this node then holds it.
     pub(super) async fn listing<T>(
         &self,
+        domain: &Domain,
         address: Option<&BlockAddress>,
         store: impl Future<Output = T>,
         deadline: Deadline,
@@ -81,12 +83,15 @@ impl LocalWriter {
         let _mark = address.map(|address| listed.mark(&address.key));
         let stored = store.await;
         // A block that was here already did not appear again.
-        if let Some(address) = address.filter(|address| !listed.contains(&address.key))
-            && self.cache.are_resident(&[*address], deadline).await == Ok(vec![true])
-            && let Ok(Some((block, _))) = self.cache.describe(address.key, deadline).await
-        {
-            self.reports
-                .listed(HOST_SHARD, &block.key, block.slot, block.codec);
+        if let Some(address) = address.filter(|address| !listed.contains(&address.key)) {
+            if self.cache.are_resident(&[*address], deadline).await != Ok(vec![true]) {
+                // Another tier gets the record when the block returns to it. A slow disk must not hold up the store.
+                let soon = deadline.min(self.clock.deadline(PROBE_TIMEOUT));
+                let _unlisted = self.cache.bring_to_host(domain, *address, soon).await;
+            } else if let Ok(Some((block, _))) = self.cache.describe(address.key, deadline).await {
+                self.reports
+                    .listed(HOST_SHARD, &block.key, block.slot, block.codec);
+            }
         }
         stored
     }

@@ -18,6 +18,8 @@ struct PeerLimit {
     permits: Arc<Semaphore>,
     /// Permits for requests whose response is no longer needed.
     overdue: Arc<Semaphore>,
+    /// Further permits for requests without a payload.
+    small: Arc<Semaphore>,
 }
 
 /// One [`PeerLimit`] for each peer that was ever sent a request. Only cluster members are, which bounds the map.
@@ -29,7 +31,7 @@ pub(super) struct PeerLimits {
 }
 
 impl PeerLimits {
-    /// Creates limits of `permits` active requests and `overdue` overdue requests per peer.
+    /// Creates limits of `permits` active requests and `overdue` overdue requests per peer, and half as many small ones beside them.
     pub(super) fn new(permits: usize, overdue: usize) -> Self {
         Self {
             permits: permits.clamp(1, Semaphore::MAX_PERMITS),
@@ -43,6 +45,7 @@ impl PeerLimits {
         let limit = limits.entry(peer).or_insert_with(|| PeerLimit {
             permits: Arc::new(Semaphore::new(self.permits)),
             overdue: Arc::new(Semaphore::new(self.overdue)),
+            small: Arc::new(Semaphore::new(self.overdue / 2)),
         });
         limit.clone()
     }
@@ -53,9 +56,37 @@ impl PeerLimits {
         self.limit(peer).permits.acquire_owned().await.ok()
     }
 
+    /// As [`Self::acquire`], but does not queue behind transfers, which would make a busy peer look slow to a probe.
+    pub(super) async fn acquire_small(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
+        let limit = self.limit(peer);
+        tokio::select! {
+            biased;
+            permit = limit.permits.acquire_owned() => permit.ok(),
+            permit = limit.small.acquire_owned() => permit.ok(),
+        }
+    }
+
     /// Takes an overdue permit, for a request that releases its normal permit while the peer is still handling it. Returns `None`
     /// if all are taken.
     pub(super) fn try_acquire_overdue(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
         self.limit(peer).overdue.try_acquire_owned().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_few_small_requests_pass_the_transfers() {
+        let (limits, peer) = (PeerLimits::new(1, 2), NodeId::from_u128(1));
+        let transfers = [(); 2].map(|()| limits.acquire(peer).now_or_never());
+        let probes = [(); 2].map(|()| limits.acquire_small(peer).now_or_never());
+        assert!(matches!(
+            (transfers, probes),
+            ([Some(_), None], [Some(_), None])
+        ));
     }
 }

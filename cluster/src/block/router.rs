@@ -77,7 +77,7 @@ impl BlockParts {
     #[must_use]
     pub fn router(&self) -> BlockRouter {
         // Leave a quarter of the peer's limit unused: half of it for requests whose response is no longer needed, and the rest for
-        // the mover and for recently cancelled requests.
+        // probes, the mover and recently cancelled requests.
         let peer_max = self.options.peer_requests_max;
         let peer_limits = Arc::new(PeerLimits::new(peer_max * 3 / 4, peer_max / 8));
         let fetcher = FetcherParts {

@@ -12,8 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
-    BlockLease, CacheHandle, Domain, DomainTag, Encoding, LeasedBlock, PutError, RequestError,
-    Stored,
+    BlockLease, CacheHandle, Domain, DomainTag, Encoding, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{EffectiveDomain, PinOutcome, PutRefusal};
 use ultrakv_cluster_transport::peer::{Gathered, PeerMessage, Refused};
@@ -255,8 +254,8 @@ impl Inner {
     ) -> Result<ProbeResponse, RequestError> {
         let held = self.cache.contains(addresses, deadline).await?;
         let children = match addresses.iter().zip(&held).rfind(|(_, is_held)| **is_held) {
-            Some((last, _)) => self.cache.describe(last.key, deadline).await?,
-            None => None,
+            Some((last, _)) => self.cache.children(last.key, deadline).await?,
+            None => 0,
         };
         let capacity = self.cache.capacity(domain, deadline).await?;
         let mut loads = self.reports.loads.lock();
@@ -269,7 +268,7 @@ impl Inner {
             .filter_map(|(index, address)| Some((index, known.node(&address.key)?)));
         Ok(ProbeResponse {
             held: Packed(held.into_iter().map(u8::from).collect()),
-            children: children.map_or(0, |(_, children)| children),
+            children,
             announced: announced.collect(),
             load,
         })
@@ -277,7 +276,7 @@ impl Inner {
 }
 
 /// Applies an action to a domain's local blocks. Removal and pinning ignore domains, so this first checks that the blocks belong to
-/// the domain.
+/// the domain. A removal from a node with a disk relies on the keys being secret instead.
 #[boxed]
 pub(super) async fn act_here(
     cache: &CacheHandle,
@@ -305,7 +304,9 @@ pub(super) async fn act_here(
     for address in addresses {
         found.push(cache.holds_outside(domain, &address.key, false));
     }
-    let resident = cache.hold(domain, addresses, deadline).await?;
+    let resident = cache
+        .lend_resident(domain, addresses, false, deadline)
+        .await?;
     let later = held_here(cache, domain, addresses, &resident, false);
     for (is_found, is_found_later) in found.iter_mut().zip(later) {
         *is_found |= is_found_later;
@@ -318,12 +319,9 @@ pub(super) async fn act_here(
         .collect();
     let mut codes = match act {
         BlockAction::Remove => {
-            cache.remove(domain, &owned, deadline).await?;
-            // A block that is not found may still have to be erased on disk, if an earlier attempt failed.
-            if let Some(disk) = disk.filter(|_| owned.len() < addresses.len()) {
-                let keys = addresses.iter().map(|address| address.key).collect();
-                disk.erase(keys, deadline).await?;
-            }
+            // A block that is not found may be on a disk that is out of use, or remain from an attempt that failed.
+            let removed = if disk.is_some() { addresses } else { &owned };
+            cache.remove(domain, removed, deadline).await?;
             vec![Code::Done; owned.len()]
         }
         BlockAction::Pin(number) => {
@@ -345,11 +343,11 @@ pub(super) async fn act_here(
 }
 
 /// For each block, whether it is `resident` or in another tier. With `is_use`, that tier keeps it longer.
-pub(super) fn held_here(
+pub(super) fn held_here<B>(
     cache: &CacheHandle,
     domain: &Domain,
     addresses: &[ultrakv_cache::BlockAddress],
-    resident: &[Option<LeasedBlock>],
+    resident: &[Option<B>],
     is_use: bool,
 ) -> Vec<bool> {
     let blocks = addresses.iter().zip(resident);

@@ -1,7 +1,7 @@
 //! Finds where a chain is, including the blocks that the directory does not list.
 //!
 //! The directory lists few blocks of a chain ([`super::listed`]), so the holders of the deepest listed one are probed first. It also
-//! lags by up to a second, yet a lookup must see every completed store. At the first block that is still missing, two kinds of
+//! lags by up to two seconds, yet a lookup must see every completed store. At the first block that is still missing, two kinds of
 //! node are therefore probed: the holders of the blocks before it, on which the chain may have grown, and the owner of its slot, to
 //! which a store announces where its first block goes.
 

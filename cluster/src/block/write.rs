@@ -263,7 +263,11 @@ impl Writer {
         let message = PeerMessage::new(kind, request, Bytes::new()).map_err(protocol)?;
         let message = Gathered::new(message, pieces);
         let wait = self.clock.remaining(deadline);
-        let permit = tokio::time::timeout(wait, self.peer_limits.acquire(node)).await;
+        let limits = &self.peer_limits;
+        let permit = match kind {
+            Kind::BlockWrite => tokio::time::timeout(wait, limits.acquire(node)).await,
+            _ => tokio::time::timeout(wait, limits.acquire_small(node)).await,
+        };
         let _permit = permit.map_err(|_| PeerError::Busy { peer: node })?;
         let response = self.callers.call_gathered(node, message, deadline).await?;
         response.header().map_err(protocol)

@@ -52,8 +52,18 @@ impl Fixture {
 
     /// Stores the missing blocks of a chain through a node.
     async fn store(&self, at: usize, chain: &[BlockAddress], affinity: Affinity) {
-        let (router, domain) = (&self.members[at].router, self.domain(at, 1));
         let first = self.locate(at, chain, 0).await.holders.len();
+        self.store_from(at, chain, first, affinity).await;
+    }
+
+    async fn store_from(
+        &self,
+        at: usize,
+        chain: &[BlockAddress],
+        first: usize,
+        affinity: Affinity,
+    ) {
+        let (router, domain) = (&self.members[at].router, self.domain(at, 1));
         let puts = (first..chain.len()).map(|depth| BlockPut {
             depth: u32::try_from(depth).unwrap(),
             ..block(
@@ -326,4 +336,38 @@ async fn branch_continues_locally_when_its_node_fails() {
         (stored, fixture.held(A, &chain).await),
         (Ok(vec![Stored::Copies(1)]), 1)
     );
+}
+
+#[tokio::test]
+async fn a_store_that_begins_before_its_fork_is_listed_at_the_fork() {
+    let mut fixture = Fixture::with_blocks(options(), 4_096).await;
+    fixture.map.retarget(&[B]);
+    fixture.store(B, &prompt(0, LENGTH), Affinity::Node).await;
+    fixture.map.set(A, NodeAvailability::Draining);
+    for (seed, at) in [(1, B), (2, A)] {
+        let chain = prompt(seed, LENGTH);
+        fixture.store_from(at, &chain, 0, Affinity::Node).await;
+        fixture.rely_on_directory().await;
+        assert_eq!(fixture.holders(&chain[HEAD]), [node(B)].into(), "{at}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_beats_the_last_reports_of_its_peers_probes_none() {
+    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    let (router, domain) = (&fixture.members[A].router.inner, fixture.domain(A, 1));
+    let (chain, deadline) = (prompt(1, 1), fixture.deadline(A));
+    let load = router.own_load(&domain, 0, deadline).await.ok();
+    for peer in [B, C].map(node) {
+        let mut loads = router.parts.reports.loads.lock();
+        loads.record(peer, &domain, load, router.parts.clock.now());
+        loads.expect(peer, &domain, 0);
+    }
+    for (affinity, is_probed) in [(Affinity::Node, false), (Affinity::None, true)] {
+        router.own_load(&domain, 4_096, deadline).await.unwrap();
+        let survey = &mut router.survey_parent(&chain, 0, false);
+        let ranked = router.choose(&domain, &chain, 0, survey, affinity, deadline);
+        ranked.await.unwrap();
+        assert_eq!(fixture.net.calls.load(Ordering::SeqCst) > 0, is_probed);
+    }
 }

@@ -155,3 +155,19 @@ async fn lease_keeps_blocks_on_their_holders_until_it_expires() {
         .unwrap();
     assert_eq!(leased.prefix_blocks(), 3);
 }
+
+#[tokio::test]
+async fn a_writer_sees_its_unlisted_block_only_until_it_is_removed() {
+    let fixture = Fixture::start(options()).await;
+    fixture.members[B].log_sink.held.send_replace(true);
+    let blocks = chain_at(&fixture, B, 0, 1);
+    fixture.put_chain(A, &blocks).await;
+    let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
+    let exists = || router.exists(&domain, &blocks, None, fixture.deadline(A));
+    assert_eq!(exists().await.unwrap().present, [true]);
+    assert_eq!(
+        router.remove(&domain, &blocks, fixture.deadline(A)).await,
+        Ok(1)
+    );
+    assert_eq!(exists().await.unwrap().present, [false]);
+}
