@@ -33,12 +33,11 @@ use ultrakv_cluster::wire::Kind;
 /// A trace's block of 512 tokens stands for this many of an engine's.
 const BLOCKS_PER_ID: u32 = 32;
 const TAG: DomainTag = DomainTag([1; 16]);
-const PAYLOAD: [u8; 16] = [7; 16];
+/// With its row of 176 bytes, it takes a page on disk too. Placement assumes that, as it holds for real blocks.
+const PAYLOAD: [u8; 848] = [7; 848];
 const PAGE_BYTES: u32 = 1_024;
 /// A shard takes at most one block for this much of its budget.
 const MEMORY_BYTES_PER_BLOCK: u64 = 4_096;
-/// A payload and its row.
-const DISK_BYTES_PER_BLOCK: u64 = 16 + 176;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
@@ -175,7 +174,7 @@ impl Member {
         plan.watcher = Some(Arc::<ultrakv_cluster::block::BlockReports>::clone(&reports));
         let (folder, disk_bytes) = (
             folder.join(me.to_string()),
-            blocks / 4 * 3 * DISK_BYTES_PER_BLOCK,
+            blocks / 4 * 3 * u64::from(PAGE_BYTES),
         );
         let disk = Disk::open(&folder, Some(disk_bytes), memory_bytes, plan.clock.clone())?;
         let node = Node::start_with(plan, Some(disk.clone())).await?;

@@ -25,9 +25,9 @@ use super::types::RaftId;
 const CALL_BYTES_MAX: usize = 2 << 20;
 /// The cluster version from which every leader knows [`ForwardRequest::ProposeBatched`].
 const BATCHED_SINCE: u16 = 7;
-/// The time between log entries of batched commands, for each member, and at most.
-const BATCH_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(30);
-const BATCH_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// The time between log entries of batched commands, for each member beyond the first, and at most.
+const BATCH_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(60);
+const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a former leader's response is still awaited after the leadership has changed.
@@ -187,12 +187,12 @@ impl Consensus {
         if let Some(refused) = self.too_new(&commands) {
             return Ok(refused);
         }
-        let members = if is_batched {
-            self.view().members().present().count()
+        let followers = if is_batched {
+            self.view().members().present().skip(1).count().max(1)
         } else {
             0
         };
-        let interval = BATCH_INTERVAL_PER_MEMBER * u32::try_from(members).unwrap_or(0);
+        let interval = BATCH_INTERVAL_PER_MEMBER * u32::try_from(followers).unwrap_or(0);
         let mut ticket = self
             .inner
             .queue
