@@ -22,6 +22,9 @@ settings:
   # Longer than Kubernetes takes to remove a stopping pod from its services.
   limits: {shutdown_delay: 5s}
 
+# The label of a pod that has its `cluster.zone`, unless `settings` or `env` has one. Kubernetes 1.35 and later copy this one from the machine.
+zoneLabel: topology.kubernetes.io/zone
+
 # Also serve the six business services, on ports 8000 to 8005.
 businessServices: false
 

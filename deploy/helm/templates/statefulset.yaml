@@ -1,5 +1,6 @@
 {{- $name := include "ultrakv.name" . }}
 {{- $resources := deepCopy .Values.resources }}
+{{- $hasZones := and .Values.zoneLabel (not (dig "cluster" "zone" "" .Values.settings)) }}
 {{- if and .Values.gpu.shared .Values.gpu.count }}
 {{- fail "gpu.shared reserves no GPUs, so gpu.count must be 0" }}
 {{- end }}
@@ -108,6 +109,10 @@ spec:
               chmod 600 /run/ultrakv/node/certs/node.key
               case $POD in *-0) set -- "$@" --found ;; esac
               case $POD_IP in *:*) any=:: host=[::] ;; *) any=0.0.0.0 host=0.0.0.0 ;; esac
+              {{- if $hasZones }}
+              zone=`printf %s "$POD_ZONE" | tr A-Z a-z`
+              [ -z "$zone" ] || export ULTRAKV_CLUSTER__ZONE="${ULTRAKV_CLUSTER__ZONE:-$zone}"
+              {{- end }}
               {{- if .Values.businessServices }}
               set -- "$@" --services "--set=service_doors.host=$any"
               {{- end }}
@@ -135,6 +140,9 @@ spec:
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            {{- if $hasZones }}
+            - {name: POD_ZONE, valueFrom: {fieldRef: {fieldPath: {{ printf "metadata.labels['%s']" .Values.zoneLabel | quote }}}}}
+            {{- end }}
             # For `kubectl exec POD -- ultrakv ...`.
             - {name: ULTRAKV_TOKEN_FILE, value: /etc/ultrakv/tokens/tokens}
             {{- if .Values.gpu.shared }}
