@@ -38,7 +38,7 @@ _TRANSFER_THREADS = 32
 _PENDING_CALLS_MAX = 4096
 # The time limit of a LOCATE grows by `response_timeout` for each multiple of this many keys.
 _KEYS_PER_TIMEOUT = 8192
-# A node serves a connection on one core, so a large load through shared memory uses several.
+# A node serves a connection on one core, so a large load into a `Client.buffer` uses several.
 _LOAD_STRIPES_MAX = min(os.cpu_count() or 1, 4)
 _STRIPE_BYTES_MIN = 8 << 20
 _STRIPE_BLOCKS = 16
@@ -153,7 +153,6 @@ class Client:
         hello = Hello({"version": 1, "version_max": VERSION_MAX, "service": service}, token, token_file)
         self._cluster = Cluster(seeds, hello, ssl_context, transport, _seconds("response_timeout", response_timeout))
         self._timeout = _seconds("timeout", timeout)
-        self._may_share = transport != "tcp"
         self._located_at = -math.inf
         self._closed = False
         self._create_pools()
@@ -363,8 +362,7 @@ class Client:
                 location = self._location(chain, start, chain.count, deadline)
                 end = min(location.end, chain.count)
                 batches = _batches(location, start, views[: end - start])
-            if self._may_share:
-                batches = [stripe for batch in batches for stripe in _stripes(batch, _LOAD_STRIPES_MAX // len(batches))]
+            batches = [stripe for batch in batches for stripe in _stripes(batch, _LOAD_STRIPES_MAX // len(batches))]
             self._transfer(Connection.load, chain, batches, deadline)
         except UnavailableError as error:
             logger.debug("treated as a miss: %s", error)

@@ -156,6 +156,15 @@ def test_a_client_stores_on_its_own_machine_and_a_chain_larger_than_a_node_spans
         assert loaded(cache, stored_chain(cache, 192, 256 * KIB), 256 * KIB) == 192 and len(loads) > 1
 
 
+def test_a_node_relays_from_shared_memory_what_it_cannot_hold(binary, connect):
+    with testbed.start_cluster(binary, 2, {"cache": {"bytes_max": 32 * MIB}}) as cluster:
+        client, keys, size = connect(cluster.nodes[0]), chain(150), 256 * KIB - 3
+        buffers = split(client.buffer(len(keys) * size), size)
+        for key, buffer in zip(keys, buffers, strict=True):
+            buffer[:] = payload(key, size)
+        assert client.namespace("m").store(keys, buffers) == loaded(client.namespace("m"), keys, size) == len(keys)
+
+
 def test_with_two_copies_a_load_survives_the_death_of_its_node(binary, connect, monkeypatch):
     with testbed.start_cluster(binary, 3, {"cluster": {"block_copies": 2}}) as cluster:
         cache, nodes_by_id, load = connect(cluster.nodes[0]).namespace("m"), by_id(cluster), Connection.load

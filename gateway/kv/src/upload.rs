@@ -2,39 +2,35 @@
 //!
 //! Pages are reserved before the bytes arrive, so only fast senders get them, and only a quarter of the budget at a time. A sender
 //! that slows down is moved to the heap, where it uses memory only for the bytes received and delays no other sender. Blocks that
-//! need a codec or belong to another node are collected on the heap from the start.
+//! need a codec or belong to another node go to reused buffers instead of pages.
 
 mod gpu;
 mod parallel;
+mod pools;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::device::Buffer;
 use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::{Checksum, PutRefusal};
 use ultrakv_cluster::block::{Ack, ChainWriter};
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 
+pub(crate) use self::pools::Pools;
 use crate::KvState;
 
 /// The size of a stride, the unit of an upload's progress. A sender counts as fast while it delivers each within `STRIDE_TIME`.
 pub(crate) const STRIDE_BYTES: usize = 1 << 20;
 const STRIDE_TIME: Duration = Duration::from_millis(250);
-/// An upload waits for its share of the reservable memory for 1 ms per this many bytes, and for two seconds at most. Then it uses
-/// the heap, where small blocks cost little.
-const SHARE_WAIT_BYTES_PER_MS: u64 = 16 << 10;
-const SHARE_WAIT_MS_MAX: u64 = 2_000;
-/// The limit on heap bytes for all uploads and long frames together.
-const HEAP_BYTES_MAX: usize = 512 << 20;
 /// How often an upload is retried while other transfers keep a shard full.
 const RETRIES_MAX: u32 = 50;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -79,59 +75,11 @@ impl Source for Bytes {
     }
 }
 
-/// The node-wide bounds on bytes that are being received.
-#[derive(Clone)]
-pub(crate) struct Pools {
-    fast_kib: Arc<Semaphore>,
-    fast_kib_max: u32,
-    heap_bytes: Arc<Semaphore>,
-}
-
-impl Pools {
-    pub(crate) fn new(budget_bytes: u64) -> Self {
-        let fast_kib_max = kib(budget_bytes / 4).max(1);
-        let permits = usize::try_from(fast_kib_max).unwrap_or(Semaphore::MAX_PERMITS);
-        Self {
-            fast_kib: Arc::new(Semaphore::new(permits)),
-            fast_kib_max,
-            heap_bytes: Arc::new(Semaphore::new(HEAP_BYTES_MAX)),
-        }
-    }
-
-    async fn share(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
-        let share =
-            Arc::clone(&self.fast_kib).acquire_many_owned(kib(bytes).min(self.fast_kib_max));
-        let wait = Duration::from_millis((bytes / SHARE_WAIT_BYTES_PER_MS).min(SHARE_WAIT_MS_MAX));
-        timeout(wait, share).await.ok()?.ok()
-    }
-
-    /// Reserves `bytes` of the heap limit and adds them to the permit in `held`.
-    pub(crate) fn take_heap(
-        &self,
-        bytes: usize,
-        held: &mut Option<OwnedSemaphorePermit>,
-    ) -> Result<(), Problem> {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let Ok(more) = Arc::clone(&self.heap_bytes).try_acquire_many_owned(bytes) else {
-            return Err(Problem::busy(
-                "the memory for blocks in transit is exhausted",
-            ));
-        };
-        match held {
-            Some(held) => held.merge(more),
-            None => *held = Some(more),
-        }
-        Ok(())
-    }
-}
-
-fn kib(bytes: u64) -> u32 {
-    u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
-}
-
 /// The destination of an uploaded block's bytes.
 enum Sink {
     Pages(Box<BlockWriter>),
+    /// A buffer of the block's length, and the checksum of the bytes received.
+    Buffer(Buffer, Box<Checksum>),
     /// A heap buffer, which can be longer than the bytes received.
     Heap(Vec<u8>),
     /// The block's outcome is known already, so the uploaded bytes are dropped.
@@ -193,11 +141,12 @@ impl<'a> Upload<'a> {
         Ok(Self { ack, ..upload })
     }
 
-    /// Begins the upload of the leading blocks of a run of a chain. [`Self::len`] returns how many were accepted.
+    /// Begins the upload of the leading blocks of a run of a chain. [`Self::len`] returns how many were accepted. Without
+    /// `writer`, it reserves no pages.
     pub(crate) async fn begin_run(
         state: &'a KvState,
         domain: &'a Domain,
-        writer: &ChainWriter,
+        writer: Option<&ChainWriter>,
         run: Vec<BlockPut>,
         deadline: Deadline,
     ) -> Result<Self, PutError> {
@@ -206,7 +155,7 @@ impl<'a> Upload<'a> {
             .share(run.iter().map(|put| put.header.payload_bytes).sum())
             .await;
         let mut admissions = None;
-        if share.is_some() {
+        if let Some(writer) = writer.filter(|_| share.is_some()) {
             admissions = retry(state, deadline, || writer.reserve(&run, deadline)).await?;
         }
         Ok(Self::new(state, domain, run, admissions, share, deadline))
@@ -221,15 +170,25 @@ impl<'a> Upload<'a> {
         deadline: Deadline,
     ) -> Self {
         puts.truncate(admissions.as_ref().map_or(usize::MAX, Vec::len));
-        let mut admissions = admissions.into_iter().flatten();
-        let blocks = puts.iter().map(|put| Incoming {
-            sink: match admissions.next() {
+        let (mut admissions, mut heap) = (admissions.into_iter().flatten(), None);
+        let blocks = puts.iter().map(|put| {
+            let length = usize::try_from(put.header.payload_bytes).unwrap_or(usize::MAX);
+            let sink = match admissions.next() {
                 Some(Admission::Pages(writer)) => Sink::Pages(writer),
                 Some(Admission::Settled(stored)) => Sink::Discard(stored),
-                None => Sink::Heap(Vec::new()),
-            },
-            length: usize::try_from(put.header.payload_bytes).unwrap_or(usize::MAX),
-            received: 0,
+                None => {
+                    let buffer = share
+                        .as_ref()
+                        .and_then(|_| state.pools.take_buffer(length, &mut heap));
+                    let checksum = || Box::new(put.header.begin_checksum(&put.address.key));
+                    buffer.map_or(Sink::Heap(Vec::new()), |it| Sink::Buffer(it, checksum()))
+                }
+            };
+            Incoming {
+                sink,
+                length,
+                received: 0,
+            }
         });
         let blocks: Vec<Incoming> = blocks.collect();
         Self {
@@ -243,13 +202,19 @@ impl<'a> Upload<'a> {
             deadline,
             checksum: None,
             stride_ends: Instant::now() + STRIDE_TIME,
-            heap: None,
+            heap,
         }
     }
 
     /// Returns the number of blocks that the upload accepts.
     pub(crate) const fn len(&self) -> usize {
         self.blocks.len()
+    }
+
+    /// Whether the next run may be received during this one's commit: it is encoded or sent from buffers, and those are not scarce.
+    pub(crate) fn may_overlap(&self) -> bool {
+        let mut sinks = self.blocks.iter().map(|block| &block.sink);
+        sinks.any(|sink| matches!(sink, Sink::Buffer(..))) && self.state.pools.is_mostly_free()
     }
 
     /// Goes on to the next block of a run.
@@ -261,7 +226,7 @@ impl<'a> Upload<'a> {
     pub(crate) fn settled(&self) -> Option<Stored> {
         match self.blocks.get(self.current)?.sink {
             Sink::Discard(stored) => Some(stored),
-            Sink::Pages(_) | Sink::Heap(_) => None,
+            Sink::Pages(_) | Sink::Buffer(..) | Sink::Heap(_) => None,
         }
     }
 
@@ -338,6 +303,7 @@ impl<'a> Upload<'a> {
         let put = match block.sink {
             Sink::Pages(writer) => return writer.commit(self.deadline).await,
             Sink::Discard(stored) => return Ok(stored),
+            Sink::Buffer(buffer, checksum) => with_payload(put, buffer.into(), &checksum),
             Sink::Heap(payload) => sealed(put, payload).await,
         };
         let (cluster, deadline) = (&self.state.cluster, self.deadline);
@@ -357,6 +323,10 @@ impl<'a> Upload<'a> {
             admissions.push(match block.sink {
                 Sink::Pages(pages) => Some(Admission::Pages(pages)),
                 Sink::Discard(stored) => Some(Admission::Settled(stored)),
+                Sink::Buffer(buffer, checksum) => {
+                    collected.push(with_payload(put.clone(), buffer.into(), &checksum));
+                    None
+                }
                 Sink::Heap(payload) => {
                     collected.push(sealed(put.clone(), payload).await);
                     None
@@ -425,6 +395,17 @@ impl<'a> Upload<'a> {
                         .map_err(|error| device_failed(&error))?;
                     polled
                 }
+                Sink::Buffer(buffer, stored) => {
+                    let rest = buffer.as_mut().split_at_mut(block.received).1;
+                    let piece = rest.split_at_mut(wanted).0;
+                    if !is_checked && let Some(length) = source.copy_at_once(piece, stored) {
+                        Poll::Ready(Ok(length))
+                    } else {
+                        let length = ready!(read(source, piece))?;
+                        stored.update(piece.split_at(length).0);
+                        Poll::Ready(Ok(length))
+                    }
+                }
                 Sink::Heap(payload) => {
                     let end = block.received + wanted;
                     self.state
@@ -453,6 +434,11 @@ impl<'a> Upload<'a> {
                             .map_err(|error| device_failed(&error))?,
                     )
                 }
+                Sink::Buffer(buffer, _) => {
+                    let unused = block.length - block.received;
+                    drop(self.heap.as_mut().and_then(|heap| heap.split(unused)));
+                    Sink::Heap(buffer.as_ref().split_at(block.received).0.to_vec())
+                }
                 sink => sink,
             };
         }
@@ -462,14 +448,22 @@ impl<'a> Upload<'a> {
 }
 
 /// Attaches the collected payload to a block and computes its checksum.
-async fn sealed(mut put: BlockPut, payload: Vec<u8>) -> BlockPut {
+async fn sealed(put: BlockPut, payload: Vec<u8>) -> BlockPut {
     let mut checksum = put.header.begin_checksum(&put.address.key);
+    hash(&payload, &mut checksum).await;
+    with_payload(put, payload.into(), &checksum)
+}
+
+async fn hash(payload: &[u8], checksum: &mut Checksum) {
     for chunk in payload.chunks(Checksum::CHUNK_BYTES) {
         checksum.update(chunk);
         tokio::task::consume_budget().await;
     }
+}
+
+fn with_payload(mut put: BlockPut, payload: Bytes, checksum: &Checksum) -> BlockPut {
     put.header.checksum = checksum.finish();
-    put.payload = payload.into();
+    put.payload = payload;
     put
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::join;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockHeader, Pin, PutRefusal};
@@ -22,6 +23,34 @@ pub(super) const NOT_STORED: u8 = 2;
 /// The most blocks that are reserved and committed together. Such a batch is also limited to a 32nd of the cache's budget, and to one
 /// upload stride from the socket or one window from shared memory.
 const RUN_BLOCKS_MAX: usize = 64;
+
+/// An upload whose first `whole` blocks have arrived.
+struct ReceivedRun<'a> {
+    upload: Upload<'a>,
+    whole: usize,
+    /// Why the others have not.
+    result: Result<(), Problem>,
+}
+
+impl ReceivedRun<'_> {
+    async fn commit(self, writer: &mut ChainWriter, outcomes: &mut Vec<u8>) -> Result<(), Problem> {
+        let none = || vec![Stored::NotAdmitted; self.whole];
+        let committed = match outcomes.last() {
+            Some(&NOT_STORED) => Ok(none()),
+            _ => self.upload.commit_run(writer, self.whole).await,
+        };
+        self.result?;
+        for stored in committed.or_else(|error| declined(error).map(|()| none()))? {
+            outcomes.push(match stored {
+                _ if outcomes.last() == Some(&NOT_STORED) => NOT_STORED,
+                Stored::Copies(_) => 0,
+                Stored::Known => 1,
+                Stored::NotAdmitted => NOT_STORED,
+            });
+        }
+        Ok(())
+    }
+}
 
 impl Session {
     pub(super) async fn store(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
@@ -89,29 +118,15 @@ impl Session {
             .take_while(|(item, position)| item.position() == *position)
             .count();
         let (offered, _) = items.split_at(count);
-        let mut items = offered;
-        let run_bytes = match self.are_in_memory(items) {
-            true => WINDOW_BYTES_MAX,
-            false => u64::try_from(STRIDE_BYTES).unwrap_or(0),
-        };
-        let run_bytes = run_bytes.min(state.cluster.cache().bytes_max() / 32);
-        while !items.is_empty() && outcomes.last() != Some(&NOT_STORED) {
-            let length = match self.gpu_region(first.region) {
-                Some(region) => region.window_length(state.cluster.cache()).min(items.len()),
-                None => window_length(items, run_bytes).min(RUN_BLOCKS_MAX),
-            };
-            let (run, _) = items.split_at(length);
-            let before = outcomes.len();
-            self.store_run(state, request, &mut writer, run, outcomes)
-                .await?;
-            let done = items
-                .split_off(..outcomes.len() - before)
-                .unwrap_or_default();
-            request.count(
-                Kind::Store.name(),
-                done.iter().map(|item| item.length).sum(),
-            );
-        }
+        let stored = self
+            .store_runs(state, request, &mut writer, offered, outcomes)
+            .await;
+        let (done, skipped) = offered.split_at(outcomes.len() - begun);
+        request.count(
+            Kind::Store.name(),
+            done.iter().map(|item| item.length).sum(),
+        );
+        stored?;
         request.report_store(
             &state.cluster,
             writer.node(),
@@ -119,23 +134,71 @@ impl Session {
             outcomes.split_at(begun).1,
         );
         writer
-            .publish(items.iter().map(|item| item.length).sum(), request.deadline)
+            .publish(
+                skipped.iter().map(|item| item.length).sum(),
+                request.deadline,
+            )
             .await;
         Ok(())
     }
 
-    /// Receives and stores the leading items of a batch of small blocks, at least one.
-    async fn store_run(
+    /// Receives and stores items in runs, until one is declined. A run that is sent to another node or encoded does not hold up the next.
+    async fn store_runs(
         &mut self,
         state: &KvState,
         request: &Request,
         writer: &mut ChainWriter,
-        run: &[Item],
+        mut items: &[Item],
         outcomes: &mut Vec<u8>,
     ) -> Result<(), Problem> {
-        let Some(first) = run.first() else {
-            return Ok(());
+        let run_bytes = match self.are_in_memory(items) {
+            true => WINDOW_BYTES_MAX,
+            false => u64::try_from(STRIDE_BYTES).unwrap_or(0),
         };
+        let run_bytes = run_bytes.min(state.cluster.cache().bytes_max() / 32);
+        let mut previous = None::<ReceivedRun<'_>>;
+        while let Some(first) = items.first()
+            && outcomes.last() != Some(&NOT_STORED)
+        {
+            let length = match self.gpu_region(first.region) {
+                Some(region) => region.window_length(state.cluster.cache()).min(items.len()),
+                None => window_length(items, run_bytes).min(RUN_BLOCKS_MAX),
+            };
+            let run = items.split_at(length).0;
+            let received = match previous.take() {
+                Some(previous) => {
+                    let next = self.receive_run(state, request, None, run);
+                    let (committed, next) =
+                        Box::pin(join(previous.commit(writer, outcomes), next)).await;
+                    committed.and(next)?
+                }
+                None => self.receive_run(state, request, Some(writer), run).await?,
+            };
+            let received = match received {
+                Ok(received) => received,
+                Err(error) => return self.decline(error, first, outcomes).await,
+            };
+            items = items.split_at(received.whole).1;
+            match received.upload.may_overlap() && received.result.is_ok() {
+                true => previous = Some(received),
+                false => received.commit(writer, outcomes).await?,
+            }
+        }
+        match previous {
+            Some(last) => last.commit(writer, outcomes).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Receives the leading items of a run, at least one, unless the cache refuses the first.
+    async fn receive_run<'a>(
+        &mut self,
+        state: &'a KvState,
+        request: &'a Request,
+        writer: Option<&ChainWriter>,
+        run: &[Item],
+    ) -> Result<Result<ReceivedRun<'a>, PutError>, Problem> {
+        let first = run.first().ok_or(PutError::from(PutRefusal::Malformed))?;
         // A request that sends nothing reserves nothing.
         let stall = state.settings.limits.header_timeout;
         if self.bytes_on_socket(first) > 0
@@ -150,7 +213,7 @@ impl Session {
         let mut upload =
             match Upload::begin_run(state, &request.domain, writer, puts, request.deadline).await {
                 Ok(upload) => upload,
-                Err(error) => return self.decline(error, first, outcomes).await,
+                Err(error) => return Ok(Err(error)),
             };
         let (run, _) = run.split_at(upload.len());
         let (mut whole, mut received) = (0, Ok(()));
@@ -176,19 +239,11 @@ impl Session {
         if run.iter().any(|item| self.bytes_on_socket(item) == 0) {
             self.socket.check_client()?;
         }
-        let committed = upload.commit_run(writer, whole).await;
-        received?;
-        let stored = committed
-            .or_else(|error| declined(error).map(|()| vec![Stored::NotAdmitted; whole]))?;
-        for stored in stored {
-            outcomes.push(match stored {
-                _ if outcomes.last() == Some(&NOT_STORED) => NOT_STORED,
-                Stored::Copies(_) => 0,
-                Stored::Known => 1,
-                Stored::NotAdmitted => NOT_STORED,
-            });
-        }
-        Ok(())
+        Ok(Ok(ReceivedRun {
+            upload,
+            whole,
+            result: received,
+        }))
     }
 
     /// Receives an item from the socket or from shared memory, as the upload's current block.

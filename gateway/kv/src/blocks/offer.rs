@@ -80,7 +80,7 @@ impl Offer<'_> {
             Some(writer) => {
                 let writer = writer.next_block(self.ack.into());
                 let mut upload =
-                    Upload::begin_run(state, domain, writer, vec![put], deadline).await?;
+                    Upload::begin_run(state, domain, Some(writer), vec![put], deadline).await?;
                 self.receive(&mut upload, body).await?;
                 let stored = upload.commit_run(writer, 1).await?.pop();
                 writer.publish(0, deadline).await;

@@ -1,15 +1,18 @@
 //! Fills an upload's blocks from GPU pages. Each step's blocks are hashed by other tasks while the GPU copies the next.
 
 use futures::future::try_join_all;
+use ultrakv_actors::device::Buffer;
 use ultrakv_actors::{LentPages, Stored};
+use ultrakv_cache::Checksum;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gpu::{DeviceRanges, Gpu, GpuError, STEP_BYTES, Target};
 
-use super::{Sink, Upload, device_failed};
+use super::{Sink, Upload, device_failed, hash};
 
 /// A block's memory while it is lent to the GPU.
 enum Lent {
     Pages(LentPages),
+    Buffer(Buffer, Box<Checksum>),
     Heap(Vec<u8>),
 }
 
@@ -17,6 +20,7 @@ impl Target for Lent {
     fn parts(&mut self) -> Vec<&mut [u8]> {
         match self {
             Self::Pages(pages) => pages.parts(),
+            Self::Buffer(buffer, _) => vec![buffer.as_mut()],
             Self::Heap(bytes) => bytes.parts(),
         }
     }
@@ -26,6 +30,10 @@ impl Lent {
     async fn filled(self) -> Sink {
         match self {
             Self::Pages(pages) => Sink::Pages(pages.filled().await),
+            Self::Buffer(buffer, mut checksum) => {
+                hash(buffer.as_ref(), &mut checksum).await;
+                Sink::Buffer(buffer, checksum)
+            }
             Self::Heap(bytes) => Sink::Heap(bytes),
         }
     }
@@ -44,6 +52,7 @@ impl Upload<'_> {
             let lent = match std::mem::replace(&mut block.sink, Sink::Discard(Stored::NotAdmitted))
             {
                 Sink::Pages(writer) => Lent::Pages(writer.lend().map_err(|it| device_failed(&it))?),
+                Sink::Buffer(buffer, checksum) => Lent::Buffer(buffer, checksum),
                 Sink::Heap(_) => {
                     self.state.pools.take_heap(block.length, &mut self.heap)?;
                     Lent::Heap(vec![0; block.length])

@@ -45,7 +45,7 @@ impl Upload<'_> {
     /// Whether the upload is of several blocks that [`Self::copy_all`] can take.
     pub(crate) fn is_divisible(&self) -> bool {
         let mut sinks = self.blocks.iter().map(|block| &block.sink);
-        self.blocks.len() > 1 && !sinks.any(|sink| matches!(sink, Sink::Heap(_)))
+        self.blocks.len() > 1 && !sinks.any(|sink| matches!(sink, Sink::Buffer(..) | Sink::Heap(_)))
     }
 
     /// Copies each block from its source, which has all of it at once. Blocks whose outcome is already known are skipped.
