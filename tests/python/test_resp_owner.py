@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import itertools
 import random
+import select
 import threading
 
 import pytest
@@ -126,6 +127,44 @@ def test_a_bulk_deletion_succeeds_while_its_keys_come_and_go(clients, in_script)
                     transaction.delete(key)
                 deleted = sum(transaction.execute())
     assert deleted in (2_999, 3_000) and one.exists(*keys) == 0
+
+
+def test_a_script_that_walks_a_list_of_keys_changes_only_those_that_it_names(clients):
+    one, other = clients
+    keys = [f"tagged:{index}" for index in range(300)]
+    assert one.mset(dict.fromkeys(keys, 1)) and one.rpush("tag", *keys, keys[0], "k" * 100_000)
+    script = "local keys = redis.call('lrange', KEYS[1], 0, -1) for at = 1, 301, 3 do redis.call('incr', keys[at]) end"
+    other.eval(script, 1, "tag")
+    assert one.mget(keys) == [b"3", b"1", b"1"] + [b"2", b"1", b"1"] * 99
+
+
+def test_a_busy_key_does_not_delay_other_services(binary):
+    settings = {"limits": {"requests_concurrent_max": 8}, "services": {"other": {}}}
+    with resp.start_node(binary, settings) as node, contextlib.ExitStack() as stack:
+        slow, other, *waiting = (stack.enter_context(Raw(resp.port(node))) for _ in range(8))
+        assert other.call("AUTH", "other", "none") == b"+OK\r\n"
+
+        def calls(name):
+            with connect(node) as client:
+                return client.info("commandstats").get(f"cmdstat_{name}", {}).get("calls", 0)
+
+        slow.socket.sendall(resp.encode("EVAL", "while true do end", 1, "busy"))
+        wait_until(lambda: calls("eval"), "the script")
+        for client in waiting:
+            client.socket.sendall(resp.encode("INCR", "busy") * 200)
+        wait_until(lambda: calls("incr") >= len(waiting), "the commands")
+        assert other.call("GET", "busy") == b"$-1\r\n"
+        assert not select.select([slow.socket], [], [], 0)[0], "the other service waited for the script"
+        testbed.kill(node)
+
+
+def test_the_node_s_own_entries_are_no_keys(served):
+    def respond():
+        return served.post("/api/v1/kv-cache/process", {"text": "Once upon", "max_length": 2})[1]["metadata"]["cache"] == "response"
+
+    wait_until(respond, "a cached response")
+    with connect(served) as client:
+        assert client.keys(b"\xff*") == [] and client.flushdb() and respond()
 
 
 def test_the_empty_key_and_long_keys_work(clients):

@@ -23,6 +23,7 @@ use ultrakv_cluster::{
 pub(crate) use self::commit::{Attempt, Change, Old, Step, Terms, Written, too_large};
 pub(crate) use self::format::{Id, Parts, is_guarded};
 pub(crate) use self::locks::{HEAD_BYTES_MAX, Locked, PARTS_GRACE_MS};
+pub(crate) use self::plain::is_met;
 pub(crate) use self::read::{READ_KEYS_MAX, is_present};
 pub(crate) use self::recover::sweep;
 use crate::KvState;

@@ -12,7 +12,7 @@ use super::command::Command;
 use super::data::strings::set_reply;
 use super::error::failed;
 use super::memory::Budget;
-use super::options::{Condition, Options};
+use super::options::Options;
 use super::snapshot::wrong_type;
 use super::value::is_plain;
 use super::{Outcome, Reply, Scope, owner};
@@ -41,15 +41,10 @@ pub(super) fn call_of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Ca
     let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? else {
         return Ok(None);
     };
-    let only_if = match options.condition {
-        Condition::Always => only_if,
-        Condition::Absent => OnlyIf::Absent,
-        Condition::Present => OnlyIf::Present,
-        Condition::Equal(_) => return Ok(None),
-    };
+    let needs_old = options.keeps_ttl || options.returns_old || options.expected.is_some();
     let has_expired = options.expires.is_some_and(|at| at <= now_ms);
     let fits = key.len() + value.len() <= RECORD_BYTES_MAX && is_plain(value);
-    if options.keeps_ttl || options.returns_old || has_expired || !fits {
+    if needs_old || has_expired || !fits {
         return Ok(None);
     }
     let options = EntryOptions {
@@ -57,7 +52,7 @@ pub(super) fn call_of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Ca
             .policy
             .class(EntryClass::Kept, options.expires.is_some()),
         ttl_ms: ttl_ms(options.expires, now_ms),
-        only_if,
+        only_if: options.only_if,
     };
     Ok(Some((
         key.clone(),

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
+use ultrakv_cluster::OnlyIf;
 use ultrakv_cluster::block::Ack;
 
 use super::batch::combine;
@@ -13,7 +14,7 @@ use super::connection::Connection;
 use super::error::{failed, unsupported};
 use super::keyspace::check_flush;
 use super::memory::Budget;
-use super::options::{Condition, Options};
+use super::options::Options;
 use super::{Outcome, Reply, Scope};
 use crate::blocks::{check_block, verify};
 use crate::name;
@@ -34,7 +35,7 @@ pub(super) async fn run(
     let (name, arguments) = (command.name, command.arguments());
     let (cluster, now_ms) = (&scope.state.cluster, scope.store().now_ms());
     if let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? {
-        if options.condition != Condition::Always || options.returns_old {
+        if options.only_if != OnlyIf::Always || options.returns_old {
             return Err(unsupported(name, "with a condition or GET on blocks"));
         }
         return set(scope, key, value, ttl_ms(options.expires, now_ms)).await;

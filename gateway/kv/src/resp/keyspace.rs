@@ -19,6 +19,8 @@ const PAGE_NAMES_MAX: usize = 1_024;
 const NAME_OVERHEAD_BYTES: usize = 10;
 /// The exclusive upper bound of `SCAN` cursors, which consist of a 14-bit slot and 48 further bits.
 const CURSOR_END: u64 = 1 << 62;
+/// The prefix of the entries that the node itself keeps in a service's database 0, such as conversations.
+pub(super) const INTERNAL_PREFIX: &[u8] = b"\xffultrakv:";
 const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
 
 pub(super) async fn run(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
@@ -127,7 +129,9 @@ pub(super) fn check_flush(options: &[Bytes]) -> Outcome<()> {
 async fn page(scope: &Scope<'_>, cursor: u64, count: usize) -> Outcome<(u64, Vec<Bytes>)> {
     let (entries, keys) = (&scope.service.entries, (&scope.domain, scope.slots));
     let page = entries.scan(keys, cursor, count, scope.deadline);
-    page.await.map_err(failed)
+    let (next, mut names) = page.await.map_err(failed)?;
+    names.retain(|name| scope.database != 0 || !name.starts_with(INTERNAL_PREFIX));
+    Ok((next, names))
 }
 
 /// The arguments of `SCAN`, and those of `HSCAN` and similar commands after the key.

@@ -1,6 +1,7 @@
 //! Parses keywords, database numbers, expiry times and the options of `SET` and `GETEX`.
 
 use bytes::Bytes;
+use ultrakv_cluster::OnlyIf;
 
 use super::number::number;
 use super::{Outcome, Reply, error};
@@ -59,19 +60,12 @@ fn invalid_time(command: &str) -> Reply {
     Reply::error(format!("invalid expire time in '{command}' command"))
 }
 
-/// The condition under which `SET` writes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Condition<'a> {
-    Always,
-    Absent,
-    Present,
-    Equal(&'a Bytes),
-}
-
 /// The options of `SET` or `GETEX`.
 #[derive(Clone, Copy)]
 pub(super) struct Options<'a> {
-    pub(super) condition: Condition<'a>,
+    pub(super) only_if: OnlyIf,
+    /// The value that the key must have, with `IFEQ`.
+    pub(super) expected: Option<&'a Bytes>,
     /// The expiry time in milliseconds since 1970.
     pub(super) expires: Option<i64>,
     /// Whether the key keeps its TTL: with `KEEPTTL` for `SET`, and without `PERSIST` or a time for `GETEX`.
@@ -81,7 +75,8 @@ pub(super) struct Options<'a> {
 
 impl<'a> Options<'a> {
     pub(super) const PLAIN: Self = Self {
-        condition: Condition::Always,
+        only_if: OnlyIf::Always,
+        expected: None,
         expires: None,
         keeps_ttl: false,
         returns_old: false,
@@ -104,7 +99,7 @@ impl<'a> Options<'a> {
                 (key, value)
             }
             ("setnx", [key, value]) => {
-                options.condition = Condition::Absent;
+                options.only_if = OnlyIf::Absent;
                 (key, value)
             }
             ("getset", [key, value]) => {
@@ -129,15 +124,16 @@ impl<'a> Options<'a> {
                     continue;
                 }
                 ("nx", true) => {
-                    options.condition = Condition::Absent;
+                    options.only_if = OnlyIf::Absent;
                     &mut condition
                 }
                 ("xx", true) => {
-                    options.condition = Condition::Present;
+                    options.only_if = OnlyIf::Present;
                     &mut condition
                 }
                 ("ifeq", true) if condition.is_none() => {
-                    options.condition = Condition::Equal(args.next().ok_or_else(error::syntax)?);
+                    options.only_if = OnlyIf::Present;
+                    options.expected = Some(args.next().ok_or_else(error::syntax)?);
                     &mut condition
                 }
                 ("keepttl", true) | ("persist", false) => &mut expiry,

@@ -16,6 +16,7 @@ use ultrakv_cluster::entry::{EntrySlots, RESERVE_MARK};
 use ultrakv_cluster::{EntryAck, EntryError, EntryFound, EntryOptions, OnlyIf};
 use ultrakv_gateway_core::problem::Problem;
 
+use super::keyspace::INTERNAL_PREFIX;
 use super::service::Service;
 use super::{Scope, executor};
 use crate::KvState;
@@ -29,8 +30,6 @@ const READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long `CONFIG SET` converts keys before it replies.
 const FIRST_CONVERSION: Duration = Duration::from_secs(1);
 const PAGE_NAMES: usize = 1_024;
-/// The prefix of the entries that the node itself keeps in a service's database 0.
-const INTERNAL_PREFIX: &[u8] = b"\xffultrakv:";
 
 /// A Redis `maxmemory-policy`: which keys may be evicted.
 #[derive(Clone, Copy, PartialEq, Eq)]

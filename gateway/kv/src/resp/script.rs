@@ -5,6 +5,7 @@
 
 mod convert;
 mod decode;
+mod likely_keys;
 mod lua;
 mod pack;
 mod pattern;
@@ -25,6 +26,7 @@ use tokio::sync::Semaphore;
 use ultrakv_cluster::entry::EntrySlots;
 use ultrakv_gateway_core::problem::Problem;
 
+use self::likely_keys::LikelyKeys;
 use self::lua::Limits;
 pub(super) use self::sources::{look_up, manage};
 use super::command::{Access, Command, find};
@@ -88,6 +90,7 @@ struct Job {
     needs_reader: bool,
     /// The time spent waiting for keys.
     waited: Duration,
+    likely_keys: LikelyKeys,
     /// The error that ends the transaction.
     failure: Option<Reply>,
 }
@@ -148,6 +151,7 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
         reader: is_slow.then(|| (scope.owned(), Handle::current())),
         needs_reader: false,
         waited: Duration::ZERO,
+        likely_keys: LikelyKeys::default(),
         failure: None,
     };
     let (reply, job, needs_thread) = match is_slow {
@@ -225,7 +229,11 @@ impl Job {
             Some(Ok(None)) | None => self.read_and_execute(&command),
             Some(outcome) => outcome,
         };
-        outcome.map_err(|error| self.failure = Some(error)).ok()?
+        let reply = outcome.map_err(|error| self.failure = Some(error)).ok()??;
+        if self.reader.is_some() {
+            self.likely_keys.observe(&reply);
+        }
+        Some(reply)
     }
 
     fn parse(&self, args: Vec<Bytes>) -> Outcome<Command> {
@@ -255,12 +263,18 @@ impl Job {
         };
         let (scope, snapshot) = (scope.scope()?, &mut self.snapshot);
         let served = async {
-            if command.run.is_none() {
-                return list(&scope, snapshot, command).await;
-            }
             let watch = scope.state.clock.stopwatch();
-            let names = transaction::names(command, snapshot.database);
+            if scope.store().is_late() {
+                return Err(failed(Problem::deadline()));
+            }
+            if command.run.is_none() {
+                let listed = list(&scope, snapshot, command).await;
+                self.waited += watch.elapsed();
+                return listed;
+            }
+            let mut names = transaction::names(command, snapshot.database);
             if !names.iter().all(|it| snapshot.has(it)) {
+                self.likely_keys.add_following(&mut names);
                 snapshot.read(&scope, &names).await?;
                 self.waited += watch.elapsed();
             }

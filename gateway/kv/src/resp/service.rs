@@ -34,6 +34,8 @@ pub(super) struct Service {
     pub(super) entries: EntryRouter,
     /// Limits the scripts that this node's clients have in progress, so that slow ones leave admissions to other services.
     pub(super) script_calls: Semaphore,
+    /// Limits its windows of commands to three quarters of the listener's, so that a busy key leaves some to other services.
+    pub(super) window_permits: Semaphore,
     pub(super) scripts: Scripts,
     pub(super) policy: PolicyState,
     pub(super) logins: Counter,
@@ -49,13 +51,15 @@ impl Service {
     pub(super) fn new(state: &KvState, name: &str, index: usize) -> Self {
         let settings = state.settings.services.get(name);
         let values = settings.and_then(|it| it.resp_values.as_deref());
-        let script_calls = state.settings.limits.requests_concurrent_max.div_ceil(4);
+        let requests_max =
+            usize::try_from(state.settings.limits.requests_concurrent_max).unwrap_or(1);
         Self {
             name: name.to_owned(),
             has_blocks: values == Some("blocks"),
             entries: state.cluster.entries(state.default_ack(name)),
             index,
-            script_calls: Semaphore::new(usize::try_from(script_calls).unwrap_or(1)),
+            script_calls: Semaphore::new(requests_max.div_ceil(4)),
+            window_permits: Semaphore::new((3 * requests_max).div_ceil(8)),
             scripts: Scripts::default(),
             policy: PolicyState::new(values),
             logins: Counter::default(),

@@ -48,7 +48,8 @@ struct WindowAdmission<'a> {
     bytes: usize,
     earlier_reply_bytes: usize,
     admitted: Admitted,
-    permit: Option<SemaphorePermit<'a>>,
+    /// The service's permit, and the listener's.
+    permits: Option<(SemaphorePermit<'a>, SemaphorePermit<'a>)>,
 }
 
 /// Counts a connection among its service's clients.
@@ -358,8 +359,8 @@ impl<'a> Session<'a> {
     async fn stream(&mut self, key: &[u8], length: usize) -> Outcome {
         let scope = self.admit(&[], true).await?;
         if let Some(admission) = &mut self.admission {
-            // Release the permit: a slow sender must not make other connections wait.
-            admission.permit = None;
+            // Release the permits: a slow sender must not make other connections wait.
+            admission.permits = None;
         }
         let reply = blocks::stream(&scope, key, length, &mut self.connection).await?;
         if let Some(admission) = &mut self.admission {
@@ -492,9 +493,10 @@ impl<'a> Session<'a> {
             }
             wait_max = wait_max.saturating_sub(wait);
         }
-        let permit = shared.window_permits.acquire().await.ok();
-        let admitted = shared.gate.admit(account).await.map_err(failed)?;
         let service = executor::service(state, &account.caller().service).map_err(failed)?;
+        let own = service.window_permits.acquire().await.ok();
+        let permits = own.zip(shared.window_permits.acquire().await.ok());
+        let admitted = shared.gate.admit(account).await.map_err(failed)?;
         let scope = Scope::new(state, service, self.database, self.slots).await?;
         self.admission = Some(WindowAdmission {
             scope,
@@ -503,7 +505,7 @@ impl<'a> Session<'a> {
             bytes,
             earlier_reply_bytes: self.reply_budget.bytes(),
             admitted,
-            permit,
+            permits,
         });
         Ok(scope)
     }
@@ -519,7 +521,7 @@ impl<'a> Session<'a> {
         admission
             .admitted
             .add_bytes(u64::try_from(bytes).unwrap_or(0));
-        drop(admission.permit);
+        drop(admission.permits);
         if let (Some(account), 1..) = (&self.account, admission.uncounted) {
             let gate = &self.shared.gate;
             gate.charge_further(account, admission.uncounted).await;

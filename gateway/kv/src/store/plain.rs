@@ -9,6 +9,16 @@ use super::{
     Change, Content, DATABASES, Name, Old, Parts, Step, Store, VALUE_BYTES_MAX, is_guarded,
 };
 
+/// Whether a write's condition holds for a key with this version, or for an absent one.
+pub(crate) fn is_met(only_if: OnlyIf, version: Option<u64>) -> bool {
+    match only_if {
+        OnlyIf::Always => true,
+        OnlyIf::Absent => version.is_none(),
+        OnlyIf::Present => version.is_some(),
+        OnlyIf::Version(wanted) => version == Some(wanted),
+    }
+}
+
 impl Store<'_> {
     /// Returns the key's name if the domain is a Redis database. No other domain has locked values or values in parts.
     fn name(&self, domain: &Domain, key: &[u8]) -> Option<Name> {
@@ -73,14 +83,7 @@ impl Store<'_> {
         while !self.is_late() {
             let now_ms = self.now_ms();
             let old = self.read_one(&name).await?;
-            let version = old.as_ref().map(|old| old.version);
-            let holds = match only_if {
-                OnlyIf::Always => true,
-                OnlyIf::Absent => version.is_none(),
-                OnlyIf::Present => version.is_some(),
-                OnlyIf::Version(wanted) => version == Some(wanted),
-            };
-            if !holds {
+            if !is_met(only_if, old.as_ref().map(|old| old.version)) {
                 return Err(EntryError::Conflict { version: None }.into());
             }
             let old = old.map(|old| Old::of(old, now_ms));

@@ -6,11 +6,11 @@ use ultrakv_cache::EntryClass;
 use crate::resp::command::Command;
 use crate::resp::error::{arity, value_too_large};
 use crate::resp::number::{add_floats, add_integers, float, number, range};
-use crate::resp::options::{Condition, Options};
+use crate::resp::options::Options;
 use crate::resp::snapshot::{Snapshot, Value};
 use crate::resp::value::Data;
 use crate::resp::{Outcome, Reply};
-use crate::store::VALUE_BYTES_MAX;
+use crate::store::{VALUE_BYTES_MAX, is_met};
 
 pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let (name, arguments) = (command.name, command.arguments());
@@ -108,12 +108,8 @@ impl Snapshot {
     /// Sets a key's string value if the condition holds, and returns whether it did.
     fn set(&mut self, key: &Bytes, bytes: &Bytes, options: Options<'_>) -> Outcome<bool> {
         let old = self.value(key);
-        let holds = match options.condition {
-            Condition::Always => true,
-            Condition::Absent => old.is_none(),
-            Condition::Present => old.is_some(),
-            Condition::Equal(expected) => self.string(key)?.as_ref() == Some(expected),
-        };
+        let holds = is_met(options.only_if, old.map(|_| 0))
+            && (options.expected.is_none() || self.string(key)?.as_ref() == options.expected);
         let kept = old.filter(|_| options.keeps_ttl);
         let expires = kept.map_or(options.expires, |old| old.expires);
         if holds {
