@@ -16,6 +16,10 @@ use crate::DomainTag;
 const BLOCKS_MAX: usize = 1 << 20;
 /// The most holds of one service, which take no bytes of its quota.
 const SERVICE_HOLDS_MAX: usize = BLOCKS_MAX / 16;
+/// From this many holds of a service on, reads add none, which leaves the rest to its requests.
+const PARTIAL_HOLDS_MAX: usize = SERVICE_HOLDS_MAX / 2;
+/// The time to live of a released prompt that is still charged for blocks which others hold.
+const RELEASED: u64 = 0;
 /// The version of the saved table.
 const VERSION: u32 = 1;
 /// The most holds of one block that a read renews.
@@ -172,9 +176,15 @@ impl Table {
         for chain in chains {
             let mut parent = None;
             for (length, (key, bytes)) in (1..).zip(chain) {
-                match self.blocks.get(key) {
-                    // The block was retained without those before it, which were on another node.
-                    Some(block) => ends.extend(parent.filter(|_| block.parent != parent)),
+                match self.blocks.get_mut(key) {
+                    Some(block) => {
+                        // The block was retained without those before it, which were on another node.
+                        ends.extend(parent.filter(|_| block.parent != parent));
+                        let former = &block.owner.0;
+                        if former.ttl_ms == RELEASED && former.service == owner.0.service {
+                            block.owner = Arc::clone(&owner);
+                        }
+                    }
                     None => {
                         self.insert(*key, (parent, length, charged(bytes)), &owner);
                         parent.iter().for_each(|parent| self.refer_to(parent));
@@ -214,11 +224,14 @@ impl Table {
 
     /// Adds or extends a hold.
     fn hold(&mut self, key: BlockKey, mut until: u64, owner: &Owner) {
-        let name = (key, owner.0.id);
+        let (name, mut owner) = ((key, owner.0.id), Arc::clone(owner));
         match self.holds.get(&name) {
-            Some((earlier, _)) => {
+            Some((earlier, former)) => {
                 self.by_expiry.remove(&(*earlier, name));
                 until = until.max(*earlier);
+                if former.0.ttl_ms > owner.0.ttl_ms {
+                    owner = Arc::clone(former);
+                }
             }
             None => {
                 self.refer_to(&key);
@@ -228,7 +241,7 @@ impl Table {
                     .or_default() += 1;
             }
         }
-        self.holds.insert(name, (until, Arc::clone(owner)));
+        self.holds.insert(name, (until, owner));
         self.by_expiry.insert((until, name));
         self.is_changed = true;
     }
@@ -236,22 +249,39 @@ impl Table {
     /// Renews the retained blocks among consecutive ones that were read.
     fn renew(&mut self, read: &[BlockAddress], now_unix_ms: u64) {
         let retained = read.partition_point(|it| self.blocks.contains_key(&it.key));
-        let last = read.split_at(retained).0.last();
-        let Some((key, block)) = last.and_then(|it| self.blocks.get_key_value(&it.key)) else {
-            return;
-        };
-        // The prompts that end here, or else the one that added the block.
-        let holds = self
-            .holds
-            .range((*key, 0)..=(*key, u64::MAX))
-            .take(RENEWED_MAX);
-        let mut owners = Vec::from_iter(holds.map(|(_, (_, owner))| Arc::clone(owner)));
-        if owners.is_empty() {
-            owners.push(Arc::clone(&block.owner));
+        let (retained, mut renewed) = (read.split_at(retained).0, Vec::new());
+        for BlockAddress { key, .. } in retained {
+            let holds = self.holds.range((*key, 0)..=(*key, u64::MAX));
+            let holds = holds.take(RENEWED_MAX);
+            renewed.extend(holds.map(|(_, (_, owner))| (*key, Arc::clone(owner))));
         }
-        let key = *key;
-        for owner in owners {
+        // A read that ends inside a prompt renews that part, for the prompt that added it.
+        if let Some(last) = retained.last()
+            && renewed.last().is_none_or(|(key, _)| *key != last.key)
+            && let Some(Block { owner, .. }) = self.blocks.get(&last.key)
+            && owner.0.ttl_ms != RELEASED
+            && self.holds_by_service.get(&owner.0.service) < Some(&PARTIAL_HOLDS_MAX)
+        {
+            renewed.push((last.key, Arc::clone(owner)));
+        }
+        for (key, owner) in renewed {
             self.hold(key, now_unix_ms.saturating_add(owner.0.ttl_ms), &owner);
+        }
+    }
+
+    /// Marks the blocks that a hold's prompt has added as released, so that a read of those that others hold does not bring it back.
+    fn mark_released(&mut self, name: (BlockKey, u64)) {
+        let (mut next, mut released) = (Some(name.0), None);
+        while let Some(block) = next.and_then(|key| self.blocks.get_mut(&key))
+            && block.owner.0.id == name.1
+            && block.owner.0.ttl_ms != RELEASED
+        {
+            let owner = released.get_or_insert_with(|| {
+                let mut owner = (*block.owner).clone();
+                owner.0.ttl_ms = RELEASED;
+                Arc::new(owner)
+            });
+            (block.owner, next) = (Arc::clone(owner), block.parent);
         }
     }
 
@@ -303,9 +333,10 @@ impl Table {
         let holds =
             holds.filter(|((key, _), (until, it))| is_match(key, &it.0, it.1, *until == NEVER));
         let (names, mut freed) = (Vec::from_iter(holds.map(|(name, _)| *name)), Vec::new());
-        names
-            .iter()
-            .for_each(|name| self.release(*name, &mut freed));
+        for name in &names {
+            self.mark_released(*name);
+            self.release(*name, &mut freed);
+        }
         (names.len(), freed)
     }
 
@@ -485,6 +516,33 @@ mod tests {
         let released = table.release_where(|_, _, _, is_pinned| is_pinned);
         assert_eq!(released, (1, vec![key(7), key(6)]));
         assert_eq!(table.bytes_by_service.values().sum::<u64>(), 0);
+    }
+
+    #[test]
+    fn a_read_renews_each_prompt_that_it_passes_but_no_released_one() {
+        let table = &mut Table::default();
+        let expiries = |table: &Table| {
+            Vec::from_iter(
+                table
+                    .chains()
+                    .map(|it| (it.prompt.id, it.until_unix_ms.unwrap())),
+            )
+        };
+        assert_eq!(add(table, "a", &[1, 2], 0), Ok(()));
+        assert_eq!(add(table, "a", &[1, 2, 3], 0), Ok(()));
+        let mut brief = (*table.blocks[&key(2)].owner).clone();
+        brief.0.ttl_ms = 5;
+        table.hold(key(2), 5, &Arc::new(brief));
+        let read = [1, 2, 3].map(|byte| BlockAddress::after(&[], key(byte)));
+        table.renew(&read, 50);
+        assert_eq!(expiries(table), [(3, 150), (2, 150)]);
+
+        assert_eq!(table.release_where(|_, it, _, _| it.id == 2), (1, vec![]));
+        table.renew(&read[..1], 60);
+        assert_eq!(expiries(table), [(3, 150)]);
+        assert_eq!(add(table, "a", &[1, 2, 3], 70), Ok(()));
+        table.renew(&read[..1], 80);
+        assert_eq!(expiries(table), [(3, 180), (3, 170)]);
     }
 
     #[test]

@@ -12,8 +12,11 @@ use crate::policy::{BlockInfo, PolicyKind, Setup, as_f64, count, price};
 use crate::simulation::Simulation;
 use crate::time::Now;
 
-/// A simulation holds at least this many blocks, unless the cache that it stands for is smaller.
-const SAMPLE_BLOCKS: u64 = 2_048;
+/// A simulation of a large cache holds this many blocks, or up to twice as many.
+const SAMPLE_BLOCKS: u64 = 4_096;
+/// Neighbours in a prompt hit and miss together, so one block in this many tokens is enough, down to [`SAMPLE_BLOCKS_MIN`].
+const SAMPLE_TOKENS: u32 = 256;
+const SAMPLE_BLOCKS_MIN: u64 = 256;
 /// The counts are halved at this interval, so that they follow the traffic.
 const HALVING_MS: u64 = 3_600_000;
 
@@ -46,9 +49,12 @@ pub struct Prediction {
 }
 
 impl Prediction {
-    /// An empty cache of `bytes`, whose blocks take about `block_bytes`.
-    pub fn new(policy: PolicyKind, bytes: u64, block_bytes: u64) -> Self {
-        let one_in = (bytes / block_bytes.max(1) / SAMPLE_BLOCKS).max(1);
+    /// An empty cache of `bytes`, whose blocks have about `block_bytes` and `block_tokens`.
+    pub fn new(policy: PolicyKind, bytes: u64, block_bytes: u64, block_tokens: u32) -> Self {
+        let blocks = bytes / block_bytes.max(1);
+        let by_tokens =
+            u64::from(SAMPLE_TOKENS / block_tokens.max(1)).min(blocks / SAMPLE_BLOCKS_MIN);
+        let one_in = (blocks / SAMPLE_BLOCKS).max(by_tokens).max(1);
         Self {
             simulation: Simulation::new(policy, &Setup::default(), bytes / one_in),
             one_in,
@@ -141,7 +147,8 @@ mod tests {
     #[test]
     fn a_sampled_loop_hits_only_if_it_fits() {
         let run = |blocks: u64| {
-            let mut cache = Prediction::new(PolicyKind::named("lru").unwrap(), blocks * 100, 100);
+            let mut cache =
+                Prediction::new(PolicyKind::named("lru").unwrap(), blocks * 100, 100, 16);
             for second in 0..4_000_u64 {
                 let hash = |depth: u64| xxh3_64(&(second % 1_000 * 100 + depth).to_le_bytes());
                 let chain = HashedChain {

@@ -67,20 +67,20 @@ def test_a_changed_prompt_is_named_and_no_tenant_learns_of_another(binary, start
 
 def test_the_reasons_of_a_client_add_up_and_give_a_curve_and_a_trace(binary, connect, tmp_path):
     with testbed.start_node(binary, {"cache": {"bytes_max": 16 * MIB, "policy": "lru"}}) as node:
-        cache, chains, block = connect(node).namespace("m", tokens=16), [chain(8) for _ in range(48)], bytes(range(256)) * 256
+        cache, chains, block = connect(node).namespace("m", tokens=256), [chain(8) for _ in range(48)], bytes(range(256)) * 256
         recording = subprocess.Popen(["curl", "-sSv", f"http://{node.admin}/v1/trace?seconds=600"], stdout=-1, stderr=-1, text=True)
         next(line for line in recording.stderr if "200 OK" in line)
         for keys in chains * 3:
             assert cache.lookup(keys) == 0
             cache.store(keys, [block] * 8)
-        wait_until(lambda: missed(node) == {"never_seen": 48 * 128, "evicted": 96 * 128}, "the reasons")
+        wait_until(lambda: missed(node) == {"never_seen": 48 * 2048, "evicted": 96 * 2048}, "the reasons")
         curve = {point["percent"]: point for point in prompts.overview(node)["curve"] if point["tier"] == "host"}
         assert [round(curve[percent]["hit_rate"], 1) for percent in (50, 100, 200, 400)] == [0, 0, 0.7, 0.7]
         assert curve[100]["eviction_age_s"] is not None and curve[400]["eviction_age_s"] is None
         assert "more memory pays" in command(binary, node, "doctor", "--output=table").stdout
     (tmp_path / "trace").write_text(recording.communicate()[0])
     table = json.loads(common.output(binary, "lab", "replay", tmp_path / "trace", "--capacities", "100%", "--format", "json"))
-    assert (table["requests"], table["unique_blocks"], table["block_tokens"]) == (144, 384, 16)
+    assert (table["requests"], table["unique_blocks"], table["block_tokens"]) == (144, 384, 256)
 
 
 @pytest.mark.parametrize("has_disk", [False, True])
@@ -222,6 +222,23 @@ def test_the_embedded_model_forgets_an_erased_user(binary, own_node):
     assert reused("ann") == 0 < reused("bob")
     wait_until(lambda: missed(own_node)["evicted"], "the reason")
     assert own_node.post("/api/v1/kv-cache/erase", {"cache_salt": ""})[1]["code"] == "field_invalid"
+
+
+def test_an_erasure_reaches_the_responses_of_an_earlier_lossy_strategy(binary, own_node):
+    def is_cached():
+        body = {"text": "Once upon", "max_length": 2, "temperature": 0, "cache_salt": "ann"}
+        return own_node.post("/api/v1/kv-cache/process", body)[1]["metadata"]["cache"] == "response"
+
+    def accept(error):
+        command(binary, own_node, "strategy", "default", "lru", "--quantize", "--error-max", error).check_returncode()
+
+    accept(0.3)
+    wait_until(is_cached, "a cached response")
+    accept(0.2)
+    assert not is_cached()
+    assert command(binary, own_node, "prompts", "erase", "ann").stdout == "erased\n"
+    accept(0.3)
+    assert not is_cached()
 
 
 def test_routing_lookup_and_load_are_in_the_callers_trace(start):

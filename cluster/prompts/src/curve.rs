@@ -43,7 +43,7 @@ pub(crate) struct Curve {
 }
 
 impl Curve {
-    pub(crate) fn new(shape: Shape, block_bytes: u64) -> Self {
+    pub(crate) fn new(shape: Shape, block_bytes: u64, block_tokens: u32) -> Self {
         let part = |bytes: u64, percent: u64| bytes.saturating_mul(percent) / 100;
         let memory = PERCENTS.map(|percent| {
             let bytes = part(shape.memory_bytes, percent);
@@ -51,7 +51,7 @@ impl Curve {
                 "host",
                 percent,
                 bytes,
-                Prediction::new(shape.policy, bytes, block_bytes),
+                Prediction::new(shape.policy, bytes, block_bytes, block_tokens),
             )
         });
         // A disk keeps what memory evicts in order of arrival, and renews what is used.
@@ -66,7 +66,12 @@ impl Curve {
                 "disk",
                 percent,
                 bytes,
-                Prediction::new(lru, both, u64::try_from(scaled).unwrap_or(u64::MAX)),
+                Prediction::new(
+                    lru,
+                    both,
+                    u64::try_from(scaled).unwrap_or(u64::MAX),
+                    block_tokens,
+                ),
             )
         });
         Self {

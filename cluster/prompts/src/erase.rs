@@ -148,13 +148,14 @@ impl Prompts {
         ));
         let lock =
             tokio::time::timeout(self.node.clock.remaining(deadline), self.erasing.lock()).await;
-        let _only_one = lock.map_err(|_| {
+        let only_one = lock.map_err(|_| {
             EraseError::Unconfirmed("earlier erasures are still running".to_owned())
         })?;
         // The second round finds what was being stored during the first, and compacts the logs after the deletions.
         self.commit_erasures(&erasures, deadline).await?;
         let entries = delete_entries.await.map_err(EraseError::Unconfirmed)?;
         self.commit_erasures(&erasures, deadline).await?;
+        drop(only_one);
         let pending_nodes = self
             .await_erasures(|it| erasures.contains(&it), deadline)
             .await?;
@@ -169,8 +170,10 @@ impl Prompts {
         erasures: &[Erasure],
         deadline: Deadline,
     ) -> Result<(), EraseError> {
-        // A member confirms its list only if that has not grown meanwhile.
-        self.await_erasures(|_| true, deadline).await?;
+        // A member confirms its list only if that has not grown meanwhile. One that cannot confirm must not keep the others from erasing.
+        let clock = &self.node.clock;
+        let soon = clock.deadline(clock.remaining(deadline) / 4);
+        let _unconfirmed = self.await_erasures(|_| true, soon).await;
         let consensus = &self.node.consensus;
         let command = Command::DeletionsMissed {
             nodes: consensus

@@ -278,7 +278,9 @@ impl Observer {
         if chain.block_bytes > 0 {
             let mean = self.all_bytes / self.own_blocks.max(1);
             self.curve.take_if(|curve| !curve.fits(shape, mean));
-            let curve = self.curve.get_or_insert_with(|| Curve::new(shape, mean));
+            let curve = self
+                .curve
+                .get_or_insert_with(|| Curve::new(shape, mean, chain.block_tokens));
             curve.look_up(&chain, now);
         }
     }

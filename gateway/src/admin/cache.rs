@@ -147,6 +147,7 @@ async fn erase(
             .map_err(|error| error.to_string())
     };
     let entries = async {
+        // Earlier releases cached responses in the lossy domain.
         let lossy = match numbers.effective == plain.effective {
             true => 0,
             false => delete(&numbers).await?,

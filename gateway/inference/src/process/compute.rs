@@ -120,9 +120,9 @@ impl RequestContext {
 
     /// The response of an identical request that finished after this one's first lookup.
     pub(super) async fn found_meanwhile(&self) -> Option<FlightResult> {
-        let found = self
-            .inner
-            .cached_response(&self.request, self.domain, &self.key);
+        let found =
+            self.inner
+                .cached_response(&self.service, &self.request, self.domain, &self.key);
         let output = found.await?;
         Some(FlightResult {
             output: Arc::new(output),
@@ -422,14 +422,16 @@ impl RequestContext {
             && !self.is_erased()
             && let Some(value) = response::encode(output)
         {
+            let (domain, key) =
+                inner.response_entry(&self.service, &self.request, self.domain, &self.key);
             let entry = NewEntry {
-                key: response::entry_key(&self.key),
+                key,
                 value,
                 ttl: self.response_ttl,
             };
             let deadline = inner.clock.deadline(STORE_TIMEOUT);
             if let Err(CacheUnavailable(code)) =
-                inner.store.put_entry(self.domain, entry, deadline).await
+                inner.store.put_entry(domain, entry, deadline).await
             {
                 tracing::warn!(code, "a response could not be stored");
             }
@@ -458,6 +460,7 @@ impl Inner {
     /// Returns the cached response to a request, if there is one and the request may read it.
     pub(super) async fn cached_response(
         &self,
+        service: &str,
         request: &ProcessRequest,
         domain: Domain,
         key: &RequestKey,
@@ -469,11 +472,8 @@ impl Inner {
             return None;
         }
         let deadline = self.clock.deadline(LOOKUP_TIMEOUT);
-        match self
-            .store
-            .entry(domain, response::entry_key(key), deadline)
-            .await
-        {
+        let (domain, key) = self.response_entry(service, request, domain, key);
+        match self.store.entry(domain, key, deadline).await {
             Ok(value) => response::decode(&value?),
             Err(error) => {
                 self.record_lookup_failure("response", error);

@@ -68,7 +68,7 @@ impl Inner {
         }
         let mut found = None;
         if is_cached {
-            found = Box::pin(self.cached_response(request, domain, &key)).await;
+            found = Box::pin(self.cached_response(service, request, domain, &key)).await;
         }
         // The lists are read only every few seconds, in which a small model can restart.
         if let Some((servers, model, weights)) = expected.filter(|_| found.is_some())
@@ -82,11 +82,27 @@ impl Inner {
             found,
         }
     }
-}
 
-/// The key of the entry that caches the response to a request.
-pub(super) fn entry_key(key: &RequestKey) -> Vec<u8> {
-    [PREFIX, key.as_bytes()].concat()
+    /// The domain and the key of the entry that caches a response. A user's responses are all in the domain that an erasure lists,
+    /// whatever loss the service accepted at the time.
+    pub(super) fn response_entry(
+        &self,
+        service: &str,
+        request: &ProcessRequest,
+        domain: Domain,
+        key: &RequestKey,
+    ) -> (Domain, Vec<u8>) {
+        let mut name = [PREFIX, key.as_bytes()].concat();
+        if let Some(salt) = &request.cache_salt
+            && let Ok(lasting) = self.store.lasting_domain(service, Some(salt))
+            && lasting.tag == domain.tag
+            && lasting.effective != domain.effective
+        {
+            name.extend(domain.entry_name());
+            return (lasting, name);
+        }
+        (domain, name)
+    }
 }
 
 /// Encodes a response as the value of its cache entry. Returns `None` if serialization fails, which is not expected.

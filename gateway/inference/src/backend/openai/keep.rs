@@ -65,6 +65,13 @@ fn words_after_block(rest: &[u8]) -> usize {
         .filter_map(|it| memchr::memmem::find(rest, it.as_bytes()))
         .min();
     let rest = rest.split_at(next.unwrap_or(rest.len())).1;
+    // Many chat templates leave out earlier reasoning.
+    if ["thinking\"", "\"reasoning"]
+        .iter()
+        .any(|it| memchr::memmem::find(rest, it.as_bytes()).is_some())
+    {
+        return 0;
+    }
     memchr_iter(b' ', rest)
         .filter(|at| rest.get(at + 1).is_some_and(u8::is_ascii_alphabetic))
         .count()
@@ -209,6 +216,10 @@ mod tests {
             (
                 format!(r#""messages": [{{{mark}, "text": "a b c"}}, {{"text": "d e"}}]"#),
                 Some((Some(3_600), 1)),
+            ),
+            (
+                format!(r#""messages": [{{{mark}, "text": "a"}}, {{"thinking": "b c d"}}]"#),
+                Some((Some(3_600), 0)),
             ),
             (format!("{messages}, {mark}"), Some((Some(3_600), 0))),
             (
