@@ -1,13 +1,13 @@
 //! The in-memory index: a 64-byte entry for each row on disk, and hash tables from keys to positions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use hashbrown::HashTable;
 use ultrakv_cache::{BlockKey, Codec};
 use ultrakv_wire::DomainTag;
 
-use crate::format::{Position, Record, index, wide};
+use crate::format::{Position, ROW_BYTES, Record, index, wide};
 
 /// The metadata of a block that is held in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +88,8 @@ pub(crate) struct Segment {
 #[derive(Debug)]
 pub(crate) struct Index {
     pub(crate) segments: BTreeMap<u32, Segment>,
+    /// The segments in the order of their ordinals, in which they are reclaimed. Only the last can be open.
+    pub(crate) order: VecDeque<u32>,
     /// One table for each value of a key byte, so that growing a table never holds the lock for long.
     tables: Vec<HashTable<Position>>,
     next_ordinal: u64,
@@ -102,6 +104,7 @@ impl Default for Index {
     fn default() -> Self {
         Self {
             segments: BTreeMap::new(),
+            order: VecDeque::new(),
             tables: vec![HashTable::new(); 256],
             next_ordinal: 1,
             cursor_max: u32::MAX,
@@ -152,6 +155,37 @@ impl Index {
             ..Segment::default()
         };
         self.segments.insert(number, segment);
+        self.order.push_back(number);
+    }
+
+    /// Moves the first segment behind all but the last if at least half of it has credits, and takes one from each block. Returns whether
+    /// it did.
+    pub(crate) fn defer_first(&mut self) -> bool {
+        let (Some(&first), Some(&last)) = (self.order.front(), self.order.back()) else {
+            return false;
+        };
+        let ordinal = self.segments.get(&last).map_or(0, |it| it.first_ordinal);
+        let Some(segment) = self.segments.get_mut(&first).filter(|_| first != last) else {
+            return false;
+        };
+        let used = segment.rows.iter().flatten().filter(|row| row.credits > 0);
+        let used = used.map(|row| u64::from(row.length) + wide(ROW_BYTES));
+        if used.sum::<u64>() < segment.bytes / 2 {
+            return false;
+        }
+        for row in segment.rows.iter_mut().flatten() {
+            row.credits = row.credits.saturating_sub(1);
+        }
+        // Rows only move ahead of a cursor, so paging misses none.
+        let rows = wide(segment.rows.len());
+        segment.first_ordinal = ordinal;
+        if let Some(last) = self.segments.get_mut(&last) {
+            last.first_ordinal += rows;
+        }
+        self.next_ordinal += rows;
+        self.order.pop_front();
+        self.order.insert(self.order.len() - 1, first);
+        true
     }
 
     /// Counts bytes that were written to a segment.
@@ -195,6 +229,9 @@ impl Index {
 
     /// Removes a segment whose rows were all taken.
     pub(crate) fn remove_segment(&mut self, number: u32) {
+        if let Some(at) = self.order.iter().position(|it| *it == number) {
+            self.order.remove(at);
+        }
         self.bytes -= self
             .segments
             .remove(&number)
@@ -229,8 +266,13 @@ impl Index {
             _ => self.next_ordinal.saturating_sub(behind),
         };
         let end = |segment: &Segment| segment.first_ordinal + wide(segment.rows.len());
-        let mut segments = self.segments.iter();
-        let Some((number, segment)) = segments.find(|(_, segment)| end(segment) > ordinal) else {
+        let is_done = |number: &u32| {
+            self.segments
+                .get(number)
+                .is_none_or(|it| end(it) <= ordinal)
+        };
+        let number = self.order.get(self.order.partition_point(is_done));
+        let Some((number, segment)) = number.and_then(|it| self.segments.get_key_value(it)) else {
             return (Vec::new(), None);
         };
         let start = u32::try_from(ordinal.saturating_sub(segment.first_ordinal)).unwrap_or(0);

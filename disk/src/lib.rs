@@ -3,7 +3,7 @@
 //! ```text
 //!   offer ──► queue ──write──► newest segment … oldest segment ──reclaim──► deleted
 //!                                    ▲                │
-//!                                    └── blocks that were read
+//!                                    └── blocks that were used, or their whole segment
 //! ```
 //!
 //! This crate has no threads and reads no clock. Methods of [`Store`] that do I/O say that they block; the others only take a

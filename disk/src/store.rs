@@ -28,7 +28,7 @@ use crate::format::{PAYLOAD_BYTES_MAX, Position, Record, wide};
 use crate::index::{Index, Summary};
 use crate::storage::Storage;
 
-/// Most reclamations that a block survives; each read earns one. On the conversation trace, limits of 0, 1 and 2 give hit ratios of
+/// Most reclamations that a block survives; each use earns one. On the conversation trace, limits of 0, 1 and 2 give hit ratios of
 /// .258, .285 and .290.
 const CREDITS_MAX: u8 = 2;
 
@@ -227,10 +227,19 @@ impl Store {
 
     /// Counts a use of a block, which lets it survive one more reclamation.
     pub fn touch(&self, key: &BlockKey) {
+        self.add_credit(key, CREDITS_MAX);
+    }
+
+    /// Lets a block survive the next reclamation, without counting a use.
+    pub(crate) fn refresh(&self, key: &BlockKey) {
+        self.add_credit(key, 1);
+    }
+
+    fn add_credit(&self, key: &BlockKey, credits_max: u8) {
         let index = &mut self.state.lock().index;
         let position = index.find(key).map(|(position, _)| position);
         if let Some(summary) = position.and_then(|position| index.get_mut(position)) {
-            summary.credits = CREDITS_MAX.min(summary.credits + 1);
+            summary.credits += u8::from(summary.credits < credits_max);
         }
     }
 

@@ -177,6 +177,11 @@ impl Stores {
         self.iter().for_each(|store| store.touch(key));
     }
 
+    /// Lets a block survive the next reclamation, without counting a use.
+    pub fn refresh(&self, key: &BlockKey) {
+        self.iter().for_each(|store| store.refresh(key));
+    }
+
     /// As [`Store::count_dropped`].
     pub fn count_dropped(&self, blocks: u64) {
         self.main.store.count_dropped(blocks);
@@ -192,6 +197,8 @@ impl Stores {
         let _offering = self.offering.lock();
         let known = self.find(&record.key, now_unix_ms);
         if known.is_some_and(|(_, known)| known.has_checksum(record.header.checksum)) {
+            // Its successors left memory just before it, and it must outlast them.
+            self.refresh(&record.key);
             return None;
         }
         self.forget(&record.key, now_unix_ms);

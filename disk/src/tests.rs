@@ -2,6 +2,7 @@
 
 mod faults;
 mod fuzz;
+mod reclaim;
 mod several;
 
 use std::fs;
@@ -117,20 +118,6 @@ fn the_budget_holds_and_blocks_in_use_outlive_the_others() {
 
     start(&storage, MIB / 2).maintain(NOW);
     assert!(used_bytes(&storage) <= MIB / 2);
-}
-
-#[test]
-fn used_blocks_that_fill_whole_segments_are_kept_without_a_gap() {
-    let store = start(&Arc::new(Simulated::default()), MIB);
-    for number in 0..2_000 {
-        offer(&store, block(number, 0, 848));
-        while number % 8 == 0 && store.write_queued(NOW) {}
-        (0..40).for_each(|used| store.touch(&key(used)));
-    }
-    assert_eq!(
-        (0..).position(|it| store.find(&key(it), NOW).is_none()),
-        Some(40)
-    );
 }
 
 #[test]

@@ -218,12 +218,10 @@ impl Member {
 
     /// Loads blocks as a client that connects to their holder does, and returns how many came before the first miss.
     async fn load(&self, blocks: &[BlockAddress]) -> Result<usize> {
-        let mut loaded = 0;
+        let (cache, mut loaded) = (&self.parts.cache, 0);
+        cache.touch(&self.domain, blocks, self.deadline()).await?;
         for window in blocks.chunks(64) {
-            let leases = self
-                .parts
-                .cache
-                .lend(&self.domain, window, true, self.deadline());
+            let leases = cache.lend(&self.domain, window, false, self.deadline());
             let count = leases.await?.iter().take_while(|it| it.is_some()).count();
             loaded += count;
             if count < window.len() {

@@ -134,13 +134,34 @@ impl CacheHandle {
         let (leases, from_disk) = self
             .lend_anywhere(domain, addresses, is_use, deadline)
             .await?;
-        self.promote_later(*domain, from_disk);
+        self.promote_later(*domain, from_disk, is_use);
         if is_use {
             let found = addresses.iter().zip(&leases);
             let found = found.filter_map(|(address, lease)| lease.as_ref().and(Some(address)));
             self.promote_to_gpu(domain, found, None);
         }
         Ok(leases)
+    }
+
+    /// Counts one use of blocks that will be read in parts, and returns which of them are in host memory.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn touch(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<bool>, RequestError> {
+        let leases = self
+            .lend_resident(domain, addresses, true, deadline)
+            .await?;
+        let is_resident: Vec<bool> = leases.iter().map(Option::is_some).collect();
+        if let Some(disk) = self.disk() {
+            disk.begin_load(addresses, &is_resident);
+        }
+        self.promote_to_gpu(domain, addresses.iter(), None);
+        Ok(is_resident)
     }
 
     /// Like [`CacheHandle::lend`], but reads only blocks in host memory.

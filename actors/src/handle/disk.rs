@@ -180,13 +180,17 @@ impl CacheHandle {
         Ok(puts)
     }
 
-    /// Counts a use of blocks that were read from disk, and copies them into memory in the background.
-    pub(super) fn promote_later(&self, domain: Domain, puts: Vec<BlockPut>) {
+    /// Keeps blocks that were read from disk there for longer, and copies them into memory in the background.
+    pub(super) fn promote_later(&self, domain: Domain, puts: Vec<BlockPut>, is_use: bool) {
         let Some(tier) = self.inner.disk.as_ref().filter(|_| !puts.is_empty()) else {
             return;
         };
-        puts.iter()
-            .for_each(|put| tier.disk.store().touch(&put.address.key));
+        for put in &puts {
+            match is_use {
+                true => tier.disk.store().touch(&put.address.key),
+                false => tier.disk.store().refresh(&put.address.key),
+            }
+        }
         let Ok(permit) = Arc::clone(&tier.promotions).try_acquire_owned() else {
             return;
         };

@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
-use ultrakv_cache::BlockKey;
+use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_disk::{Record, Summary};
 
 use super::Disk;
@@ -77,6 +77,13 @@ impl AsRef<[u8]> for Buffer {
 }
 
 impl Disk {
+    /// Counts a use of a load's blocks that are not in memory, before any is read. A chain's end is its oldest part on disk, which the
+    /// promotion of its start would otherwise displace.
+    pub fn begin_load(&self, addresses: &[BlockAddress], is_resident: &[bool]) {
+        let absent = addresses.iter().zip(is_resident).filter(|(_, is)| !**is);
+        absent.for_each(|(address, _)| self.store().touch(&address.key));
+    }
+
     /// Reads the wanted blocks that are on disk, and returns each with the caller's tag for its key.
     pub(crate) async fn read<T>(
         &self,

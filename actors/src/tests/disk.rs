@@ -68,6 +68,27 @@ async fn a_chain_of_ten_times_the_memory_is_whole_and_stays_so_after_a_restart()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_chain_whose_load_has_begun_outlasts_later_ones_on_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = |clock| Disk::open(folder.path(), Some(256 * BLOCK_BYTES), 0, clock).unwrap();
+    let (rig, disk) = start_on(plan(MEMORY_BYTES, 1), open).await;
+    let chains = [1, 2, 3, 4].map(|seed| rig.chain(seed, 80));
+    for (number, chain) in chains.iter().enumerate() {
+        rig.put_chain(chain).await;
+        rig.cache.persist(rig.deadline()).await.unwrap();
+        let keys: Vec<_> = chain.iter().rev().map(|address| address.key).collect();
+        rig.until_idle().await;
+        rig.cache.evict_chosen(&keys, rig.deadline()).await.unwrap();
+        if number == 0 {
+            let touched = rig.cache.touch(&rig.domain, chain, rig.deadline());
+            touched.await.unwrap();
+        }
+    }
+    assert!(disk.report().evicted > 0);
+    assert_eq!(rig.matched(&chains[0]).await, 80);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn block_is_read_once_for_all_waiters_and_then_served_from_memory() {
     let storage = Arc::default();
     let (rig, _) = start(&storage, 1).await;

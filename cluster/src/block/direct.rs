@@ -200,11 +200,7 @@ impl ClusterHandle {
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
         let cache = &self.inner.reconciler.cache;
-        let leases = cache
-            .lend_resident(domain, addresses, true, deadline)
-            .await?;
-        cache.promote_to_gpu(domain, addresses.iter(), None);
-        Ok(leases.iter().map(Option::is_some).collect())
+        cache.touch(domain, addresses, deadline).await
     }
 
     /// Reserves pages for a block that is stored only on this node and without encoding. Returns `None` for any other block:

@@ -129,7 +129,17 @@ impl Store {
         let mut writer = self.writer.lock();
         while let Some((number, found)) = writer.unloaded.pop_first() {
             let is_loaded = self.load_segment(number, found, now_unix_ms);
-            self.state.lock().report.segments_loaded += 1;
+            let mut state = self.state.lock();
+            state.report.segments_loaded += 1;
+            // Credits are not stored, but a segment that has outlasted a later one was most likely in use.
+            let last = writer.unloaded.keys().next_back().unwrap_or(&number);
+            if u64::from(last - number) > wide(writer.unloaded.len())
+                && let Some(segment) = state.index.segments.get_mut(&number)
+            {
+                let rows = segment.rows.iter_mut().flatten();
+                rows.for_each(|row| row.credits = 1);
+            }
+            drop(state);
             if let Err(error) = is_loaded {
                 tracing::warn!(segment = number, %error, "discarding a segment with a damaged index");
                 self.state.lock().report.damaged += 1;

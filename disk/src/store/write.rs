@@ -11,7 +11,7 @@ use ultrakv_cache::BlockKey;
 use ultrakv_wire::DomainTag;
 
 use super::open::Found;
-use super::{Block, State, Status, Store};
+use super::{Block, CREDITS_MAX, State, Status, Store};
 use crate::direct;
 use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION, wide};
 use crate::index::Summary;
@@ -23,8 +23,6 @@ const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// Size limit of a batch of blocks written to disk, which is also limited to a quarter of a segment. A batch has at least one block.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
-/// Cap, in segments, on the allowance for copying blocks out of reclaimed segments. Each newly written byte adds one byte to it.
-const ALLOWANCE_SEGMENTS_MAX: u64 = 4;
 /// With more unsynced segments than this, the writer syncs the oldest itself, which throttles it to the speed of the disk.
 const UNSYNCED_SEGMENTS_MAX: usize = 4;
 /// The store fails after this many errors without a successful sync between them.
@@ -43,7 +41,6 @@ pub(super) struct Writer {
     unsynced: BTreeSet<u32>,
     /// Segments that are out of use, but whose files could not be removed.
     pub(super) unremoved: BTreeSet<u32>,
-    allowance_bytes: u64,
     errors: u32,
     probe_at_unix_ms: u64,
 }
@@ -77,8 +74,6 @@ impl Store {
         if batch.is_empty() {
             return false;
         }
-        let allowance_max = ALLOWANCE_SEGMENTS_MAX * writer.segment_bytes;
-        writer.allowance_bytes = allowance_max.min(writer.allowance_bytes + bytes);
         // Erase replaced rows first, or a restart could find one after its successor was reclaimed.
         self.erase_rows(writer);
         self.reclaim(writer, bytes, now_unix_ms);
@@ -171,52 +166,66 @@ impl Store {
 
     /// Reclaims the oldest segments until `bytes` fit, with space to spare for the blocks that the next reclamation keeps. A segment
     /// overshoots its size by up to a batch, and a used chain that lost that part would be useless from there on.
+    ///
+    /// A segment that is mostly used stays where it is for another round, so that fewer used bytes are copied than are freed.
     fn reclaim(&self, writer: &mut Writer, bytes: u64, now_unix_ms: u64) {
-        let newest = writer.last_number;
-        loop {
-            let state = self.state.lock();
+        let mut newest = writer.last_number;
+        // Used blocks are kept for only so many turns, since readers add credits meanwhile.
+        let turns_max = usize::from(CREDITS_MAX) * self.state.lock().index.order.len();
+        for keeps_used in (0..).map(|turn| turn < turns_max) {
+            let mut state = self.state.lock();
             let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
-            let oldest = state.index.segments.keys().next().copied();
+            let oldest = state.index.order.front().copied();
             let Some(oldest) = oldest.filter(|_| spare < bytes + writer.segment_bytes * 3 / 2)
             else {
                 return;
             };
+            if keeps_used && state.index.defer_first() {
+                newest = writer.last_number;
+                continue;
+            }
             let mut blocks = state.index.blocks_of(oldest);
-            // If a whole round has not freed enough, the retained blocks exceed the budget.
+            // If a whole round that kept nothing else has not freed enough, the retained blocks exceed the budget.
             let observer = state.observer.clone().filter(|_| oldest <= newest);
             drop(state);
             writer.open.take_if(|(next, _)| next.segment == oldest);
             blocks.retain(|(_, row)| now_unix_ms < row.expires_unix_ms);
-            let is_retained = |key| observer.as_ref().is_some_and(|it| it.is_retained(key));
-            let (retained, used): (Vec<_>, Vec<_>) =
-                blocks.iter().partition(|(_, row)| is_retained(&row.key));
-            self.keep(writer, &retained, used, spare);
+            let is_retained =
+                |key: &BlockKey| observer.as_ref().is_some_and(|it| it.is_retained(key));
+            let (retained, mut used): (Vec<_>, Vec<_>) = blocks
+                .into_iter()
+                .partition(|(_, row)| is_retained(&row.key));
+            used.retain(|(_, row)| row.credits > 0 && keeps_used);
+            self.keep(writer, &retained, &used, spare);
+            if !used.is_empty() {
+                newest = writer.last_number;
+            }
+            // A power cut must leave one copy of a retained block.
+            while !retained.is_empty() && !writer.unsynced.is_empty() {
+                self.sync_oldest(writer);
+            }
             let evicted = self.retire(writer, oldest);
             self.state.lock().report.evicted += evicted;
         }
     }
 
-    /// Copies blocks to the open segment: all `retained` ones, and then those of the others that were used, until the allowance or the
-    /// spare bytes run out.
+    /// Copies blocks to the open segment: all `retained` ones, and then the `used` ones until the spare bytes run out.
     fn keep(
         &self,
         writer: &mut Writer,
-        retained: &[&(Position, Summary)],
-        mut others: Vec<&(Position, Summary)>,
+        retained: &[(Position, Summary)],
+        used: &[(Position, Summary)],
         mut spare_bytes: u64,
     ) {
-        others.retain(|(_, row)| row.credits > 0);
-        for (number, (position, summary)) in retained.iter().chain(&others).enumerate() {
+        for (number, (position, summary)) in retained.iter().chain(used).enumerate() {
             let padding = direct::padding(1, summary.length.into()).len();
             let bytes = u64::from(summary.length) + wide(padding + ROW_BYTES + 2 * HEADER_BYTES);
-            let is_optional = number >= retained.len();
-            if is_optional && bytes > writer.allowance_bytes.min(spare_bytes) {
+            if number >= retained.len() && bytes > spare_bytes {
                 return;
             }
             let Some((record, payload)) = self.read_at(*position, summary) else {
                 continue;
             };
-            writer.allowance_bytes -= bytes * u64::from(is_optional);
             spare_bytes = spare_bytes.saturating_sub(bytes);
             let payload = vec![payload];
             let is_written = self.append(

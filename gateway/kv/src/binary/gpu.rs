@@ -167,6 +167,10 @@ impl GpuRegion {
             let is_here = cluster.cache().contains(&addresses, request.deadline);
             is_here.await?.contains(&false)
         };
+        if let Some(disk) = cluster.cache().disk() {
+            let is_resident = cluster.cache().are_resident(&addresses, request.deadline);
+            disk.begin_load(&addresses, &is_resident.await?);
+        }
         let in_flight = if is_elsewhere { WINDOWS_IN_FLIGHT } else { 1 };
         let mut windows = request.items.chunks(length).zip(addresses.chunks(length));
         let (chain, mut running) = (Arc::from(request.addresses()), VecDeque::new());
