@@ -99,6 +99,14 @@ pub struct Buffer {
     pool: BufferPool,
 }
 
+impl Buffer {
+    /// The bytes of memory that the buffer occupies, which can be several times its length.
+    #[must_use]
+    pub fn capacity(&self) -> usize {
+        self.pages.as_ref().map_or(0, Pages::capacity)
+    }
+}
+
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
         let pages = self.pages.as_ref();

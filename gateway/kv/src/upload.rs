@@ -435,7 +435,7 @@ impl<'a> Upload<'a> {
                     )
                 }
                 Sink::Buffer(buffer, _) => {
-                    let unused = block.length - block.received;
+                    let unused = buffer.capacity() - block.received;
                     drop(self.heap.as_mut().and_then(|heap| heap.split(unused)));
                     Sink::Heap(buffer.as_ref().split_at(block.received).0.to_vec())
                 }

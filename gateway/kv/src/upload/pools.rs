@@ -65,8 +65,10 @@ impl Pools {
         if bytes < BUFFER_BYTES_MIN {
             return None;
         }
-        self.take_heap(bytes, held).ok()?;
-        self.buffers.take(bytes).ok()
+        // A new buffer takes no memory until it is written.
+        let buffer = self.buffers.take(bytes).ok()?;
+        self.take_heap(buffer.capacity(), held).ok()?;
+        Some(buffer)
     }
 
     /// Reserves `bytes` of the heap limit and adds them to the permit in `held`.
