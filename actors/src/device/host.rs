@@ -16,7 +16,8 @@ use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping, system_page_bytes};
 use super::{Device, Memory, TierError};
 use crate::plan::GROWTH_MAX;
 
-/// Length of an arena's start that uses small pages, so that the unused part of a huge page is at most a sixteenth of the arena.
+/// In this much of an arena's start, only a huge page that will be filled is requested. So the unused part of one is at most a sixteenth
+/// of the arena.
 const SMALL_PAGES_BYTES: usize = 16 * HUGE_PAGE_BYTES;
 
 /// A device backed by host memory.
@@ -88,6 +89,8 @@ struct Residency {
     pages: u64,
     /// The range of the arena's bytes that get huge pages when they are first written.
     huge: Range<usize>,
+    /// The bytes before this one get huge pages too, although they are within [`SMALL_PAGES_BYTES`].
+    expected: usize,
     /// Where the last huge page that was written ends.
     huge_written: usize,
     /// The chunks of [`PIN_BYTES`] in which pages were ever discarded.
@@ -136,10 +139,11 @@ impl Residency {
 impl HostMemory {
     fn mark_written(&self, mut range: Range<usize>) {
         let mut residency = self.residency.lock();
-        if residency.huge.contains(&range.start) {
+        let is_huge = |at: usize| at < residency.expected || residency.huge.contains(&at);
+        if is_huge(range.start) {
             range.start -= range.start % HUGE_PAGE_BYTES;
         }
-        if residency.huge.contains(&(range.end - 1)) {
+        if is_huge(range.end - 1) {
             range.end = range.end.next_multiple_of(HUGE_PAGE_BYTES);
         }
         residency.huge_written = residency
@@ -217,6 +221,16 @@ impl Memory for HostMemory {
         }
     }
 
+    fn expect_writes(&self, end: u64) {
+        let mut residency = self.residency.lock();
+        let end = usize::try_from(end).unwrap_or(0).min(residency.huge.start);
+        let whole = residency.expected..end - end % HUGE_PAGE_BYTES;
+        if !whole.is_empty() && residency.discarded.is_empty() {
+            residency.expected = whole.end;
+            self.mapping.advise_huge(whole, true);
+        }
+    }
+
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {
         let range = self.mapping.range(offset, len)?;
         let first = range.start.next_multiple_of(self.page_bytes).min(range.end);
@@ -227,6 +241,9 @@ impl Memory for HostMemory {
             return Ok(());
         }
         let mut residency = self.residency.lock();
+        if let expected @ 1.. = std::mem::take(&mut residency.expected) {
+            self.mapping.advise_huge(0..expected, false);
+        }
         let written = residency.huge.start..residency.huge_written;
         if !written.is_empty() {
             self.mapping.advise_huge(written.clone(), false);
@@ -271,5 +288,21 @@ mod tests {
         // Beyond the budget that the arena was made for.
         memory.write(64 * MIB, &[1]).unwrap();
         assert_eq!(memory.resident_bytes().unwrap(), 3 * page);
+    }
+
+    #[test]
+    fn an_arena_starts_with_the_huge_pages_that_will_be_filled() {
+        let memory = HostDevice::new(1 << 10).open("test", 128 * MIB).unwrap();
+        let growth = |offset| {
+            let before = memory.resident_bytes().unwrap();
+            memory.write(offset, &[1]).unwrap();
+            memory.resident_bytes().unwrap() - before
+        };
+        let (page, huge) = (growth(20 * MIB), growth(40 * MIB));
+        memory.expect_writes(5 * MIB);
+        assert_eq!([growth(3 * MIB), growth(4 * MIB)], [huge, page]);
+        memory.discard(2 * MIB, 2 * MIB).unwrap();
+        memory.expect_writes(8 * MIB);
+        assert_eq!(growth(3 * MIB), page);
     }
 }

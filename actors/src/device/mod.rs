@@ -137,6 +137,9 @@ pub trait Memory: Send + Sync + fmt::Debug {
     /// other methods, it may overlap with readers and writers.
     fn touch(&self, _offset: u64, _len: u64) {}
 
+    /// Says that all bytes before `end` have been written or soon will be, so that the device may back them with larger pages.
+    fn expect_writes(&self, _end: u64) {}
+
     /// Releases the memory of these bytes; they read as zero from now on.
     ///
     /// # Errors

@@ -69,6 +69,11 @@ impl Region {
         self.memory.resident_bytes()
     }
 
+    /// As [`Memory::expect_writes`].
+    pub(crate) fn expect_writes(&self, end: u64) {
+        self.memory.expect_writes(end);
+    }
+
     /// Returns a job that makes these pages resident. It goes backwards, so that it meets a writer that follows only once.
     pub(crate) fn touch(self: &Arc<Self>, pages: &Range<u32>) -> impl FnOnce() + use<> {
         let (region, discards) = (Arc::clone(self), *self.discards.read());

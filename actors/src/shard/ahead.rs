@@ -5,13 +5,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use ultrakv_cache::{ArenaId, PageRange};
 
 use super::state::ShardState;
+use crate::device::Region;
 
-/// The distance is a quarter of what was written, and at most this.
+/// The distance is a sixteenth of what was written, and at most this. Without a spare core, a longer one only delays the writers.
 const AHEAD_BYTES_MAX: u64 = 256 << 20;
 /// Pages are touched in whole multiples of this, which is a huge page.
 const STEP_BYTES: u64 = 2 << 20;
@@ -32,21 +34,23 @@ impl Ahead {
 
 impl ShardState {
     /// Follows a reservation that ends at this page.
-    pub(super) fn touch_ahead(&mut self, arena: ArenaId, end: u32) {
+    pub(super) fn touch_ahead(&mut self, arena: ArenaId, region: &Arc<Region>, end: u32) {
         let written = u64::from(end) * self.page_bytes();
         let ahead = self.ahead.0.entry(arena).or_default();
         if written <= ahead.start {
             return;
         }
         *ahead = written..ahead.end.max(written);
-        let (touched, distance) = (ahead.end, (written / 4).min(AHEAD_BYTES_MAX));
+        let (touched, distance) = (ahead.end, (written / 16).min(AHEAD_BYTES_MAX));
         // Half, which leaves the rest to other arenas and to entries.
         let unused = self.trim_ahead() / 2;
         let target = (written + distance).min(touched + unused);
         let target = target.min(self.link.port.plan.config.arena_bytes) / STEP_BYTES * STEP_BYTES;
+        region.expect_writes(written);
         if target > touched + distance / 4
-            && let (Ok(runtime), Ok(region)) = (Handle::try_current(), self.open(arena))
+            && let Ok(runtime) = Handle::try_current()
         {
+            region.expect_writes(target);
             runtime.spawn_blocking(region.touch(&self.pages_of(&(touched..target))));
             self.ahead.0.insert(arena, written..target);
         }

@@ -141,7 +141,7 @@ pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Even
         Ok(region) => {
             let claim = Claim::write(&region, pages(&extents));
             let ends = extents.as_slice().iter().map(PageRange::end);
-            state.touch_ahead(arena, ends.max().unwrap_or(0));
+            state.touch_ahead(arena, &region, ends.max().unwrap_or(0));
             let incarnation = std::sync::Arc::clone(&state.incarnation);
             Reserved::Pages(Reservation::new(reservation, claim, incarnation))
         }
