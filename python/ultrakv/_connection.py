@@ -35,7 +35,7 @@ _REGIONS_MAX = 64
 # A large block is hashed and sent in pieces of this size. Smaller ones cost more in system calls than they save in cache misses.
 _SEND_BYTES = 2 << 20
 _HELD = 0x8000
-_NOT_STORED = 2
+_KNOWN, _NOT_STORED = 1, 2
 # A connection with GPU pages has no other region.
 _PAGES_REGION = 1
 _U32 = struct.Struct("<I")
@@ -51,6 +51,8 @@ class Batch:
     def __init__(self, member: Member | None, positions: Sequence[int], views: list[memoryview]) -> None:
         self.member, self.positions, self.views = member, positions, views
         self.done = 0
+        # Whether a store sent a block that was cached already.
+        self.had_cached = False
 
 
 def _members(nodes: list[dict[str, Any]]) -> list[Member]:
@@ -332,7 +334,7 @@ class Connection:
             raise
         if len(outcomes) != len(views):
             raise ProtocolError("the outcomes do not match the request")
-        batch.done = _count_stored(outcomes)
+        batch.done, batch.had_cached = _count_stored(outcomes), _KNOWN in outcomes
 
     def register_pages(self, registration: bytes) -> None:
         self._call(REGISTER, _U32.pack(_PAGES_REGION) + registration)

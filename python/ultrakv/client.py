@@ -42,8 +42,9 @@ _KEYS_PER_TIMEOUT = 8192
 _LOAD_STRIPES_MAX = min(os.cpu_count() or 1, 4)
 _STRIPE_BYTES_MIN = 8 << 20
 _STRIPE_BLOCKS = 16
-# Sending this much costs about as much as checking whether it is cached.
-_UNLOCATED_BYTES_MAX = 128 << 10
+# Sending this much costs about as much as checking whether it is cached. Each store of only new blocks doubles it, up to the limit,
+# since a client that looks its chains up first gains nothing from the check.
+_UNLOCATED_BYTES_MIN, _UNLOCATED_BYTES_MAX = 128 << 10, 8 << 20
 
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -154,6 +155,7 @@ class Client:
         self._cluster = Cluster(seeds, hello, ssl_context, transport, _seconds("response_timeout", response_timeout))
         self._timeout = _seconds("timeout", timeout)
         self._located_at = -math.inf
+        self._unlocated_bytes = _UNLOCATED_BYTES_MIN
         self._closed = False
         self._create_pools()
         weakref.finalize(self, self._cluster.close).atexit = False
@@ -373,8 +375,9 @@ class Client:
     def _store(self, chain: Chain, start: int, views: list[memoryview], deadline: float) -> int:
         if not views:
             return 0
+        first = start
         if self._has_no_choice(chain) and (
-            sum(map(len, views)) <= _UNLOCATED_BYTES_MAX or (self._cluster.local_node(deadline) and _memory.is_shared(views[0]))
+            sum(map(len, views)) <= self._unlocated_bytes or (self._cluster.local_node(deadline) and _memory.is_shared(views[0]))
         ):
             batches = [Batch(None, range(start, chain.count), views)]
         else:
@@ -383,6 +386,8 @@ class Client:
             first = start if chain.attachment else max(start, location.end)
             batches = _batches(location, first, views[first - start :])
         self._transfer(Connection.store, chain, batches, deadline)
+        had_cached = first > start or any(batch.had_cached for batch in batches)
+        self._unlocated_bytes = _UNLOCATED_BYTES_MIN if had_cached else min(2 * self._unlocated_bytes, _UNLOCATED_BYTES_MAX)
         return _first_undone(batches, chain.count) - start
 
 

@@ -108,6 +108,17 @@ def test_cached_blocks_are_not_sent_again_and_the_first_writer_wins(node, connec
     assert [set(block) for block in found] == [set(b"a"), set(b"a"), set(b"b")]
 
 
+def test_a_client_that_stored_only_new_blocks_checks_again_after_a_cached_one(node, connect, sent, monkeypatch):
+    # Otherwise the client also checks once a second.
+    monkeypatch.setattr(Client, "_has_no_choice", lambda *_: True)
+    cache = connect(node, transport="tcp").namespace("m")
+    for _ in range(8):
+        assert cache.store(keys := chain(1), [bytes(MIB)]) == 1
+    sent.clear()
+    assert [cache.store(keys, [bytes(MIB)]) for _ in range(4)] == [1] * 4
+    assert MIB < sum(sent) < 2 * MIB
+
+
 def test_views_of_a_client_buffer_bypass_the_socket(node, connect, sent, monkeypatch):
     client = connect(node)
     cache, keys, memory = client.namespace("m"), chain(3), client.buffer(4 * MIB)
