@@ -6,7 +6,7 @@ mod router;
 pub(crate) mod ticks;
 
 #[cfg(test)]
-mod live;
+mod tests;
 
 pub(crate) use host::EntryLog;
 pub use host::{
