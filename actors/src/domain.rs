@@ -22,6 +22,8 @@ pub struct Domain {
     pub read_ahead_blocks_max: Option<u32>,
     /// How the domain's blocks are stored. Private, so that a lossy encoding is only ever set together with its own keys in `effective`.
     encoding: Encoding,
+    /// The part of the arena in which the caller's new blocks should lie.
+    pub(crate) arena_part: Option<u8>,
 }
 
 impl Domain {
@@ -34,6 +36,7 @@ impl Domain {
             tag,
             read_ahead_blocks_max: None,
             encoding: Encoding::Raw,
+            arena_part: None,
         }
     }
 

@@ -8,8 +8,10 @@
 
 use std::sync::Arc;
 
+pub(crate) use crate::arena::parts::Parts;
 use crate::arena::ranges::Ranges;
 
+mod parts;
 mod ranges;
 
 /// Consecutive pages of an arena.

@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 
-use crate::arena::{Arena, Extents, PageRange};
+use crate::arena::{Extents, PageRange, Parts};
 use crate::event::ArenaId;
 
 /// One domain's arena, with its counters and state.
 #[derive(Debug)]
 pub(crate) struct Region {
     pub(crate) id: ArenaId,
-    pub(crate) arena: Arena,
+    pub(crate) arena: Parts,
     /// Blocks of this arena in the block table. Excludes reservations, and removed blocks that are still leased.
     pub(crate) blocks: u64,
     /// The tokens of everything that has pages in this arena.
@@ -54,7 +54,7 @@ impl Regions {
     }
 
     /// Creates a region for `id`, which must have none. Returns `None` if all 16-bit table indices are taken.
-    pub(crate) fn open(&mut self, id: ArenaId, arena: Arena) -> Option<u16> {
+    pub(crate) fn open(&mut self, id: ArenaId, arena: Parts) -> Option<u16> {
         let index = self
             .slots
             .iter()
@@ -98,15 +98,11 @@ impl Regions {
         self.slots.get_mut(usize::from(slot))?.as_mut()
     }
 
-    pub(crate) fn allocate(&mut self, slot: u16, pages: u32) -> Option<Extents> {
-        self.change(slot, |arena| arena.allocate(pages)).flatten()
-    }
-
     pub(crate) fn free(&mut self, slot: u16, extents: &Extents) {
         self.change(slot, |arena| arena.free(extents));
     }
 
-    /// Gives up the memory of about `pages` free pages in any arenas, as [`Arena::discard`] does. Calls `discarded` for each range.
+    /// Gives up the memory of about `pages` free pages in any arenas, as [`Parts::discard`] does. Calls `discarded` for each range.
     pub(crate) fn discard(&mut self, pages: u64, mut discarded: impl FnMut(ArenaId, PageRange)) {
         let (mut rest, mut from) = (pages, 0);
         let mut ranges = Vec::new();
@@ -128,7 +124,11 @@ impl Regions {
     }
 
     /// Applies a change to an arena and updates the totals. Every change must go through here.
-    fn change<R>(&mut self, slot: u16, change: impl FnOnce(&mut Arena) -> R) -> Option<R> {
+    pub(crate) fn change<R>(
+        &mut self,
+        slot: u16,
+        change: impl FnOnce(&mut Parts) -> R,
+    ) -> Option<R> {
         let region = self.slots.get_mut(usize::from(slot))?.as_mut()?;
         self.resident_free_pages -= u64::from(region.arena.resident_free_pages());
         let result = change(&mut region.arena);

@@ -165,6 +165,10 @@ pub struct Shard {
     policy: Box<dyn Policy>,
     table: BlockTable,
     regions: Regions,
+    /// The number of parts of each new arena.
+    arena_parts: u8,
+    /// The part of its arena in which a new block should lie.
+    preferred_part: Option<u8>,
     leases: Leases,
     /// Pages of blocks that were removed while leased; freed by the last release.
     remains: BTreeMap<AllocationId, Remains>,
@@ -220,6 +224,8 @@ impl Shard {
             policy: config.policy.make(&config.policy_setup),
             table: BlockTable::default(),
             regions: Regions::default(),
+            arena_parts: 1,
+            preferred_part: None,
             leases: Leases::default(),
             remains: BTreeMap::new(),
             demoting: demote::Demoting::default(),

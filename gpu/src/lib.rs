@@ -24,7 +24,7 @@ pub use gpu::{Gpu, TRANSFER_BYTES_MAX};
 pub use host::{HostArena, HostChunk, PIN_BYTES, Target};
 pub use info::{GpuInfo, Uuid};
 pub use memory::{Buffer, DeviceRanges, IMPORTS_MAX, Import, PIECES_MAX};
-pub use numa::NearCores;
+pub use numa::{NearCores, numa_node};
 pub use pool::{CHUNK_BYTES, PAGE_BYTES};
 pub use step::STEP_BYTES;
 

@@ -70,6 +70,13 @@ impl NearCores {
     }
 }
 
+/// The NUMA node of a GPU, by UUID, if the machine names one. `root` has `proc` and `sys`.
+#[must_use]
+pub fn numa_node(root: &Path, gpu: &str) -> Option<u16> {
+    let node = fs::read_to_string(gpu_folder(root, gpu)?.join("numa_node"));
+    node.ok()?.trim().parse().ok()
+}
+
 /// The driver has a folder for each GPU, named after its PCI address.
 fn gpu_folder(root: &Path, uuid: &str) -> Option<PathBuf> {
     let gpus = fs::read_dir(root.join("proc/driver/nvidia/gpus")).ok()?;

@@ -152,7 +152,10 @@ fn disk(settings: &Settings, clock: &Clock) -> Result<Option<Disk>, Failure> {
 /// Opens the GPUs. An unusable one causes a warning, and the node runs without its shard.
 async fn gpus(loaded: &mut Loaded) -> Gpus {
     const KEY: &str = "cache.device";
-    let gpus = Gpus::open(&loaded.settings.cache).await;
+    let mut gpus = Gpus::open(&loaded.settings.cache).await;
+    if loaded.settings.hardware().numa {
+        gpus.locate(Path::new("/"));
+    }
     for problem in gpus.problems().iter().filter(|problem| problem.is_warning) {
         loaded.warnings.push(Warning {
             code: problem.code,

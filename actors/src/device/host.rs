@@ -95,6 +95,9 @@ struct Residency {
     huge_written: usize,
     /// The chunks of [`PIN_BYTES`] in which pages were ever discarded.
     discarded: BTreeSet<usize>,
+    /// Set if the kernel refused a NUMA policy, as in most containers. A page then lies with the thread that first touches it, which
+    /// should be its GPU's.
+    is_placed_by_touch: bool,
 }
 
 impl Residency {
@@ -215,9 +218,17 @@ impl Memory for HostMemory {
     fn touch(&self, offset: u64, len: u64) {
         if let Ok(range) = self.mapping.range(offset, len)
             && !range.is_empty()
+            && !self.residency.lock().is_placed_by_touch
             && self.mapping.populate(range.clone())
         {
             self.mark_written(range);
+        }
+    }
+
+    fn prefer_numa_node(&self, node: u16) {
+        if let Err(error) = self.mapping.prefer_numa_node(node) {
+            tracing::info!(node, %error, "pages are placed by first touch; a NUMA policy needs CAP_SYS_NICE in a container");
+            self.residency.lock().is_placed_by_touch = true;
         }
     }
 

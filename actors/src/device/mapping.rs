@@ -87,6 +87,33 @@ impl Mapping {
         advised.is_ok() && !self.is_file
     }
 
+    /// Has the kernel take the mapping's pages from this NUMA node while it has some.
+    pub(super) fn prefer_numa_node(&self, node: u16) -> io::Result<()> {
+        let mut mask = vec![0_u64; usize::from(node / 64)];
+        mask.push(1 << (node % 64));
+        let (start, len) = (self.map.as_ptr(), self.map.len());
+        // The kernel reads one bit fewer than it is told.
+        let (mode, bits) = (
+            libc::c_long::from(libc::MPOL_PREFERRED),
+            mask.len() * 64 + 1,
+        );
+        // SAFETY: the mask has these bits, and a policy changes no byte of the mapping.
+        match unsafe {
+            libc::syscall(
+                libc::SYS_mbind,
+                start,
+                len,
+                mode,
+                mask.as_ptr(),
+                bits,
+                0_usize,
+            )
+        } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+
     /// Makes a [checked](Self::range) range resident, and returns whether the kernel did so. That needs Linux 5.14.
     pub(super) fn populate(&self, range: Range<usize>) -> bool {
         let (offset, advice) = (self.start + range.start, Advice::PopulateWrite);

@@ -140,6 +140,9 @@ pub trait Memory: Send + Sync + fmt::Debug {
     /// Says that all bytes before `end` have been written or soon will be, so that the device may back them with larger pages.
     fn expect_writes(&self, _end: u64) {}
 
+    /// Takes the memory's pages from this NUMA node while it has some, if the device can.
+    fn prefer_numa_node(&self, _node: u16) {}
+
     /// Releases the memory of these bytes; they read as zero from now on.
     ///
     /// # Errors

@@ -27,7 +27,9 @@ pub(crate) type Pages = Box<[Range<u32>]>;
 /// An arena's memory, and the claims that readers and writers have on its pages.
 #[derive(Debug)]
 pub(crate) struct Region {
-    memory: Arc<dyn Memory>,
+    /// Memories of equal size, whose pages are numbered in sequence.
+    parts: Vec<Arc<dyn Memory>>,
+    part_pages: u32,
     page_bytes: u32,
     claims: Mutex<Claims>,
     /// The number of discards so far. One ends the touching that began before it, which would make its pages resident again.
@@ -50,9 +52,11 @@ impl Claims {
 }
 
 impl Region {
-    pub(crate) fn new(memory: Arc<dyn Memory>, page_bytes: u32) -> Self {
+    pub(crate) fn new(parts: Vec<Arc<dyn Memory>>, page_bytes: u32) -> Self {
+        let pages = parts.first().map_or(0, |it| it.size_bytes()) / u64::from(page_bytes);
         Self {
-            memory,
+            parts,
+            part_pages: u32::try_from(pages.max(1)).unwrap_or(u32::MAX),
             page_bytes,
             claims: Mutex::default(),
             discards: RwLock::default(),
@@ -66,24 +70,32 @@ impl Region {
 
     /// Returns the resident size of the memory.
     pub(crate) fn resident_bytes(&self) -> Result<u64, TierError> {
-        self.memory.resident_bytes()
+        self.parts.iter().map(|it| it.resident_bytes()).sum()
     }
 
-    /// As [`Memory::expect_writes`].
-    pub(crate) fn expect_writes(&self, end: u64) {
-        self.memory.expect_writes(end);
+    /// The pages of the part that has this one.
+    pub(crate) const fn part_around(&self, page: u32) -> Range<u32> {
+        let start = page - page % self.part_pages;
+        start..start.saturating_add(self.part_pages)
+    }
+
+    /// As [`Memory::expect_writes`], for the leading pages of a part.
+    pub(crate) fn expect_writes(&self, pages: &Range<u32>) {
+        let (memory, _, len) = self.locate(pages);
+        memory.expect_writes(len);
     }
 
     /// Returns a job that makes these pages resident. It goes backwards, so that it meets a writer that follows only once.
     pub(crate) fn touch(self: &Arc<Self>, pages: &Range<u32>) -> impl FnOnce() + use<> {
         let (region, discards) = (Arc::clone(self), *self.discards.read());
-        let (start, len) = self.byte_range(pages);
+        let (memory, start, len) = self.locate(pages);
+        let memory = Arc::clone(memory);
         let step = u64::try_from(HUGE_PAGE_BYTES).unwrap_or(u64::MAX);
         move || {
             for offset in (0..len.div_ceil(step)).rev().map(|index| index * step) {
                 let now = region.discards.read();
                 if *now == discards {
-                    region.memory.touch(start + offset, step.min(len - offset));
+                    memory.touch(start + offset, step.min(len - offset));
                 }
             }
         }
@@ -111,28 +123,35 @@ impl Region {
             self.discard_logged(from..first);
             from = end;
         }
-        let pages = self.memory.size_bytes() / u64::from(self.page_bytes);
-        self.discard_logged(from..u32::try_from(pages).unwrap_or(u32::MAX));
+        let parts = u32::try_from(self.parts.len()).unwrap_or(u32::MAX);
+        self.discard_logged(from..self.part_pages.saturating_mul(parts));
     }
 
-    fn discard_logged(&self, pages: Range<u32>) {
-        if let Err(error) = self.discard_unchecked(pages) {
-            tracing::warn!(%error, "failed to release the pages of a retired arena");
+    fn discard_logged(&self, mut pages: Range<u32>) {
+        while !pages.is_empty() {
+            let end = pages.end.min(self.part_around(pages.start).end);
+            if let Err(error) = self.discard_unchecked(pages.start..end) {
+                tracing::warn!(%error, "failed to release the pages of a retired arena");
+            }
+            pages.start = end;
         }
     }
 
     fn discard_unchecked(&self, pages: Range<u32>) -> Result<(), TierError> {
-        let (offset, len) = self.byte_range(&pages);
+        let (memory, offset, len) = self.locate(&pages);
         *self.discards.write() += 1;
-        self.memory.discard(offset, len)
+        memory.discard(offset, len)
     }
 
-    /// Offset and length of a page range, in bytes.
-    fn byte_range(&self, pages: &Range<u32>) -> (u64, u64) {
+    /// The memory of a page range within one part, and its offset and length there in bytes.
+    fn locate(&self, pages: &Range<u32>) -> (&Arc<dyn Memory>, u64, u64) {
+        let index = usize::try_from(pages.start / self.part_pages).unwrap_or(usize::MAX);
+        let memory = self.parts.get(index);
         let page_bytes = u64::from(self.page_bytes);
         let count = pages.end.saturating_sub(pages.start);
         (
-            u64::from(pages.start) * page_bytes,
+            memory.unwrap_or_else(|| unreachable!("pages {pages:?} are outside the arena")),
+            u64::from(pages.start % self.part_pages) * page_bytes,
             u64::from(count) * page_bytes,
         )
     }
@@ -196,8 +215,8 @@ impl Claim {
     /// The first `len` bytes of the claimed pages, one piece for each extent. The claim must outlive them.
     pub(crate) fn extents(&self, len: u64) -> Result<Vec<Bytes>, TierError> {
         let mut extents = Vec::with_capacity(self.pages.len());
-        self.each_piece(len, |offset, piece| {
-            extents.push(Arc::clone(&self.region.memory).read(offset, piece)?);
+        self.each_piece(len, |memory, offset, piece| {
+            extents.push(Arc::clone(memory).read(offset, piece)?);
             Ok(())
         })?;
         Ok(extents)
@@ -207,8 +226,8 @@ impl Claim {
     pub(crate) fn lend(&mut self, len: u64) -> Result<Vec<Box<dyn AsMut<[u8]> + Send>>, TierError> {
         debug_assert!(self.exclusive, "only a writer fills pages");
         let mut parts = Vec::with_capacity(self.pages.len());
-        self.each_piece(len, |offset, piece| {
-            parts.push(self.region.memory.lend(offset, piece)?);
+        self.each_piece(len, |memory, offset, piece| {
+            parts.push(memory.lend(offset, piece)?);
             Ok(())
         })?;
         Ok(parts)
@@ -224,28 +243,28 @@ impl Claim {
         debug_assert!(self.exclusive, "only a writer fills pages");
         let mut skip = position;
         for extent in &self.pages {
-            let (offset, extent_bytes) = self.region.byte_range(extent);
+            let (memory, offset, extent_bytes) = self.region.locate(extent);
             if skip < extent_bytes {
                 let len = len.min(usize::try_from(extent_bytes - skip).unwrap_or(usize::MAX));
-                return self.region.memory.write_with(offset + skip, len, fill);
+                return memory.write_with(offset + skip, len, fill);
             }
             skip -= extent_bytes;
         }
         super::check_range(position, 1, position - skip)
     }
 
-    /// Calls `visit` with offset and length of every extent's part of the first `len` bytes.
+    /// Calls `visit` with the memory, offset and length of every extent's part of the first `len` bytes.
     fn each_piece(
         &self,
         len: u64,
-        mut visit: impl FnMut(u64, u64) -> Result<(), TierError>,
+        mut visit: impl FnMut(&Arc<dyn Memory>, u64, u64) -> Result<(), TierError>,
     ) -> Result<(), TierError> {
         let mut left = len;
         for extent in &self.pages {
-            let (offset, extent_bytes) = self.region.byte_range(extent);
+            let (memory, offset, extent_bytes) = self.region.locate(extent);
             let piece = left.min(extent_bytes);
             if piece > 0 {
-                visit(offset, piece)?;
+                visit(memory, offset, piece)?;
                 left -= piece;
             }
         }
@@ -282,10 +301,12 @@ mod tests {
     const PAGE: u32 = 4096;
 
     fn region() -> Arc<Region> {
-        let memory = HostDevice::new(PAGE)
-            .open("test", u64::from(PAGE) * 64)
-            .unwrap();
-        Arc::new(Region::new(memory, PAGE))
+        let open = |()| {
+            HostDevice::new(PAGE)
+                .open("test", u64::from(PAGE) * 32)
+                .unwrap()
+        };
+        Arc::new(Region::new([(); 2].map(open).into(), PAGE))
     }
 
     fn pages(ranges: &[(u32, u32)]) -> Pages {
@@ -310,10 +331,11 @@ mod tests {
             &[(3, 6)][..],
             &[(9, 10), (1, 2), (20, 21)],
             &[(9, 10), (1, 3)],
+            &[(63, 64), (32, 34)],
         ] {
             for region in [region(), {
                 let memory = FakeDevice::default().open("test", 64 * 4096).unwrap();
-                Arc::new(Region::new(memory, PAGE))
+                Arc::new(Region::new(vec![memory], PAGE))
             }] {
                 put(&region, ranges, &payload);
                 let claim = Claim::read(&region, pages(ranges));
@@ -359,6 +381,7 @@ mod tests {
     fn a_retired_region_keeps_what_is_read_until_it_is_dropped() {
         let region = region();
         put(&region, &[(0, 32)], &[7; 32 * 4096]);
+        put(&region, &[(32, 64)], &[8; 32 * 4096]);
         let reader = Claim::read(&region, pages(&[(4, 6)]));
         let bytes = reader.extents(8192).unwrap().remove(0);
         region.retire();

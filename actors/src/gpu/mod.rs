@@ -46,6 +46,8 @@ type Read = (BlockKey, Option<Uuid>);
 #[derive(Debug)]
 pub(crate) struct GpuTier {
     pub(crate) shards: Vec<Arc<GpuShard>>,
+    /// The NUMA node of each part of an arena. Empty unless the GPUs are on several.
+    pub(crate) numa_nodes: Vec<u16>,
     problems: Vec<GpuProblem>,
     read_bytes: Arc<Semaphore>,
     /// The blocks that were read lately, in two generations: the newer set and the older set.
@@ -67,11 +69,17 @@ impl AsRef<[u8]> for Downloaded {
 impl GpuTier {
     /// Creates a shard for each selected GPU. Their numbers in the directory follow those of the host shards and the disk.
     pub(crate) fn new(gpus: Gpus, plan: &NodePlan, arenas: &Arc<Arenas>) -> Self {
+        let nodes: BTreeSet<u16> = gpus
+            .selected
+            .iter()
+            .filter_map(|gpu| gpu.numa_node)
+            .collect();
         let shards = (plan.devices.len() + 1..)
             .zip(gpus.selected)
             .map(|(part, gpu)| Arc::new(GpuShard::new(gpu, part, plan, Arc::clone(arenas))));
         Self {
             shards: shards.collect(),
+            numa_nodes: nodes.iter().copied().filter(|_| nodes.len() > 1).collect(),
             problems: gpus.problems,
             read_bytes: Arc::new(Semaphore::new(READ_BYTES_MAX)),
             recent: Mutex::default(),
@@ -90,6 +98,12 @@ impl GpuTier {
     pub(crate) fn named(&self, uuid: Uuid) -> Option<&Arc<GpuShard>> {
         let mut shards = self.shards.iter();
         shards.find(|shard| shard.info().uuid == uuid)
+    }
+
+    /// The part of an arena that is nearest to a GPU.
+    pub(crate) fn nearest_part(&self, uuid: Uuid) -> Option<u8> {
+        let node = self.named(uuid)?.gpu.numa_node?;
+        u8::try_from(self.numa_nodes.binary_search(&node).ok()?).ok()
     }
 
     pub(crate) fn numbered(&self, part: usize) -> Option<&Arc<GpuShard>> {

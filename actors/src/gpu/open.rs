@@ -1,5 +1,7 @@
 //! Finds the GPUs that the settings select, and opens each when it is first needed: a context takes memory from the engine.
 
+use std::path::Path;
+
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::OnceCell;
@@ -26,6 +28,7 @@ pub struct GpuProblem {
 pub(crate) struct SelectedGpu {
     pub(crate) info: GpuInfo,
     pub(super) budget: u64,
+    pub(super) numa_node: Option<u16>,
     pin_memory: bool,
     is_exclusive: bool,
     /// Whether the settings request this GPU explicitly. Otherwise the node opens it only for an engine that runs on it.
@@ -116,6 +119,7 @@ impl Gpus {
             is_exclusive: ultrakv_gpu::is_exclusive(&info),
             info,
             budget: settings.gpu_bytes_max,
+            numa_node: None,
             pin_memory: settings.pin_memory,
             is_requested,
             opened: OnceCell::new(),
@@ -124,6 +128,13 @@ impl Gpus {
         Self {
             selected: selected.into_iter().map(select).collect(),
             problems: Vec::new(),
+        }
+    }
+
+    /// Finds the GPUs' NUMA nodes, so that each one's blocks lie in the memory nearest to it. `root` has `proc` and `sys`.
+    pub fn locate(&mut self, root: &Path) {
+        for gpu in &mut self.selected {
+            gpu.numa_node = ultrakv_gpu::numa_node(root, &gpu.info.uuid.to_string());
         }
     }
 

@@ -50,6 +50,13 @@ impl CacheHandle {
         Some(self.inner.gpus.named(gpu)?.gpu.open().await.cloned())
     }
 
+    /// Returns the domain of a caller on this GPU. The blocks that it brings into host memory lie on the GPU's NUMA node if they can.
+    #[must_use]
+    pub fn near_gpu(&self, mut domain: Domain, gpu: Uuid) -> Domain {
+        domain.arena_part = self.inner.gpus.nearest_part(gpu);
+        domain
+    }
+
     /// Counts a read of these blocks, and copies those that were read before from host memory to a GPU in the background. The target
     /// is `gpu`; without one, runs are spread over the GPUs by their budgets.
     pub fn promote_to_gpu<'a>(

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::io::AsyncRead;
 use ultrakv_cache::{
     BlockAddress, BlockHeader, BlockKey, Pin, PutRefusal, ReserveBlock, Retain, Term, Tip,
 };
@@ -106,6 +107,24 @@ impl CacheHandle {
         let admission = self.reserve(domain, &put, deadline).await?;
         match admission {
             Admission::Pages(writer) => writer.put(&put, deadline).await,
+            Admission::Settled(stored) => Ok(stored),
+        }
+    }
+
+    /// As [`Self::put`], for a payload that is read from `source` into its pages. It is left unread if the block is not needed.
+    ///
+    /// # Errors
+    /// As [`Self::put`], and if the payload does not arrive by the deadline.
+    pub async fn receive(
+        &self,
+        domain: &Domain,
+        put: &BlockPut,
+        source: &mut (dyn AsyncRead + Send + Unpin),
+        deadline: Deadline,
+    ) -> Result<Stored, PutError> {
+        let admission = self.reserve(domain, put, deadline).await?;
+        match admission {
+            Admission::Pages(writer) => writer.receive(put, source, deadline).await,
             Admission::Settled(stored) => Ok(stored),
         }
     }
@@ -227,7 +246,9 @@ impl CacheHandle {
             term: Term::Held,
         });
         let blocks: Vec<ReserveBlock> = blocks.collect();
-        let reserved = shard.reserve(&permit, &blocks, condition, deadline).await?;
+        let reserved = shard
+            .reserve(&permit, &blocks, domain.arena_part, condition, deadline)
+            .await?;
         let conditions = std::iter::once(condition).chain(std::iter::repeat(Condition::None));
         let admissions = reserved.into_iter().zip(run).zip(conditions);
         let admissions = admissions.map(|((reserved, put), condition)| match reserved {

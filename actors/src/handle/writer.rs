@@ -3,9 +3,13 @@
 //! Each piece is hashed while it is copied, or in the pages right afterwards. The checksum therefore covers what is stored even if
 //! the source changes meanwhile, and costs no second pass over memory.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use metrics::Histogram;
+use tokio::io::{AsyncRead, ReadBuf};
 use ultrakv_cache::{Checksum, PutRefusal};
 use ultrakv_gpu::Target;
 
@@ -224,6 +228,46 @@ impl BlockWriter {
             // A chunk takes microseconds; the runtime decides when other tasks are due.
             tokio::task::consume_budget().await;
         }
+        self.commit_as(put, deadline).await
+    }
+
+    /// As [`Self::put`], for a payload that is read from `source`.
+    pub(super) async fn receive(
+        mut self,
+        put: &BlockPut,
+        source: &mut (dyn AsyncRead + Send + Unpin),
+        deadline: Deadline,
+    ) -> Result<Stored, PutError> {
+        let within = self.shard.clock.remaining(deadline);
+        let read = poll_fn(|context| self.poll_receive(context, source));
+        match tokio::time::timeout(within, read).await {
+            Ok(Ok(true)) => self.commit_as(put, deadline).await,
+            Ok(Ok(false)) | Err(_) => Err(RequestError::Deadline.into()),
+            Ok(Err(_)) => Ok(Stored::NotAdmitted),
+        }
+    }
+
+    /// Reads the rest of the payload, and returns whether `source` had all of it.
+    fn poll_receive(
+        &mut self,
+        context: &mut Context<'_>,
+        source: &mut (dyn AsyncRead + Send + Unpin),
+    ) -> Poll<Result<bool, TierError>> {
+        while self.written_bytes < self.payload_bytes {
+            let (before, mut polled) = (self.written_bytes, Poll::Pending);
+            self.write_with(|pages| {
+                let mut pages = ReadBuf::new(pages);
+                polled = Pin::new(&mut *source).poll_read(context, &mut pages);
+                pages.filled().len()
+            })?;
+            if ready!(polled).is_err() || self.written_bytes == before {
+                return Poll::Ready(Ok(false));
+            }
+        }
+        Poll::Ready(Ok(true))
+    }
+
+    async fn commit_as(self, put: &BlockPut, deadline: Deadline) -> Result<Stored, PutError> {
         if self.checksum.finish() != put.header.checksum {
             return Err(PutRefusal::Malformed.into());
         }

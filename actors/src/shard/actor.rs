@@ -158,7 +158,7 @@ pub(super) fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             has_more_work = state.step_extension(|extension, context| extension.tick(context));
         }
         ShardMsg::Evict(request) => respond(state, request, |state, step| {
-            state.trim_ahead();
+            state.touch_in_pause();
             state.is_evicting = true;
             let outcome = evict(state, step);
             state.is_evicting = false;

@@ -3,9 +3,9 @@
 //! The distance grows with what was written, so an idle node stays small. It is within the part of the budget that the cache has not
 //! used, and is given up if the cache needs that elsewhere.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::LazyLock;
 
 use tokio::runtime::Handle;
 use ultrakv_cache::{ArenaId, PageRange};
@@ -13,66 +13,98 @@ use ultrakv_cache::{ArenaId, PageRange};
 use super::state::ShardState;
 use crate::device::Region;
 
-/// The distance is a sixteenth of what was written, and at most this. Without a spare core, a longer one only delays the writers.
+/// The distance is this fraction of what was written, and at most [`AHEAD_BYTES_MAX`].
+const WRITTEN_PER_AHEAD: u64 = 16;
 const AHEAD_BYTES_MAX: u64 = 256 << 20;
 /// Pages are touched in whole multiples of this, which is a huge page.
 const STEP_BYTES: u64 = 2 << 20;
+/// One store copies on up to four cores. Without more, touching beside it only delays it.
+static HAS_SPARE_CORES: LazyLock<bool> =
+    LazyLock::new(|| std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 4));
 
-/// For each arena, the bytes that are touched or about to be, from the end of all that were ever reserved.
+/// A part of an arena, by its first page.
+type Part = (ArenaId, u32);
+
 #[derive(Default)]
-pub(super) struct Ahead(BTreeMap<ArenaId, Range<u64>>);
+pub(super) struct Ahead {
+    /// For each part, its bytes that are touched or about to be, from the end of all that were ever reserved.
+    parts: BTreeMap<Part, Range<u64>>,
+    /// The parts whose writers have advanced since pages were last touched.
+    advanced: BTreeSet<Part>,
+}
 
 impl Ahead {
     pub(super) fn remove(&mut self, arena: ArenaId) {
-        self.0.remove(&arena);
-    }
-
-    fn bytes(&self) -> u64 {
-        self.0.values().map(|it| it.end - it.start).sum()
+        self.parts.retain(|part, _| part.0 != arena);
+        self.advanced.retain(|part| part.0 != arena);
     }
 }
 
 impl ShardState {
-    /// Follows a reservation that ends at this page.
-    pub(super) fn touch_ahead(&mut self, arena: ArenaId, region: &Arc<Region>, end: u32) {
-        let written = u64::from(end) * self.page_bytes();
-        let ahead = self.ahead.0.entry(arena).or_default();
-        if written <= ahead.start {
-            return;
+    /// Records a reservation that ends at this page.
+    pub(super) fn follow_writer(&mut self, arena: ArenaId, region: &Region, end: u32) {
+        let first = region.part_around(end.saturating_sub(1)).start;
+        let written = u64::from(end - first) * self.page_bytes();
+        let ahead = self.ahead.parts.entry((arena, first)).or_default();
+        if written > ahead.start {
+            *ahead = written..ahead.end.max(written);
+            self.ahead.advanced.insert((arena, first));
+            region.expect_writes(&(first..end));
         }
-        *ahead = written..ahead.end.max(written);
-        let (touched, distance) = (ahead.end, (written / 16).min(AHEAD_BYTES_MAX));
-        // Half, which leaves the rest to other arenas and to entries.
-        let unused = self.trim_ahead() / 2;
-        let target = (written + distance).min(touched + unused);
-        let target = target.min(self.link.port.plan.config.arena_bytes) / STEP_BYTES * STEP_BYTES;
-        region.expect_writes(written);
-        if target > touched + distance / 4
-            && let Ok(runtime) = Handle::try_current()
-        {
-            region.expect_writes(target);
-            runtime.spawn_blocking(region.touch(&self.pages_of(&(touched..target))));
-            self.ahead.0.insert(arena, written..target);
+    }
+
+    /// Follows the reservation of a whole run, whose own pages its writer is about to touch.
+    pub(super) fn touch_beside_writers(&mut self) {
+        if *HAS_SPARE_CORES {
+            self.touch_ahead();
+        } else if !self.ahead.advanced.is_empty() {
+            self.trim_ahead();
+        }
+    }
+
+    pub(super) fn touch_in_pause(&mut self) {
+        self.trim_ahead();
+        if self.shard.stats().reservations == 0 {
+            self.touch_ahead();
+        }
+    }
+
+    fn touch_ahead(&mut self) {
+        while let Some(part @ (arena, first)) = self.ahead.advanced.pop_first() {
+            // Half, which leaves the rest to other arenas and to entries.
+            let unused = self.trim_ahead() / 2;
+            let Range {
+                start: written,
+                end: touched,
+            } = self.ahead.parts.entry(part).or_default().clone();
+            let distance = (written / WRITTEN_PER_AHEAD).min(AHEAD_BYTES_MAX);
+            let target = (written + distance).min(touched + unused);
+            let target =
+                target.min(self.link.port.plan.config.arena_bytes) / STEP_BYTES * STEP_BYTES;
+            if target > touched + distance / 4
+                && let Ok(runtime) = Handle::try_current()
+            {
+                let pages = self.pages_of(first, &(touched..target));
+                runtime.spawn_blocking(self.region(arena).touch(&pages));
+                self.ahead.parts.insert(part, written..target);
+            }
         }
     }
 
     /// Releases all pages ahead if they no longer fit the budget. Returns the bytes of the budget that are left beside them otherwise.
-    pub(super) fn trim_ahead(&mut self) -> u64 {
+    fn trim_ahead(&mut self) -> u64 {
         let stats = self.shard.stats();
         let used = stats.resident_bytes + stats.usage.entry_bytes;
         let unused = self.budget.bytes_max.saturating_sub(used);
-        unused.checked_sub(self.ahead.bytes()).unwrap_or_else(|| {
-            for (arena, ahead) in self
-                .ahead
-                .0
-                .clone()
-                .into_iter()
-                .filter(|(_, it)| !it.is_empty())
-            {
-                let Range { start, end } = self.pages_of(&ahead);
-                let (first, pages) = (start, end - start);
-                self.discard(arena, PageRange { first, pages });
-                self.ahead.0.insert(arena, ahead.start..ahead.start);
+        let ahead = self.ahead.parts.values().map(|it| it.end - it.start);
+        unused.checked_sub(ahead.sum()).unwrap_or_else(|| {
+            for (part @ (arena, first), ahead) in self.ahead.parts.clone() {
+                let Range { start, end } = self.pages_of(first, &ahead);
+                if start < end {
+                    let (first, pages) = (start, end - start);
+                    self.discard(arena, PageRange { first, pages });
+                }
+                self.ahead.parts.insert(part, ahead.start..ahead.start);
             }
             0
         })
@@ -82,8 +114,11 @@ impl ShardState {
         self.link.port.plan.config.page_bytes.into()
     }
 
-    fn pages_of(&self, bytes: &Range<u64>) -> Range<u32> {
-        let page = |bytes: u64| u32::try_from(bytes / self.page_bytes()).unwrap_or(u32::MAX);
+    /// The pages of these bytes of the part that begins at page `first`.
+    fn pages_of(&self, first: u32, bytes: &Range<u64>) -> Range<u32> {
+        let page = |bytes: u64| {
+            u32::try_from(u64::from(first) + bytes / self.page_bytes()).unwrap_or(u32::MAX)
+        };
         page(bytes.start)..page(bytes.end)
     }
 }

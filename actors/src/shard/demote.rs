@@ -21,6 +21,7 @@ impl ShardPort {
         &self,
         permit: &Permit,
         blocks: &[ReserveBlock],
+        arena_part: Option<u8>,
         condition: Condition,
         deadline: Deadline,
     ) -> Result<Vec<Reserved>, RequestError> {
@@ -31,6 +32,7 @@ impl ShardPort {
             let may_wait = !has_timed_out && !self.is_disk_stalled.load(Ordering::Relaxed);
             let request = Reserve {
                 blocks: blocks.to_vec(),
+                arena_part,
                 condition,
                 may_wait,
             };

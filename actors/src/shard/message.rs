@@ -152,6 +152,7 @@ pub(crate) struct GetBlocks {
 /// A request for the pages of consecutive blocks of a chain.
 pub(crate) struct Reserve {
     pub(crate) blocks: Vec<ReserveBlock>,
+    pub(crate) arena_part: Option<u8>,
     /// What must hold for the first block to be reserved and committed.
     pub(crate) condition: Condition,
     /// Whether the writer prefers waiting for the disk to having victims dropped.

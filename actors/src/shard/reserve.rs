@@ -43,6 +43,7 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
         // would stay.
         state.feed(Event::Touch { keys: Vec::new() });
     }
+    state.shard.prefer_part(run.arena_part);
     let mut outcomes = Vec::with_capacity(run.blocks.len());
     let (mut condition, mut anchor) = (run.condition, None);
     for block in &run.blocks {
@@ -77,6 +78,7 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
             break;
         }
     }
+    state.touch_beside_writers();
     outcomes
 }
 
@@ -141,7 +143,7 @@ pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Even
         Ok(region) => {
             let claim = Claim::write(&region, pages(&extents));
             let ends = extents.as_slice().iter().map(PageRange::end);
-            state.touch_ahead(arena, &region, ends.max().unwrap_or(0));
+            state.follow_writer(arena, &region, ends.max().unwrap_or(0));
             let incarnation = std::sync::Arc::clone(&state.incarnation);
             Reserved::Pages(Reservation::new(reservation, claim, incarnation))
         }

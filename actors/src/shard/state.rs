@@ -104,14 +104,16 @@ impl ShardState {
             watcher.began(link.port.index, incarnation.boot_id);
         }
         let meters = Meters::new(link.port.index, link.port.device.tier());
+        // An arena keeps its full size, since the budget grows back as old readers leave.
+        let mut shard = Shard::new(ShardConfig {
+            budget,
+            policy: settings.policy,
+            ..plan
+        });
+        shard.set_arena_parts(u8::try_from(link.gpus.numa_nodes.len()).unwrap_or(1));
         Self {
             incarnation,
-            // An arena keeps its full size, since the budget grows back as old readers leave.
-            shard: Shard::new(ShardConfig {
-                budget,
-                policy: settings.policy,
-                ..plan
-            }),
+            shard,
             budget,
             settled: Some(budget),
             stored_when_cut: None,
@@ -299,7 +301,7 @@ impl ShardState {
     ///
     /// # Panics
     /// If the arena was never opened, which means that the state machine lent pages that it had not reserved.
-    fn region(&self, arena: ArenaId) -> &Arc<Region> {
+    pub(super) fn region(&self, arena: ArenaId) -> &Arc<Region> {
         let region = self.regions.get(&arena);
         region.unwrap_or_else(|| unreachable!("{arena:?} was never opened"))
     }
@@ -312,8 +314,13 @@ impl ShardState {
         let port = &self.link.port;
         let label = format!("shard-{}-arena-{}", port.index, arena.0);
         let config = &port.plan.config;
-        let memory = port.device.open(&label, config.arena_bytes)?;
-        let region = Arc::new(Region::new(memory, config.page_bytes));
+        let nodes = &self.link.gpus.numa_nodes;
+        let parts = (0..nodes.len().max(1)).map(|_| port.device.open(&label, config.arena_bytes));
+        let parts = parts.collect::<Result<Vec<_>, _>>()?;
+        for (memory, node) in parts.iter().zip(nodes) {
+            memory.prefer_numa_node(*node);
+        }
+        let region = Arc::new(Region::new(parts, config.page_bytes));
         self.regions.insert(arena, Arc::clone(&region));
         Ok(region)
     }

@@ -198,6 +198,16 @@ impl Shard {
         }
     }
 
+    /// Allocates the pages of one block, if possible in this part of its arena.
+    pub(super) fn allocate(&mut self, arena: u16, pages: u32, part: Option<u8>) -> Option<Extents> {
+        let bytes = u64::from(pages) * u64::from(self.config.page_bytes);
+        let budget_pages = self.pages(self.budget.bytes_max);
+        let has_spare = self.held_bytes().saturating_add(bytes) <= self.budget.bytes_max;
+        self.regions.change(arena, |arena| {
+            arena.allocate(pages, part, budget_pages, has_spare)
+        })?
+    }
+
     /// Frees the pages of one block.
     pub(super) fn free(&mut self, arena: u16, extents: &Extents, tokens: u32) {
         self.usage.bytes -= self.bytes_of(extents);
@@ -248,8 +258,11 @@ impl Shard {
     }
 
     fn excess_bytes(&self) -> u64 {
-        let held = self.usage.bytes.saturating_add(self.resident_free_bytes());
-        held.saturating_sub(self.budget.bytes_max)
+        self.held_bytes().saturating_sub(self.budget.bytes_max)
+    }
+
+    fn held_bytes(&self) -> u64 {
+        self.usage.bytes.saturating_add(self.resident_free_bytes())
     }
 
     /// Closes the retired arenas that are empty.

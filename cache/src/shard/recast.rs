@@ -118,7 +118,8 @@ impl Shard {
         if !is_of_use || !self.has_space_for_copy(arena, &need) {
             return None;
         }
-        let extents = self.regions.allocate(arena, pages)?;
+        let part = self.regions[arena].arena.part_of(record.first());
+        let extents = self.allocate(arena, pages, part)?;
         self.usage.bytes += need.bytes;
         self.usage.tokens += need.tokens;
         self.usage.blocks += need.blocks;

@@ -1,7 +1,7 @@
 //! Block writes: reserve, commit and abort.
 
 use super::{Demotion, Shard};
-use crate::arena::Arena;
+use crate::arena::Parts;
 use crate::effect::{Effect, PutRefusal};
 use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, TTL_ADMITTED, Ticket};
 use crate::forest::{BlockId, Inserted};
@@ -100,8 +100,7 @@ impl Shard {
             return Err(denied);
         }
         let extents = self
-            .regions
-            .allocate(arena, pages)
+            .allocate(arena, pages, self.preferred_part)
             .ok_or(PutRefusal::NoRoom)?;
         self.usage.bytes += need.bytes;
         self.usage.tokens += need.tokens;
@@ -231,10 +230,21 @@ impl Shard {
         if self.regions.len() >= usize::from(self.config.arenas_max) {
             return Err(PutRefusal::NoRoom.into());
         }
-        let arena = Arena::in_groups(self.region_pages(), self.page_group());
+        let arena = Parts::new(self.arena_parts, self.region_pages(), self.page_group());
         self.regions
             .open(id, arena)
             .ok_or(Denied::Refused(PutRefusal::NoRoom))
+    }
+
+    /// Gives the arenas that are opened from now on this many parts of [`super::ShardConfig::arena_bytes`] each. Their pages are
+    /// numbered in sequence, and no block spans two of them.
+    pub const fn set_arena_parts(&mut self, parts: u8) {
+        self.arena_parts = parts;
+    }
+
+    /// Sets the part of its arena in which the next reservations should lie.
+    pub const fn prefer_part(&mut self, part: Option<u8>) {
+        self.preferred_part = part;
     }
 
     /// Sets the checksum of a reserved block, for writers that learn it only as the bytes arrive. To be called before the commit.

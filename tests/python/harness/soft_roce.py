@@ -82,7 +82,7 @@ def write_ramdisk(folder, version, command):
     (folder / "initrd").write_bytes(archive)
 
 
-def run(command, seconds):
+def run(command, seconds, qemu_options=()):
     """Runs a command there, with the device rxe0. Prints its output, and returns its exit code."""
     unpack()
     (kernel,) = ROOT.glob("boot/vmlinuz-*")
@@ -91,7 +91,7 @@ def run(command, seconds):
         qemu = f"timeout {seconds} qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 4G -nodefaults -display none -serial stdio -no-reboot"
         qemu = [*qemu.split(), "-L", ROOT / "usr/share/qemu", "-L", ROOT / "usr/share/seabios", "-kernel", kernel]
         qemu += ["-initrd", f"{folder}/initrd", "-append", "console=ttyS0 loglevel=2 panic=-1 mitigations=off"]
-        qemu += ["-virtfs", "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap"]
+        qemu += ["-virtfs", "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap", *qemu_options]
         code = 1
         with subprocess.Popen(qemu, env=ENVIRONMENT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, errors="replace") as vm:
             for line in vm.stdout:

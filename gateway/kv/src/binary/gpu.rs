@@ -94,7 +94,7 @@ impl GpuRegion {
         gpu.unmapped().await.map_err(failed)
     }
 
-    fn uuid(&self) -> Uuid {
+    pub(super) fn uuid(&self) -> Uuid {
         self.gpu.info().uuid
     }
 

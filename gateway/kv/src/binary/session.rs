@@ -120,7 +120,7 @@ impl Session {
             .charge(&shared.gate.account(caller.clone()))
             .await?;
         let (prefix, chain) = Chain::parse_version(self.version, kind, &body).map_err(malformed)?;
-        let (request, unresolved) = Request::resolve(
+        let (mut request, unresolved) = Request::resolve(
             &shared,
             &caller,
             self.version,
@@ -129,6 +129,10 @@ impl Session {
             chain,
             admitted,
         )?;
+        if let Some(region) = &self.gpu_region {
+            let cache = shared.state.cluster.cache();
+            request.domain = cache.near_gpu(request.domain, region.uuid());
+        }
         let mut span = request.span(kind);
         let outcome = match kind {
             Kind::Load => self.load(&request).await,

@@ -1,0 +1,132 @@
+//! An arena in equal parts, whose pages are numbered in sequence. A node has one part for each NUMA node of its GPUs.
+
+use super::{Arena, Extents, PageRange};
+
+/// The allocators of an arena's parts. A block lies in one of them.
+#[derive(Debug)]
+pub(crate) struct Parts {
+    parts: Vec<Arena>,
+    part_pages: u32,
+}
+
+impl Parts {
+    /// Creates `count` parts as [`Arena::in_groups`] does, or as many as page numbers allow.
+    pub(crate) fn new(count: u8, pages: u32, group: u32) -> Self {
+        let part_pages = pages.max(1);
+        let count = u32::from(count).clamp(1, u32::MAX / part_pages);
+        let parts = (0..count).map(|_| Arena::in_groups(pages, group)).collect();
+        Self { parts, part_pages }
+    }
+
+    pub(crate) fn used_pages(&self) -> u32 {
+        self.parts.iter().map(Arena::used_pages).sum()
+    }
+
+    pub(crate) fn free_pages(&self) -> u32 {
+        self.parts.iter().map(Arena::free_pages).sum()
+    }
+
+    pub(crate) fn resident_free_pages(&self) -> u32 {
+        self.parts.iter().map(Arena::resident_free_pages).sum()
+    }
+
+    pub(crate) fn has_range(&self, pages: u32) -> bool {
+        self.parts.iter().any(|part| part.has_range(pages))
+    }
+
+    /// The pages of each part's longest free range together, and the number of free ranges.
+    pub(crate) fn free_ranges(&self) -> (u32, usize) {
+        let parts = self.parts.iter().map(Arena::free_ranges);
+        parts.fold((0, 0), |all, part| (all.0 + part.0, all.1 + part.1))
+    }
+
+    pub(crate) fn part_of(&self, page: u32) -> Option<u8> {
+        u8::try_from(page / self.part_pages).ok()
+    }
+
+    /// Allocates pages in the preferred part, or else in the smallest one that has resident pages for them.
+    ///
+    /// A preference lets a part grow only while the budget `has_spare` pages, and only to an equal share of it. Moving memory between
+    /// parts later would leave holes, around which no GPU can pin.
+    pub(crate) fn allocate(
+        &mut self,
+        pages: u32,
+        preferred: Option<u8>,
+        budget_pages: u64,
+        has_spare: bool,
+    ) -> Option<Extents> {
+        if let [only] = self.parts.as_mut_slice() {
+            return only.allocate(pages);
+        }
+        let resident = |part: &Arena| part.used_pages() + part.resident_free_pages();
+        let share = budget_pages / u64::try_from(self.parts.len()).ok()?;
+        let parts = self.parts.iter_mut().zip(0..=u8::MAX);
+        let (part, index) = parts.min_by_key(|(part, index)| {
+            let is_resident = part.resident_free.best_fit(pages).is_some();
+            let may_grow = u64::from(resident(part)) + u64::from(pages) <= share;
+            let is_preferred = preferred == Some(*index) && (is_resident || may_grow);
+            let fits = is_resident || is_preferred && has_spare;
+            (!part.has_range(pages), !fits, !is_preferred, resident(part))
+        })?;
+        let start = u32::from(index) * self.part_pages;
+        let shifted = |range: &PageRange| PageRange {
+            first: start + range.first,
+            ..*range
+        };
+        Some(match part.allocate(pages)? {
+            Extents::One(range) => Extents::One(shifted(&range)),
+            Extents::Many(ranges) => Extents::Many(ranges.iter().map(shifted).collect()),
+        })
+    }
+
+    pub(crate) fn free(&mut self, extents: &Extents) {
+        let index = self.part_of(extents.first()).map(usize::from);
+        if let Some(part) = index.and_then(|index| self.parts.get_mut(index)) {
+            for range in extents.as_slice() {
+                let first = range.first % self.part_pages;
+                part.free(&Extents::One(PageRange { first, ..*range }));
+            }
+        }
+    }
+
+    /// As [`Arena::discard`], from the parts with the most resident pages that are free.
+    pub(crate) fn discard(&mut self, pages: u32, discarded: &mut Vec<PageRange>) -> u32 {
+        let mut parts: Vec<_> = self.parts.iter_mut().zip(0_u32..).collect();
+        parts.sort_by_key(|(part, _)| part.resident_free_pages());
+        let mut done = 0;
+        for (part, index) in parts.into_iter().rev() {
+            let known = discarded.len();
+            done += part.discard(pages.saturating_sub(done), discarded);
+            for range in discarded.iter_mut().skip(known) {
+                range.first += index * self.part_pages;
+            }
+        }
+        done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_grows_to_its_share_and_a_full_arena_reuses_the_nearest_pages() {
+        let mut arena = Parts::new(2, 80, 1);
+        let held = [(); 4].map(|()| arena.allocate(10, Some(1), 40, true).unwrap());
+        assert_eq!(held.each_ref().map(Extents::first), [80, 90, 0, 10]);
+        held.iter().for_each(|block| arena.free(block));
+        let held = [0, 1, 0, 0].map(|part| arena.allocate(10, Some(part), 40, false).unwrap());
+        assert_eq!(held.each_ref().map(Extents::first), [0, 80, 10, 90]);
+        arena.free(&held[1]);
+        let mut discarded = Vec::new();
+        assert_eq!(arena.discard(40, &mut discarded), 10);
+        assert_eq!(discarded, held[1].as_slice());
+    }
+
+    #[test]
+    fn blocks_without_a_preference_are_spread_over_the_parts_that_can_be_numbered() {
+        let mut arena = Parts::new(4, 1 << 30, 1);
+        let firsts = [(); 4].map(|()| arena.allocate(4, None, 100, true).unwrap().first());
+        assert_eq!(firsts, [0, 1 << 30, 2 << 30, 4]);
+    }
+}
