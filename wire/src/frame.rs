@@ -48,6 +48,14 @@ const TRAILER_BYTES: usize = 8;
 /// Bytes of a frame besides its header and payload.
 pub const OVERHEAD_BYTES: usize = PRELUDE_BYTES + TRAILER_BYTES;
 
+/// Returns a request id with the lower half of `number` and the upper half of the header's XXH3-64. The prelude's checksum then covers
+/// the header, so that a receiver can act on it before the frame's end. Any other id is valid too.
+#[must_use]
+pub fn request_for(number: u64, header: &[u8]) -> u64 {
+    let lower = u64::from(u32::MAX);
+    (xxhash_rust::xxh3::xxh3_64(header) & !lower) | (number & lower)
+}
+
 /// The part of a frame that its trailing checksum covers. It is fixed per transport, so both ends know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cover {

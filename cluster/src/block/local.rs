@@ -55,13 +55,24 @@ impl LocalWriter {
         listing: Listing,
         deadline: Deadline,
     ) -> Result<Stored, PutError> {
-        let address = put.address;
+        let (address, store) = (put.address, self.cache.put(domain, put, deadline));
+        self.store(domain, address, store, listing, deadline).await
+    }
+
+    /// As [`Self::put`], for a block that `store` writes.
+    pub(super) async fn store(
+        &self,
+        domain: &Domain,
+        address: BlockAddress,
+        store: impl Future<Output = Result<Stored, PutError>>,
+        listing: Listing,
+        deadline: Deadline,
+    ) -> Result<Stored, PutError> {
         let is_listed = self.reports.listed.is_sparse()
             && (listing != Listing::Optional
                 || !(self.directory)()
                     .holders(RecordLocation::of(&address))
                     .is_empty());
-        let store = self.cache.put(domain, put, deadline);
         let listed = is_listed.then_some(&address);
         let stored = self.listing(domain, listed, store, deadline).await?;
         if listing == Listing::Committed && stored != Stored::NotAdmitted {

@@ -327,10 +327,10 @@ pub(super) fn pack_puts<'a>(blocks: impl IntoIterator<Item = &'a BlockPut>) -> P
     Packed(bytes)
 }
 
-/// Decodes the blocks of a write, each with its part of the payload. Fails unless they cover the payload exactly.
+/// Decodes the blocks of a write, without their bytes. Fails unless they cover the payload exactly.
 pub(super) fn unpack_puts(
     packed: &Packed,
-    payload: &Bytes,
+    mut payload_bytes: u64,
 ) -> Result<Vec<BlockPut>, MalformedList> {
     let (records, []) = packed.0.as_chunks::<PUT_RECORD_BYTES>() else {
         return Err(MalformedList);
@@ -338,7 +338,6 @@ pub(super) fn unpack_puts(
     if records.len() > NAMES_MAX {
         return Err(MalformedList);
     }
-    let mut pieces = Pieces::new(payload);
     let mut blocks = Vec::with_capacity(records.len());
     for bytes in records {
         let mut reader = Reader(bytes);
@@ -348,18 +347,20 @@ pub(super) fn unpack_puts(
         let depth = reader.count()?;
         let header = reader.header()?;
         let pin = pin_of(reader.byte()?).ok_or(MalformedList)?;
+        payload_bytes = payload_bytes
+            .checked_sub(header.payload_bytes)
+            .ok_or(MalformedList)?;
         blocks.push(BlockPut {
             address,
             parent: (has_parent == 1).then_some(parent),
             depth,
             header,
-            payload: pieces.next(header.payload_bytes)?,
+            payload: Bytes::new(),
             pin,
             ttl_ms: reader.ttl()?,
         });
     }
-    pieces.end()?;
-    Ok(blocks)
+    (payload_bytes == 0).then_some(blocks).ok_or(MalformedList)
 }
 
 /// Splits a payload into its blocks.
@@ -485,9 +486,9 @@ mod tests {
             blocks in prop::collection::vec((any::<u8>(), any::<bool>(), prop::option::of(0..1_000_000_u64)), 0..20),
             codes in prop::collection::vec(0..Code::ALL.len(), 0..20),
         ) {
-            let blocks: Vec<_> = blocks.into_iter().map(|(byte, parent, ttl)| put(byte, parent, ttl)).collect();
-            let payload = Bytes::from(blocks.iter().flat_map(|put| put.payload.to_vec()).collect::<Vec<_>>());
-            let again = unpack_puts(&pack_puts(&blocks), &payload).unwrap();
+            let mut blocks: Vec<_> = blocks.into_iter().map(|(byte, parent, ttl)| put(byte, parent, ttl)).collect();
+            let length: usize = blocks.iter_mut().map(|put| std::mem::take(&mut put.payload).len()).sum();
+            let again = unpack_puts(&pack_puts(&blocks), length.try_into().unwrap()).unwrap();
             prop_assert_eq!(format!("{blocks:?}"), format!("{again:?}"));
             let addresses: Vec<_> = blocks.iter().map(|put| put.address).collect();
             prop_assert_eq!(unpack_addresses(&pack_addresses(&addresses)), Ok(addresses));
@@ -500,10 +501,10 @@ mod tests {
 
         #[test]
         fn noise_is_refused_or_read_and_never_panics(
-            bytes in prop::collection::vec(any::<u8>(), 0..600), payload in prop::collection::vec(any::<u8>(), 0..600),
+            bytes in prop::collection::vec(any::<u8>(), 0..600), length in 0..600_u64,
             count in 0..20_usize,
         ) {
-            let (packed, payload) = (Packed(bytes), Bytes::from(payload));
+            let packed = Packed(bytes);
             let _ = unpack_addresses(&packed);
             if let Ok(found) = unpack_found(&packed, count) {
                 prop_assert_eq!(found.len(), count);
@@ -511,8 +512,8 @@ mod tests {
             if let Ok(codes) = Code::unpack(&packed, count) {
                 prop_assert_eq!(codes.len(), count);
             }
-            if let Ok(blocks) = unpack_puts(&packed, &payload) {
-                prop_assert_eq!(blocks.iter().map(|put| put.payload.len()).sum::<usize>(), payload.len());
+            if let Ok(blocks) = unpack_puts(&packed, length) {
+                prop_assert_eq!(blocks.iter().map(|put| put.header.payload_bytes).sum::<u64>(), length);
             }
         }
     }
@@ -521,8 +522,8 @@ mod tests {
     fn a_payload_that_is_too_short_or_too_long_is_refused() {
         let block = put(9, true, None);
         let packed = pack_puts([&block]);
-        for payload in [vec![9; 9], vec![9; 11], vec![]] {
-            assert!(unpack_puts(&packed, &payload.into()).is_err());
+        for length in [9, 11, 0] {
+            assert!(unpack_puts(&packed, length).is_err());
         }
         let more = pack_addresses(vec![&block.address; NAMES_MAX + 1]);
         assert_eq!(unpack_addresses(&more), Err(MalformedList));

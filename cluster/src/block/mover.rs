@@ -24,6 +24,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
@@ -48,6 +49,8 @@ use crate::throttle::Throttle;
 
 /// Blocks checked per step. Their lookups take some tens of microseconds, and a drain stops within one step.
 const PAGE_BLOCKS: u32 = 64;
+/// Frames that are sent at once, each on its own connection. Their blocks stay leased meanwhile.
+const FRAMES_IN_FLIGHT: usize = 2;
 /// The timeout for listing a page, and for sending one frame.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before repeating a round that left blocks uncopied.
@@ -197,15 +200,16 @@ impl BlockMover {
             let found = inner.describe(Some(*key)).await.ok().flatten();
             copies.extend(found.and_then(|(listed, _)| inner.copy_of(listed)));
         }
-        let mut results = CopyResults::default();
         for frame in inner.frames(copies) {
             // In ticks, since the drain may end or get another limit.
             while let Some(wait) = inner.wait().filter(|_| self.progress().is_draining) {
                 let tick = Duration::from_millis(inner.parts.options.move_tick_ms);
                 tokio::time::sleep(wait.min(tick)).await;
             }
-            inner.send_frame(node, frame, &mut results).await;
-            inner.charge(std::mem::take(&mut results.sent_bytes));
+            let results = Mutex::default();
+            inner.send_frame(node, frame, &results).await;
+            let results = results.into_inner();
+            inner.charge(results.sent_bytes);
             if results.taken.len() + results.known.len() < results.others.len() {
                 return;
             }
@@ -442,21 +446,33 @@ impl Inner {
                 .map(|(copy, _)| *copy)
                 .collect()
         };
-        let mut copies: BTreeMap<(NodeId, DomainTag), Vec<Copy>> = BTreeMap::new();
-        let mut keys = BTreeSet::new();
+        // A block follows its parent in one sequence of frames. Other chains begin a new sequence after each frame's worth of bytes.
+        let mut sequences: BTreeMap<(NodeId, DomainTag, u64), Vec<Copy>> = BTreeMap::new();
+        let (mut keys, mut bytes) = (BTreeMap::new(), 0);
         for &(node, listed) in &next {
             if let Some(copy) = self.copy_of(listed) {
-                keys.insert(listed.key);
-                copies.entry((node, copy.tag)).or_default().push(copy);
+                let number = listed.parent.and_then(|parent| keys.get(&parent).copied());
+                let number = number.unwrap_or(bytes / self.parts.options.frame_bytes_max.max(1));
+                let number = *keys.entry(listed.key).or_insert(number);
+                sequences
+                    .entry((node, copy.tag, number))
+                    .or_default()
+                    .push(copy);
+                bytes += listed.payload_bytes;
             }
         }
         let copied = u64::try_from(keys.len()).unwrap_or(0);
-        let mut results = CopyResults::default();
-        for ((node, _), copies) in copies {
-            for frame in self.frames(copies) {
-                self.send_frame(node, frame, &mut results).await;
-            }
-        }
+        let results = &Mutex::default();
+        let sent = stream::iter(sequences).for_each_concurrent(
+            FRAMES_IN_FLIGHT,
+            |((node, ..), copies)| async move {
+                for frame in self.frames(copies) {
+                    self.send_frame(node, frame, results).await;
+                }
+            },
+        );
+        sent.await;
+        let results = std::mem::take(&mut *results.lock());
         let unwanted = results.unwanted();
         self.progress
             .send_modify(|progress| progress.stranded_blocks += unwanted);
@@ -534,7 +550,7 @@ impl Inner {
     }
 
     /// Sends one frame to a node, and records the result of each block.
-    async fn send_frame(&self, node: NodeId, frame: Vec<Copy>, results: &mut CopyResults) {
+    async fn send_frame(&self, node: NodeId, frame: Vec<Copy>, results: &Mutex<CopyResults>) {
         let parts = &self.parts;
         let Some((tag, arena)) = frame.first().map(|copy| (copy.tag, copy.arena)) else {
             return;
@@ -545,7 +561,7 @@ impl Inner {
         let Ok(blocks) = parts.cache.peek(&domain, &addresses, deadline).await else {
             self.fail(u64::try_from(frame.len()).unwrap_or(0));
             let keys = frame.iter().map(|copy| copy.address.key);
-            results.others.extend(keys);
+            results.lock().others.extend(keys);
             return;
         };
         // Blocks that were evicted meanwhile need no copy.
@@ -556,6 +572,7 @@ impl Inner {
             .writer
             .send(node, &domain, &puts, Listing::Optional, deadline)
             .await;
+        let mut results = results.lock();
         // Declined blocks were still sent, and count against the rate limit.
         if !matches!(&sent, Err(error) if error.is_unsent()) {
             let payloads = puts.iter().map(|put| put.header.payload_bytes);

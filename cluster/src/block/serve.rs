@@ -9,13 +9,14 @@ use std::time::Duration;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::io::AsyncReadExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BlockLease, CacheHandle, Domain, DomainTag, Encoding, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{EffectiveDomain, PinOutcome, PutRefusal};
-use ultrakv_cluster_transport::peer::{Gathered, PeerMessage, Refused};
+use ultrakv_cluster_transport::peer::{Gathered, Payload, PeerMessage, Refused, discard};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 
@@ -24,7 +25,7 @@ use super::feed::BlockReports;
 use super::local::{Listing, LocalWriter};
 use super::message::{
     ActionRequest, AncestorsResponse, BlockAction, BlockReadRequest, BlockReadResponse,
-    BlockWriteRequest, Code, CodesResponse, Found, MalformedList, Packed, ProbeResponse,
+    BlockWriteRequest, Code, CodesResponse, Found, MalformedList, Packed, Pieces, ProbeResponse,
     pack_addresses, pack_found, pin_of, unpack_addresses, unpack_puts,
 };
 use super::named::ancestors_here;
@@ -42,6 +43,8 @@ const WITHIN_MS_MAX: u32 = 30_000;
 const RESPONSES_PER_BUDGET: u64 = 64;
 /// A response may have this many bytes however small the cache is.
 const RESPONSE_BYTES_MIN: u64 = 256 << 10;
+/// Writes that get pages before their bytes arrive have at most this, and an eighth of the cache's budget, since their senders may stall.
+const ARRIVING_BYTES_MAX: u64 = 128 << 20;
 
 /// Serves [`Kind::BlockRead`], [`Kind::BlockWrite`] and [`Kind::BlockAsk`].
 #[derive(Clone)]
@@ -58,6 +61,7 @@ struct Inner {
     local: LocalWriter,
     options: BlockOptions,
     peers: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+    arriving_bytes: Semaphore,
 }
 
 /// Returns a domain with only its arena and tag set. Requests carry block keys, so none is derived here.
@@ -67,6 +71,7 @@ pub(crate) const fn domain_of(tag: DomainTag, arena: ultrakv_cache::ArenaId) -> 
 
 impl BlockService {
     pub(super) fn new(parts: &BlockParts) -> Self {
+        let arriving_bytes = (parts.cache.bytes_max() / 8).min(ARRIVING_BYTES_MAX);
         Self {
             inner: Arc::new(Inner {
                 me: parts.me,
@@ -77,8 +82,14 @@ impl BlockService {
                 local: LocalWriter::new(parts),
                 options: parts.options,
                 peers: Mutex::default(),
+                arriving_bytes: Semaphore::new(usize::try_from(arriving_bytes).unwrap_or(0)),
             }),
         }
+    }
+
+    /// The budget of the writes that are received straight into pages.
+    pub(crate) fn arriving_bytes(&self) -> &Semaphore {
+        &self.inner.arriving_bytes
     }
 
     /// Serves one request of a peer.
@@ -86,15 +97,16 @@ impl BlockService {
     /// # Errors
     /// The refusal to send back, if the request is malformed or of another kind, or the peer has too many in progress.
     pub async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<PeerMessage, Refused> {
-        let response = self.respond(peer, request).await;
+        let response = self.respond(peer, request, None).await;
         response.map(Gathered::into_message)
     }
 
-    /// As [`Self::serve`], with the blocks of a read left in their leased pages.
+    /// As [`Self::serve`], with the blocks of a read left in their leased pages. Those of a write come from `payload` if there is one.
     pub(crate) async fn respond(
         &self,
         peer: NodeId,
         request: PeerMessage,
+        payload: Option<Payload<'_>>,
     ) -> Result<Gathered, Refused> {
         let inner = &self.inner;
         let Some(_permit) = inner.acquire_permit(peer) else {
@@ -105,7 +117,7 @@ impl BlockService {
         };
         match request.kind {
             Kind::BlockRead => inner.read(&request).await,
-            Kind::BlockWrite => inner.write(&request).await.map(Gathered::from),
+            Kind::BlockWrite => inner.write(&request, payload).await.map(Gathered::from),
             Kind::BlockAsk => inner.act(&request).await.map(Gathered::from),
             kind => Err(Refused {
                 code: "kind_unexpected".to_owned(),
@@ -189,9 +201,16 @@ impl Inner {
         fitting.count()
     }
 
-    async fn write(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
+    async fn write(
+        &self,
+        request: &PeerMessage,
+        mut payload: Option<Payload<'_>>,
+    ) -> Result<PeerMessage, Refused> {
         let header: BlockWriteRequest = request.header().map_err(unreadable)?;
-        let blocks = unpack_puts(&header.blocks, &request.payload).map_err(|_| malformed_list())?;
+        let length = u64::try_from(request.payload.len()).unwrap_or(0);
+        let length = payload.as_ref().map_or(length, Payload::limit);
+        let mut buffered = Pieces::new(&request.payload);
+        let blocks = unpack_puts(&header.blocks, length).map_err(|_| malformed_list())?;
         let deadline = self.deadline(header.within_ms);
         let Some(arena) = self.arenas.arena(header.domain) else {
             return codes_response(&vec![Code::NotAdmitted; blocks.len()]);
@@ -200,17 +219,34 @@ impl Inner {
         let encoding = encoding.and_then(Encoding::unpack).unwrap_or_default();
         let domain = domain_of(header.domain, arena).for_made(encoding);
         count_offered(&self.cache, &self.reports, &domain, &blocks, deadline).await;
-        let mut codes = Vec::with_capacity(blocks.len());
+        let count = blocks.len();
+        let mut codes = Vec::with_capacity(count);
         // Store in order, so that a parent in the same request precedes its child.
-        for put in blocks {
+        for mut put in blocks {
             let listing = match (header.committed, header.listed && codes.is_empty()) {
                 (true, _) => Listing::Committed,
                 (false, true) => Listing::Required,
                 (false, false) => Listing::Optional,
             };
-            let stored = self.local.put(&domain, put, listing, deadline).await;
-            codes.push(code_of(&stored));
+            let Some(payload) = &mut payload else {
+                let piece = buffered.next(put.header.payload_bytes);
+                put.payload = piece.map_err(|_| malformed_list())?;
+                let stored = self.local.put(&domain, put, listing, deadline).await;
+                codes.push(code_of(&stored));
+                continue;
+            };
+            let mut block = payload.take(put.header.payload_bytes);
+            let store = self.cache.receive(&domain, &put, &mut block, deadline);
+            let stored = self
+                .local
+                .store(&domain, put.address, store, listing, deadline);
+            codes.push(code_of(&stored.await));
+            let rest = tokio::time::timeout(self.clock.remaining(deadline), discard(block));
+            if !matches!(rest.await, Ok(Ok(()))) {
+                break;
+            }
         }
+        codes.resize(count, Code::Unsure);
         codes_response(&codes)
     }
 

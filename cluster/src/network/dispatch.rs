@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
+use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 use ultrakv_actors::Deadline;
 use ultrakv_actors::telemetry::ROUTE;
@@ -14,7 +15,8 @@ use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_raft::tenure::Tenures;
 use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_cluster_transport::peer::{
-    Caller, Gathered, MessageStream, PeerError, PeerMessage, Refused, Responder,
+    Caller, Gathered, MessageStream, Payload, PayloadResponder, PeerError, PeerMessage, Refused,
+    Responder,
 };
 use ultrakv_cluster_transport::{BulkTransport, QuicTransport, trace};
 use ultrakv_wire::NodeId;
@@ -161,7 +163,12 @@ fn misplaced(kind: Kind) -> Refused {
 }
 
 impl Handlers {
-    async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<Gathered, Refused> {
+    async fn serve(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+        payload: Option<Payload<'_>>,
+    ) -> Result<Gathered, Refused> {
         let response = match request.kind {
             Kind::RaftAppend | Kind::RaftVote | Kind::Forward => {
                 let consensus = self.consensus.get().ok_or_else(not_ready)?;
@@ -186,7 +193,7 @@ impl Handlers {
             }
             Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk => {
                 let blocks = self.blocks.get().ok_or_else(not_ready)?;
-                return blocks.respond(peer, request).await;
+                return blocks.respond(peer, request, payload).await;
             }
             Kind::Rate if [routing::HEADER, prompt::HEADER].contains(&&*request.header) => {
                 let payload = if request.header == routing::HEADER {
@@ -216,6 +223,39 @@ impl Handlers {
         };
         response.map(Gathered::from)
     }
+
+    fn serve_traced<'a>(
+        &'a self,
+        peer: NodeId,
+        request: PeerMessage,
+        payload: Option<Payload<'a>>,
+    ) -> BoxFuture<'a, Result<Gathered, Refused>> {
+        let Some(origin) = trace::extract(&request) else {
+            return self.serve(peer, request, payload).boxed();
+        };
+        let span = tracing::debug_span!(
+            target: ROUTE, "peer_request", %peer, kind = ?request.kind, request_id = &*origin.request,
+            trace_id = %format_args!("{:032x}", origin.trace),
+        );
+        let served = async move {
+            let response = self.serve(peer, request, payload).await;
+            let refused = response.as_ref().err().map(|refused| refused.code.as_str());
+            tracing::debug!(target: ROUTE, refused, "responded to a peer");
+            response
+        };
+        trace::within(origin, served).instrument(span).boxed()
+    }
+}
+
+impl PayloadResponder for Handlers {
+    fn respond_early<'a>(
+        &'a self,
+        peer: NodeId,
+        request: PeerMessage,
+        payload: Payload<'a>,
+    ) -> BoxFuture<'a, Result<Gathered, Refused>> {
+        self.serve_traced(peer, request, Some(payload))
+    }
 }
 
 impl Responder for Handlers {
@@ -233,20 +273,11 @@ impl Responder for Handlers {
         peer: NodeId,
         request: PeerMessage,
     ) -> BoxFuture<'_, Result<Gathered, Refused>> {
-        let Some(origin) = trace::extract(&request) else {
-            return self.serve(peer, request).boxed();
-        };
-        let span = tracing::debug_span!(
-            target: ROUTE, "peer_request", %peer, kind = ?request.kind, request_id = &*origin.request,
-            trace_id = %format_args!("{:032x}", origin.trace),
-        );
-        let served = async move {
-            let response = self.serve(peer, request).await;
-            let refused = response.as_ref().err().map(|refused| refused.code.as_str());
-            tracing::debug!(target: ROUTE, refused, "responded to a peer");
-            response
-        };
-        trace::within(origin, served).instrument(span).boxed()
+        self.serve_traced(peer, request, None)
+    }
+
+    fn payload_responder(&self) -> Option<(&dyn PayloadResponder, &Semaphore)> {
+        Some((self, self.blocks.get()?.arriving_bytes()))
     }
 
     fn take(&self, peer: NodeId, message: PeerMessage) {

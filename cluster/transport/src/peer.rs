@@ -10,6 +10,8 @@ use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, Take};
+use tokio::sync::Semaphore;
 use ultrakv_actors::Deadline;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
@@ -281,6 +283,12 @@ pub trait Responder: Send + Sync + 'static {
         Box::pin(self.answer(peer, request).map_ok(Gathered::from))
     }
 
+    /// The handler of block writes whose payload is still arriving, and its budget of payload bytes. Without either, they are buffered
+    /// like all other requests.
+    fn payload_responder(&self) -> Option<(&dyn PayloadResponder, &Semaphore)> {
+        None
+    }
+
     /// Handles a one-way message. Must not block.
     fn take(&self, peer: NodeId, message: PeerMessage);
 
@@ -291,6 +299,34 @@ pub trait Responder: Send + Sync + 'static {
         first: PeerMessage,
         stream: Box<dyn MessageStream>,
     ) -> BoxFuture<'_, ()>;
+}
+
+/// A request's payload, as it arrives. Its limit is the number of bytes that are left.
+pub type Payload<'a> = Take<&'a mut (dyn AsyncRead + Send + Unpin)>;
+
+/// A [`Responder`] that reads payloads into memory of its own.
+pub trait PayloadResponder: Sync {
+    /// As [`Responder::respond`], for a request without its payload. The transport discards what is left unread.
+    fn respond_early<'a>(
+        &'a self,
+        peer: NodeId,
+        request: PeerMessage,
+        payload: Payload<'a>,
+    ) -> BoxFuture<'a, Result<Gathered, Refused>>;
+}
+
+/// Reads the rest of a payload, or of a part of one, and drops it.
+///
+/// # Errors
+/// If the connection fails or ends first.
+pub async fn discard(rest: Take<impl AsyncRead + Unpin>) -> std::io::Result<()> {
+    let capacity = usize::try_from(rest.limit().clamp(1, 128 << 10)).unwrap_or(1);
+    let mut rest = tokio::io::BufReader::with_capacity(capacity, rest);
+    tokio::io::copy_buf(&mut rest, &mut tokio::io::sink()).await?;
+    match rest.get_ref().limit() {
+        0 => Ok(()),
+        _ => Err(std::io::ErrorKind::UnexpectedEof.into()),
+    }
 }
 
 /// A shared [`Caller`].

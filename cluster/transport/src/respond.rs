@@ -20,9 +20,18 @@ pub(super) async fn respond(
     request: PeerMessage,
 ) -> Result<Gathered, Refused> {
     // The call itself is inside, because a responder may panic before it returns its future.
-    let response =
-        AssertUnwindSafe(async { responder.respond(node, request).await }).catch_unwind();
-    match timeout(within, response).await {
+    let response = async { responder.respond(node, request).await };
+    guarded(response, meters, within, node).await
+}
+
+/// As [`respond`], for any handler.
+pub(super) async fn guarded(
+    response: impl Future<Output = Result<Gathered, Refused>>,
+    meters: &TransportMetrics,
+    within: Duration,
+    node: NodeId,
+) -> Result<Gathered, Refused> {
+    match timeout(within, AssertUnwindSafe(response).catch_unwind()).await {
         Ok(Ok(response)) => response,
         Ok(Err(_)) => {
             meters.response_failed("lane_panic");

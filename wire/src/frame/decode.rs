@@ -157,6 +157,40 @@ impl Decoder {
         self.buffer.split()
     }
 
+    /// Returns the next frame before its payload has arrived, and the payload's length, if its request id
+    /// [vouches for its header](super::request_for) and `accepts` takes its envelope and that length. Its `payload` has the bytes that
+    /// have followed the header so far. The caller reads the rest of the frame, and the decoder goes on with the next.
+    pub fn take_head(
+        &mut self,
+        accepts: impl FnOnce(Envelope, usize) -> bool,
+    ) -> Option<(Frame, usize)> {
+        let prelude = read_prelude(&self.buffer, self.limits).ok()??;
+        let Prelude { node, request, .. } = prelude;
+        let header = self
+            .buffer
+            .get(PRELUDE_BYTES..)?
+            .get(..prelude.header_bytes)?;
+        let kind = Kind::of(prelude.kind_number)?;
+        let envelope = Envelope {
+            kind,
+            node,
+            request,
+        };
+        if self.buffer.len() >= prelude.frame_bytes()
+            || request != super::request_for(request, header)
+            || !accepts(envelope, prelude.payload_bytes)
+        {
+            return None;
+        }
+        let mut payload = self.take_pending().freeze().split_off(PRELUDE_BYTES);
+        let frame = Frame {
+            envelope,
+            header: payload.split_to(prelude.header_bytes),
+            payload,
+        };
+        Some((frame, prelude.payload_bytes))
+    }
+
     /// The buffer's capacity in bytes.
     #[must_use]
     pub fn capacity_bytes(&self) -> usize {

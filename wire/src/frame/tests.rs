@@ -353,3 +353,39 @@ proptest! {
         drop(frame.header::<Vec<Header>>());
     }
 }
+
+#[test]
+fn a_head_is_taken_early_only_if_it_is_whole_and_its_id_vouches_for_it() {
+    // XXH3-64 of no bytes is 0x2d06800538d394c2.
+    assert_eq!(request_for(7, b""), 0x2d06_8005_0000_0007);
+    let (kind, node) = (Kind::BlockWrite, NodeId::from_u128(1));
+    let start = |request| {
+        let [head, _] = Encoded::around(
+            Envelope {
+                kind,
+                node,
+                request,
+            },
+            b"header",
+            100,
+        )
+        .unwrap();
+        [&head[..], b"pay"].concat()
+    };
+    let take = |bytes: &[u8]| {
+        let mut decoder = Decoder::new(Limits::BULK);
+        decoder.push(bytes);
+        assert!(decoder.take_head(|_, length| length < 100).is_none());
+        let (frame, length) = decoder.take_head(|it, _| (it.kind, it.node) == (kind, node))?;
+        let (_, header, payload) = frame.into_parts();
+        Some((header, payload, length))
+    };
+    let whole = start(request_for(7, b"header"));
+    assert_eq!(take(&whole), Some(("header".into(), "pay".into(), 100)));
+    assert_eq!(take(&start(7)), None);
+    for index in 0..whole.len() - 3 {
+        let mut damaged = whole.clone();
+        damaged[index] ^= 1;
+        assert_eq!((take(&damaged), take(&whole[..index])), (None, None));
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use futures::future::try_join;
 use ultrakv_actors::BlockPut;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::{BlockAddress, Pin};
@@ -38,38 +39,37 @@ impl Branch {
             router.read_directory(survey, chain, *depth);
             survey.holds(node, *depth)
         });
-        let (mut depth, mut count) = (held.map_or(self.span.start, |depth| depth + 1), 1);
-        while let Some(addresses @ [_, ..]) = chain.get(depth..first.min(depth + count)) {
-            let Some(run) = self
-                .read(chain, depth..depth + addresses.len(), &holders, deadline)
-                .await
-            else {
+        let options = &router.parts.options;
+        let (mut depth, mut run) = (
+            held.map_or(self.span.start, |depth| depth + 1),
+            Vec::<BlockPut>::new(),
+        );
+        // Each run is read while the previous one is written.
+        while depth < first || !run.is_empty() {
+            let largest = run.iter().map(|put| put.header.payload_bytes).max();
+            let fitting = largest.map_or(1, |largest| options.frame_bytes_max / largest.max(1));
+            let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
+            let end = first.min(depth + fitting.min(options.frame_blocks_max).max(1));
+            let write = async {
+                let codes = match run.is_empty() {
+                    true => Vec::new(),
+                    false => self.write(node, &run, Listing::Optional, deadline).await,
+                };
+                codes.iter().all(Code::is_stored).then_some(()).ok_or(())
+            };
+            let read = async {
+                self.read(chain, depth..end, &holders, deadline)
+                    .await
+                    .ok_or(())
+            };
+            let Ok(((), next)) = Box::pin(try_join(write, read)).await else {
                 return false;
             };
-            if !self
-                .write(node, &run, Listing::Optional, deadline)
-                .await
-                .iter()
-                .all(Code::is_stored)
-            {
-                return false;
-            }
             telemetry::count(
                 telemetry::HEADS_COPIED,
                 u64::try_from(run.len()).unwrap_or(0),
             );
-            let options = &router.parts.options;
-            let largest = run
-                .iter()
-                .map(|put| put.header.payload_bytes)
-                .max()
-                .unwrap_or(1);
-            let fitting =
-                usize::try_from(options.frame_bytes_max / largest.max(1)).unwrap_or(usize::MAX);
-            (depth, count) = (
-                depth + run.len(),
-                fitting.min(options.frame_blocks_max).max(1),
-            );
+            (depth, run) = (end, next);
         }
         true
     }
@@ -83,6 +83,9 @@ impl Branch {
         deadline: Deadline,
     ) -> Option<Vec<BlockPut>> {
         let (router, addresses) = (&self.router, chain.get(depths.clone())?);
+        if addresses.is_empty() {
+            return Some(Vec::new());
+        }
         let here = router
             .parts
             .cache

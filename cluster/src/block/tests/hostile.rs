@@ -1,8 +1,11 @@
 //! Tests of malformed block requests, and of a peer that exceeds its request limit.
 
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
 use super::*;
 use crate::block::message::{
-    BlockReadRequest, BlockWriteRequest, NAMES_MAX, Packed, pack_addresses,
+    BlockReadRequest, BlockWriteRequest, Code, CodesResponse, NAMES_MAX, Packed, pack_addresses,
+    pack_puts,
 };
 
 fn service(fixture: &Fixture, at: usize) -> BlockService {
@@ -119,4 +122,39 @@ async fn peer_at_its_request_limit_does_not_block_other_peers() {
         assert!(pending.await.is_ok());
     }
     assert!(service.serve(node(A), message).await.is_ok());
+}
+
+#[tokio::test]
+async fn an_arriving_write_skips_known_blocks_and_stores_no_damaged_or_cut_one() {
+    let fixture = Fixture::start(options()).await;
+    let blocks = chain_at(&fixture, B, 0, 5);
+    fixture.put_chain(A, &blocks[..1]).await;
+    let puts: Vec<_> = blocks.iter().map(|address| block(address, None)).collect();
+    let request = BlockWriteRequest {
+        domain: fixture.domain(B, 1).tag,
+        encoding: Packed(vec![]),
+        blocks: pack_puts(&puts),
+        committed: false,
+        within_ms: 10_000,
+        listed: false,
+    };
+    let message = PeerMessage::new(Kind::BlockWrite, &request, Bytes::new()).unwrap();
+    let mut sent: Vec<_> = puts[..4].iter().map(|put| put.payload.to_vec()).collect();
+    sent[1][0] ^= 1;
+    sent[3].pop();
+    let (sent, service) = (sent.concat(), service(&fixture, B));
+    let source: &mut (dyn AsyncRead + Send + Unpin) = &mut sent.as_slice();
+    let payload = source.take(puts.iter().map(|put| put.header.payload_bytes).sum());
+    let response = service.respond(node(A), message, Some(payload)).await;
+    let response: CodesResponse = response.unwrap().message.header().unwrap();
+    let expected = [
+        Code::Known,
+        Code::Malformed,
+        Code::Done,
+        Code::Unsure,
+        Code::Unsure,
+    ];
+    assert_eq!(Code::unpack(&response.codes, 5).unwrap(), expected);
+    assert_eq!(fixture.held(B, &blocks).await, 2);
+    fixture.reads_all(B, &blocks[2..3]).await;
 }

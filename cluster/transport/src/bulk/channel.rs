@@ -54,8 +54,8 @@ impl From<io::Error> for ReadError {
 
 /// A connection and its read-ahead buffer.
 pub(super) struct Channel {
-    io: Io,
-    decoder: Decoder,
+    pub(super) io: Io,
+    pub(super) decoder: Decoder,
     buffers: BufferPool,
     /// The queue pair that was set up on this connection, unless a transfer is using it.
     pub(super) rdma: Option<Connection>,

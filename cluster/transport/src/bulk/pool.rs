@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use ultrakv_actors::Deadline;
 use ultrakv_actors::clock::Now;
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::{Kind, WireError};
+use ultrakv_wire::frame::{Kind, WireError, request_for};
 
 use super::channel::{Channel, Outgoing, encode, open};
 use super::{BulkLimits, BulkPeer, Shared, io, rdma};
@@ -212,7 +212,7 @@ async fn call_inner(
     let busy = || PeerError::Busy { peer: node };
     let bytes = message.len_bytes();
     let call_permit = pool.capacity.take(bytes).ok_or_else(busy)?;
-    let request = shared.next_request();
+    let request = request_for(shared.next_request(), &message.message.header);
     let frame = Outgoing::new(shared.me(), request, message);
     let frame = frame.map_err(|error| PeerError::Protocol { peer: node, error })?;
     let left = shared.clock.remaining(deadline);

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::{Kind, WireError};
+use ultrakv_wire::frame::{Encoded, Kind, WireError};
 
 use super::channel::{Channel, Outgoing, ReadError, encode, open};
 use super::link::{self, LinkRequest};
@@ -16,8 +17,8 @@ use super::rdma::{self, Received};
 use super::{BulkLimits, Shared, io};
 use crate::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::hello::{Hello, refusal, refused, refused_frame};
-use crate::peer::{Gathered, Refused};
-use crate::respond::{respond, stopping};
+use crate::peer::{Gathered, Refused, discard};
+use crate::respond::{guarded, respond, stopping};
 use crate::telemetry::count;
 
 /// Pause after `accept` fails, most likely for lack of file descriptors.
@@ -290,6 +291,12 @@ async fn serve(
         let Ok(Ok(true)) = woken else {
             return;
         };
+        match serve_early(shared, &mut channel, node).await {
+            Ok(false) => {}
+            Ok(true) => continue,
+            Err(ReadError::Lost(_)) => return,
+            Err(ReadError::Wire(error)) => return refuse_and_close(shared, channel, &error).await,
+        }
         let read = rdma::receive(shared, &mut channel, node, Some(&shared.request_budget));
         let received = match timeout(shared.limits.transfer_within, read).await {
             Ok(Ok(Some(read))) => read,
@@ -321,6 +328,60 @@ async fn serve(
             drop(timeout(shared.limits.handshake_within, channel.end()).await);
             return;
         }
+    }
+}
+
+/// Serves the next request while its payload arrives, if it is a block write that allows it. Returns whether it did.
+async fn serve_early(
+    shared: &Arc<Shared>,
+    channel: &mut Channel,
+    node: NodeId,
+) -> Result<bool, ReadError> {
+    let Some((responder, budget)) = shared.responder.payload_responder() else {
+        return Ok(false);
+    };
+    let mut permit = None;
+    let head = channel.decoder.take_head(|envelope, length| {
+        if (envelope.kind, envelope.node) == (Kind::BlockWrite, node) && !shared.is_stopping() {
+            permit = budget
+                .try_acquire_many(u32::try_from(length).unwrap_or(u32::MAX))
+                .ok();
+        }
+        permit.is_some()
+    });
+    let Some((head, length)) = head else {
+        return Ok(false);
+    };
+    let _in_flight = InFlightGuard::begin(&shared.inbound);
+    let within = shared.limits.transfer_within;
+    let until = shared.clock.deadline(within);
+    let (envelope, mut message) = open(head);
+    let arrived = std::mem::take(&mut message.payload);
+    let [_, expected] = Encoded::around(envelope, &message.header, length)?;
+    let bytes = count(message.len_bytes() + length);
+    let mut frame = (&*arrived).chain(&mut channel.io);
+    let mut rest = (&mut frame).take(count(length));
+    let payload: &mut (dyn AsyncRead + Send + Unpin) = &mut rest;
+    let payload = payload.take(count(length));
+    let response = async move { responder.respond_early(node, message, payload).await };
+    let response = guarded(response, &shared.meters, within, node).await;
+    drop(permit);
+    let unread = rest.limit();
+    let trailer = async {
+        discard((&mut frame).take(unread)).await?;
+        frame.read_u64_le().await
+    };
+    let Ok(trailer) = timeout(shared.clock.remaining(until), trailer).await else {
+        shared.meters.frame_refused("lane_slow");
+        return Err(ReadError::Lost("the payload is late".to_owned()));
+    };
+    if trailer?.to_le_bytes() != *expected {
+        return Err(WireError::Checksum.into());
+    }
+    shared.meters.bytes_in.increment(bytes);
+    match reply(shared, channel, node, envelope.request, response).await {
+        true => Ok(true),
+        false => Err(ReadError::Lost("the response was not sent".to_owned())),
     }
 }
 

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{BootId, Deadline, Entropy};
 use ultrakv_wire::NodeId;
-use ultrakv_wire::frame::{Cover, Decoder, Encoded, Envelope, Kind, Limits};
+use ultrakv_wire::frame::{Cover, Decoder, Encoded, Envelope, Kind, Limits, request_for};
 
 use super::fixture::{
     Ca, Instruction, ScriptedResponder, TestAddresses, WAIT, forged, frame, id, now, test_message,
@@ -500,4 +500,58 @@ async fn a_reloaded_certificate_serves_both_sides_of_new_connections() {
     assert!(expired.reload(ca.folder(1).path(), now()).unwrap());
     one.is_served_by(&two).await;
     two.is_served_by(&one).await;
+}
+
+#[tokio::test]
+async fn a_write_is_served_as_it_arrives_and_a_stalled_one_delays_no_other() {
+    const LENGTH: usize = 1 << 20;
+    let (ca, good, served) = pair(BulkLimits::default());
+    served.responder.early_bytes.add_permits(LENGTH);
+    let echoed = async || {
+        let message =
+            PeerMessage::new(Kind::BlockWrite, &Instruction::Echo, vec![7; LENGTH].into());
+        let response = good
+            .transport
+            .call(served.id, message.unwrap(), good.deadline());
+        response.await.unwrap().payload.len()
+    };
+    assert_eq!([echoed().await, echoed().await], [4, 4]);
+
+    let (kind, node, header) = (
+        Kind::BlockWrite,
+        id(7),
+        test_message(Instruction::Wait, "").header,
+    );
+    let request = request_for(2, &header);
+    let [head, _] = Encoded::around(
+        Envelope {
+            kind,
+            node,
+            request,
+        },
+        &header,
+        LENGTH,
+    )
+    .unwrap();
+    let config = trusting_any_server(&ca.identity(7).client_config());
+    let mut stream = raw(config, served.transport.local_addr(), 7).await.unwrap();
+    stream
+        .write_all(&[&head[..], &[0; 8]].concat())
+        .await
+        .unwrap();
+    stream.flush().await.unwrap();
+    timeout(WAIT, served.responder.waiting.notified())
+        .await
+        .unwrap();
+    assert_eq!(echoed().await, LENGTH, "beyond the budget, it is buffered");
+
+    served.responder.go.notify_one();
+    // The rest of the payload, and a wrong trailer.
+    stream.write_all(&vec![0; LENGTH]).await.unwrap();
+    stream.flush().await.unwrap();
+    assert_eq!(
+        response(&mut stream).await.unwrap().1.unwrap().code,
+        "wire_checksum"
+    );
+    assert_eq!(echoed().await, 4);
 }

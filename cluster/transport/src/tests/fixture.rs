@@ -17,7 +17,10 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Cover, Encoded, Envelope, Kind, Limits};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::peer::{Caller as _, MessageStream, PeerError, PeerMessage, Refused, Responder};
+use crate::peer::{
+    Caller as _, Gathered, MessageStream, Payload, PayloadResponder, PeerError, PeerMessage,
+    Refused, Responder,
+};
 use crate::tls::{Authority, ClusterName, Credentials, Identity, Subject};
 use crate::{AddressBook, QuicLimits, QuicPlan, QuicTransport};
 
@@ -117,6 +120,7 @@ pub(super) struct ScriptedResponder {
     pub(super) waiting: Arc<Notify>,
     pub(super) dropped: Arc<Notify>,
     taken: mpsc::UnboundedSender<(NodeId, PeerMessage)>,
+    pub(super) early_bytes: tokio::sync::Semaphore,
 }
 
 struct NotifyOnDrop(Arc<Notify>);
@@ -134,13 +138,36 @@ impl ScriptedResponder {
             go: Arc::default(),
             waiting: Arc::default(),
             dropped: Arc::default(),
+            early_bytes: tokio::sync::Semaphore::new(0),
             taken,
         };
         (Arc::new(new), posts)
     }
 }
 
+impl PayloadResponder for ScriptedResponder {
+    /// Reads only the first four bytes.
+    fn respond_early<'a>(
+        &'a self,
+        peer: NodeId,
+        mut request: PeerMessage,
+        mut payload: Payload<'a>,
+    ) -> BoxFuture<'a, Result<Gathered, Refused>> {
+        Box::pin(async move {
+            let start = tokio::io::AsyncReadExt::read_u32(&mut payload)
+                .await
+                .unwrap();
+            request.payload = start.to_be_bytes().to_vec().into();
+            self.respond(peer, request).await
+        })
+    }
+}
+
 impl Responder for ScriptedResponder {
+    fn payload_responder(&self) -> Option<(&dyn PayloadResponder, &tokio::sync::Semaphore)> {
+        Some((self, &self.early_bytes))
+    }
+
     fn answer(
         &self,
         peer: NodeId,
