@@ -1,6 +1,7 @@
 """Attachments, segments, prefetching and the statistics of lookups."""
 
 import json
+import pathlib
 
 import pytest
 from harness import common, persistence, testbed
@@ -60,6 +61,20 @@ def test_a_prefetch_brings_a_chain_and_its_last_window_up_from_disk(binary, conn
         read = persistence.report(node)["read_bytes"]
         assert cache.load(keys, found := split(bytearray(40 * 16 * KIB), 16 * KIB)) == 40 and found == blocks
         assert persistence.report(node)["read_bytes"] == read
+
+
+def test_a_load_of_many_windows_reads_each_block_from_disk_once(binary, connect, tmp_path):
+    keys, size = chain(120), 64 * KIB
+    with testbed.start_node(binary, persistence.settings(16 * MIB, 256 * MIB, tmp_path)) as node:
+
+        def read_bytes():
+            return int(pathlib.Path(f"/proc/{node.process.pid}/io").read_text().split()[1])
+
+        assert connect(persistence.loaded(node)).namespace("once").store(keys, [payload(key, size) for key in keys]) == len(keys)
+        persistence.restart(node)
+        client, before = connect(node, transport="local"), read_bytes()
+        assert client.namespace("once").load(keys, split(client.buffer(len(keys) * size), size)) == len(keys)
+        assert 1 <= (read_bytes() - before) / (len(keys) * size) < 1.2
 
 
 def test_a_prefetch_brings_a_chain_to_the_node_on_this_machine(binary, connect):

@@ -77,10 +77,13 @@ impl Session {
             let blocks = cluster.lend_from_chain(domain, chain, wanted, is_use, deadline);
             (range.end, window.iter().zip(wanted), blocks.await)
         };
-        let mut lent = stream::iter(windows).map(lend).buffered(in_flight);
+        // Read-ahead starts behind the windows in flight, whose finished reads it would repeat.
+        let mut unread = windows.iter().skip(in_flight);
+        let mut lent = stream::iter(windows.clone()).map(lend).buffered(in_flight);
         let mut loaded = 0;
         while let Some((end, window, blocks)) = lent.next().await {
-            let later = addresses.iter().zip(&is_resident).skip(end);
+            let unread = unread.next().map_or(addresses.len(), |window| window.start);
+            let later = addresses.iter().zip(&is_resident).skip(unread);
             let absent = later
                 .filter(|(_, is_resident)| !**is_resident)
                 .map(|(address, _)| address);
