@@ -5,7 +5,7 @@ import socket
 import threading
 
 import pytest
-from harness import nodes, testbed
+from harness import misbehaving, nodes, testbed
 from harness.testbed import KIB, MIB, chain, payload
 from ultrakv import RequestError, UnavailableError
 
@@ -116,3 +116,13 @@ def test_a_server_that_is_not_a_node_is_unavailable(connect):
         threading.Thread(target=respond).start()
         with pytest.raises(UnavailableError, match="binary protocol"):
             connect(f"http://127.0.0.1:{listener.getsockname()[1]}").namespace("m").store(chain(1), [b"a"])
+
+
+def test_a_client_that_stops_reading_loses_its_connection(binary, connect):
+    with testbed.start_node(binary, {"limits": {"header_timeout": "3s"}}) as node:
+        cache, keys = connect(node).namespace(misbehaving.MODEL), chain(48)
+        assert cache.store(keys, [bytes(MIB)] * len(keys)) == len(keys)
+        with misbehaving.Raw(node) as raw:
+            raw.send(misbehaving.frame(misbehaving.LOAD, misbehaving.request(keys, [(at, 0, 0, MIB) for at in range(len(keys))])))
+            testbed.wait_until(lambda: b'operation="load",code="connection_lost"' in node.get("/metrics", "admin")[1], "the error")
+            assert len(raw.reader.read()) < len(keys) * MIB

@@ -181,7 +181,7 @@ impl Socket {
                     // Half a block may be out, so nothing may follow it: close the stream, and leave one that refuses writes.
                     self.queued.clear();
                     self.local = None;
-                    self.stream = BufReader::with_capacity(0, Box::new(tokio::io::duplex(1).0));
+                    self.stream = BufReader::with_capacity(1, Box::new(tokio::io::duplex(1).0));
                     return Err(lost());
                 }
             }
