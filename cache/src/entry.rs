@@ -24,6 +24,9 @@ use crate::time::Now;
 /// Bytes charged per entry besides key and value: its record, and its places in the indexes.
 pub const ENTRY_OVERHEAD_BYTES: u64 = 160;
 
+/// The start of the names of the entries that a node itself keeps in a service's domain, such as conversations.
+pub const INTERNAL_PREFIX: &[u8] = b"\xffultrakv:";
+
 /// A box: a numbered partition of entries. Its keys are ordered, listed and cleared together. The caller numbers boxes; they are unrelated
 /// to block arenas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use ultrakv_actors::{ChildSpec, Deadline, Domain, DomainTag};
-use ultrakv_cache::BlockKey;
+use ultrakv_cache::{BlockKey, INTERNAL_PREFIX};
 use ultrakv_wire::NodeId;
 
 use crate::block::{BlockLayout as _, BlockMover, BlockParts, NodeAvailability, domain_of};
@@ -15,8 +15,6 @@ use crate::membership::layout::ClusterView;
 use crate::membership::worker::worker;
 use crate::prompt::{LocalView, NodeParts, Prompts};
 
-/// The names of the entries that nodes store for a request begin with this.
-const OWN_ENTRIES: &[u8] = b"\xffultrakv:";
 const SCAN_COUNT: usize = 1_024;
 
 struct Local {
@@ -88,7 +86,9 @@ impl ClusterHandle {
                 let (cursor, names) = entries
                     .scan((domain, slots), cursor, SCAN_COUNT, deadline)
                     .await?;
-                let own = names.iter().filter(|name| name.starts_with(OWN_ENTRIES));
+                let own = names
+                    .iter()
+                    .filter(|name| name.starts_with(INTERNAL_PREFIX));
                 for names in Vec::from_iter(own).chunks(64) {
                     let deletions = names
                         .iter()

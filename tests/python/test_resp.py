@@ -140,7 +140,7 @@ def test_limits_have_codes_and_keep_the_connection(port):
     with Raw(port) as client:
         assert client.call("SET", "large", bytes(MIB // 2)) == OK
         assert client.call("SET", "large", bytes(64 * MIB + 1)).startswith(b"-ERR value_too_large")
-        assert client.call("RPUSH", "long", *[bytes(MIB)] * 4).startswith(b"-ERR collection_too_large")
+        assert client.call("RPUSH", "long", *[bytes(MIB)] * 16).startswith(b"-ERR collection_too_large")
         assert client.call("GET", "k" * 65_536).startswith(b"-ERR name_invalid")
         assert client.call("MGET", *["large"] * 200).startswith(b"-ERR buffer_full")
         assert client.call("STRLEN", "large") == b":%d\r\n" % (MIB // 2)

@@ -138,10 +138,10 @@ def test_a_script_that_walks_a_list_of_keys_changes_only_those_that_it_names(cli
     assert one.mget(keys) == [b"3", b"1", b"1"] + [b"2", b"1", b"1"] * 99
 
 
-def test_a_busy_key_does_not_delay_other_services(binary):
+def test_a_busy_key_delays_no_other_key_or_service(binary):
     settings = {"limits": {"requests_concurrent_max": 8}, "services": {"other": {}}}
     with resp.start_node(binary, settings) as node, contextlib.ExitStack() as stack:
-        slow, other, *waiting = (stack.enter_context(Raw(resp.port(node))) for _ in range(8))
+        slow, other, same, *waiting = (stack.enter_context(Raw(resp.port(node))) for _ in range(9))
         assert other.call("AUTH", "other", "none") == b"+OK\r\n"
 
         def calls(name):
@@ -154,7 +154,8 @@ def test_a_busy_key_does_not_delay_other_services(binary):
             client.socket.sendall(resp.encode("INCR", "busy") * 200)
         wait_until(lambda: calls("incr") >= len(waiting), "the commands")
         assert other.call("GET", "busy") == b"$-1\r\n"
-        assert not select.select([slow.socket], [], [], 0)[0], "the other service waited for the script"
+        assert same.call("INCR", "quiet") == same.call("EVAL", "return 1", 1, "quiet") == b":1\r\n"
+        assert not select.select([slow.socket], [], [], 0)[0], "the others waited for the script"
         testbed.kill(node)
 
 
@@ -165,6 +166,7 @@ def test_the_node_s_own_entries_are_no_keys(served):
     wait_until(respond, "a cached response")
     with connect(served) as client:
         assert client.keys(b"\xff*") == [] and client.flushdb() and respond()
+        assert client.dbsize() == 0 and "db0" not in client.info("keyspace")
 
 
 def test_the_empty_key_and_long_keys_work(clients):
@@ -184,6 +186,7 @@ def change_collections(rng, size):
         ["ZREMRANGEBYSCORE", "zset", index, index + 1], ["ZRANGE", "zset", index, index + 2],
         ["LPUSH", "list", member, other], ["RPOP", "list"], ["LSET", "list", index // 2, member], ["LREM", "list", -1, member],
         ["LINSERT", "list", "AFTER", member, other], ["LTRIM", "list", 1, -1], ["EXPIRE", rng.choice(["hash", "list"]), 10**6],
+        ["LREM", "list", rng.randrange(-2, 3), member],
     ])
 
 
@@ -251,6 +254,15 @@ def test_a_change_of_one_field_writes_only_that_to_the_log(binary, tmp_path):
         before = testbed.metric(node, "ultrakv_entry_log_kibibytes")
         assert all(client.hincrby("hash", "count") == count for count in range(1, 101))
         assert before > 300 and testbed.metric(node, "ultrakv_entry_log_kibibytes") - before < 100
+
+
+def test_a_transaction_across_slots_does_not_log_a_collection_each_time(binary, tmp_path):
+    with resp.start_node(binary, persistence.settings(128 * MIB, 64 * MIB, tmp_path / "data")) as node, connect(node) as client:
+        client.hset("hash", mapping=dict.fromkeys(range(10_000), "0123456789"))
+        before = testbed.metric(node, "ultrakv_entry_log_kibibytes")
+        assert all(client.pipeline().hincrby("hash", "count").incr("count").execute() == [count] * 2 for count in range(1, 21))
+        # The hash has 155 KiB.
+        assert 0 < testbed.metric(node, "ultrakv_entry_log_kibibytes") - before < 1_000 and client.hlen("hash") == 10_001
 
 
 def test_a_full_store_can_shrink_a_collection_and_be_switched_to_eviction(binary):

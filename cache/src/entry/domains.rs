@@ -12,7 +12,7 @@ const DOMAIN_BYTES: usize = 32;
 /// The most domains of one owner whose removals are counted. Clients choose salts freely, and these counts outlast the entries.
 const COUNTED_DOMAINS_MAX: usize = 64;
 
-/// What a domain has, and has lost, in a shard's counted boxes.
+/// What a domain has, and has lost, in a shard's counted boxes. [Internal](super::INTERNAL_PREFIX) entries are left out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EntryTotals {

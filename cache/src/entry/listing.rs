@@ -19,8 +19,8 @@ pub struct EntryCount {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Listing {
-    /// Each domain's entry counts, sorted by domain.
-    pub(super) counts: Vec<(DomainId, EntryCount)>,
+    /// Each domain's counts of all entries and of those that are not internal, sorted by domain.
+    pub(super) counts: Vec<(DomainId, [EntryCount; 2])>,
     /// An index of the entries by domain and scan position. It is built when a large box is first listed.
     pub(super) order: Option<BTreeSet<(DomainId, u64, EntryId)>>,
 }
@@ -34,20 +34,22 @@ impl Listing {
     pub(super) fn count(&self, domain: DomainId) -> EntryCount {
         let found = self.find(domain).ok();
         let found = found.and_then(|index| self.counts.get(index));
-        found.map(|(_, count)| *count).unwrap_or_default()
+        found.map(|(_, [all, _])| *all).unwrap_or_default()
     }
 
     /// Adds to the entry counts of a domain.
-    pub(super) fn add(&mut self, domain: DomainId, entries: i64, expiring: i64) {
+    pub(super) fn add(&mut self, domain: DomainId, is_internal: bool, entries: i64, expiring: i64) {
         let index = self.find(domain).unwrap_or_else(|index| {
             self.counts.reserve_exact(1);
-            self.counts.insert(index, (domain, EntryCount::default()));
+            self.counts.insert(index, (domain, Default::default()));
             index
         });
-        if let Some((_, count)) = self.counts.get_mut(index) {
-            count.entries = count.entries.saturating_add_signed(entries);
-            count.expiring = count.expiring.saturating_add_signed(expiring);
-            if count.entries == 0 {
+        if let Some((_, counts)) = self.counts.get_mut(index) {
+            for count in counts.iter_mut().take(if is_internal { 1 } else { 2 }) {
+                count.entries = count.entries.saturating_add_signed(entries);
+                count.expiring = count.expiring.saturating_add_signed(expiring);
+            }
+            if counts[0].entries == 0 {
                 self.counts.remove(index);
             }
         }

@@ -80,6 +80,10 @@ fn spread(half: u32) -> u64 {
     u64::from(half).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
+fn is_internal(name: &[u8]) -> bool {
+    name.starts_with(super::INTERNAL_PREFIX)
+}
+
 fn removal_counter(half: u32) -> usize {
     usize::try_from(half % REMOVAL_COUNTERS).unwrap_or(0)
 }
@@ -200,7 +204,7 @@ impl Entries {
                 order.insert((domain, position(prefix, name), id));
             }
         }
-        self.count(at, domain, 1, 0);
+        self.count(at, domain, id, 1, 0);
         self.set_due((at, domain, id), None, expires);
         self.charge(id);
     }
@@ -284,14 +288,15 @@ impl Entries {
         }
     }
 
-    fn count(&mut self, at: EntryBox, domain: DomainId, entries: i64, expiring: i64) {
+    fn count(&mut self, at: EntryBox, domain: DomainId, id: EntryId, entries: i64, expiring: i64) {
+        let is_internal = is_internal(self.parts(id).1);
         let Some(state) = self.boxes.get_mut(usize::from(at.0)) else {
             return;
         };
         if let Some(content) = &mut state.index {
-            content.listing.add(domain, entries, expiring);
+            content.listing.add(domain, is_internal, entries, expiring);
         }
-        if state.is_counted {
+        if state.is_counted && !is_internal {
             self.domains.count(domain, entries, expiring);
         }
     }
@@ -304,7 +309,7 @@ impl Entries {
         let (half, (prefix, name)) = (half(hash(at, &key)), split(&key));
         self.discharge(id);
         self.set_expires(id, None);
-        self.count(at, domain, -1, 0);
+        self.count(at, domain, id, -1, 0);
         if let Ok(indexed) = self.index.find_entry(spread(half), |it| it.1 == id) {
             indexed.remove();
         }
@@ -322,7 +327,7 @@ impl Entries {
                 order.remove(&(domain, position(prefix, name), id));
             }
             state.index.take_if(|it| it.leaves.is_empty());
-            if state.is_counted && why != Removal::Deleted {
+            if state.is_counted && why != Removal::Deleted && !is_internal(name) {
                 self.domains.count_removal(domain, why == Removal::Expired);
             }
         }
@@ -364,7 +369,7 @@ impl Entries {
             self.due.extend(after);
         }
         if old.is_some() != new.is_some() {
-            self.count(at, domain, 0, if new.is_some() { 1 } else { -1 });
+            self.count(at, domain, id, 0, if new.is_some() { 1 } else { -1 });
         }
     }
 
@@ -478,7 +483,7 @@ impl Entries {
         };
         state.is_counted = is_counted;
         let signed = |count: u64| count.cast_signed() * if is_counted { 1 } else { -1 };
-        for (domain, count) in state.index.iter().flat_map(|it| &it.listing.counts) {
+        for (domain, [_, count]) in state.index.iter().flat_map(|it| &it.listing.counts) {
             self.domains
                 .count(*domain, signed(count.entries), signed(count.expiring));
         }
@@ -553,12 +558,18 @@ impl Entries {
             for id in self.from(at, &[]) {
                 let (record, (prefix, name)) = (self.records.get(id).unwrap(), self.parts(id));
                 assert_eq!(self.find(at, &self.key(id)), Some(id));
-                listing.add(record.domain, 1, record.expires().is_some().into());
+                listing.add(
+                    record.domain,
+                    is_internal(name),
+                    1,
+                    record.expires().is_some().into(),
+                );
                 if let Some(order) = &mut listing.order {
                     order.insert((record.domain, position(prefix, name), id));
                 }
                 timed.extend(record.expires().map(|expires| (expires, id)));
-                *totals.entry(prefix).or_insert(0) += u64::from(state.is_counted);
+                *totals.entry(prefix).or_insert(0) +=
+                    u64::from(state.is_counted && !is_internal(name));
                 all.push(id);
             }
             assert_eq!(

@@ -136,6 +136,7 @@ impl Items for Fields {
         let mut has_overwritten = false;
         match edit {
             Edit::Add => {
+                self.reserve((arguments.len() / 2).saturating_sub(self.len()));
                 for [field, value] in arguments.as_chunks().0 {
                     size.add(value.len());
                     match self.insert(field.clone(), value.clone()) {

@@ -21,7 +21,9 @@ pub(super) async fn run(shared: &Shared, scope: &Scope<'_>, arguments: &[Bytes])
     let (process, seconds) = (std::process::id(), shared.uptime.elapsed().as_secs());
     let server = format!(
         "redis_version:{REDIS_VERSION}\r\nredis_git_sha1:00000000\r\nserver_name:ultrakv\r\nultrakv_version:{version}\r\n\
-         redis_mode:standalone\r\nprocess_id:{process}\r\ntcp_port:{port}\r\nuptime_in_seconds:{seconds}\r\nuptime_in_days:{}\r\n",
+         redis_mode:standalone\r\narch_bits:{}\r\nprocess_id:{process}\r\ntcp_port:{port}\r\n\
+         uptime_in_seconds:{seconds}\r\nuptime_in_days:{}\r\n",
+        usize::BITS,
         seconds / 86_400
     );
     let (logouts, logins) = (service.logouts.get(), service.logins.get());

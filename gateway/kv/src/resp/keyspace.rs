@@ -1,6 +1,7 @@
 //! Commands over all keys of a database: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`.
 
 use bytes::Bytes;
+use ultrakv_cache::INTERNAL_PREFIX;
 use ultrakv_cluster::entry::EntrySlots;
 
 use super::collection::put_element;
@@ -19,8 +20,6 @@ const PAGE_NAMES_MAX: usize = 1_024;
 const NAME_OVERHEAD_BYTES: usize = 10;
 /// The exclusive upper bound of `SCAN` cursors, which consist of a 14-bit slot and 48 further bits.
 const CURSOR_END: u64 = 1 << 62;
-/// The prefix of the entries that the node itself keeps in a service's database 0, such as conversations.
-pub(super) const INTERNAL_PREFIX: &[u8] = b"\xffultrakv:";
 const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
 
 pub(super) async fn run(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {

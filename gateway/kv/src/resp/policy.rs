@@ -11,12 +11,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cache::EntryClass;
+use ultrakv_cache::{EntryClass, INTERNAL_PREFIX};
 use ultrakv_cluster::entry::{EntrySlots, RESERVE_MARK};
 use ultrakv_cluster::{EntryAck, EntryError, EntryFound, EntryOptions, OnlyIf};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::keyspace::INTERNAL_PREFIX;
 use super::service::Service;
 use super::{Scope, executor};
 use crate::KvState;
@@ -24,7 +23,7 @@ use crate::store::{DATABASES, Name, OPTIONS, Old, READ_KEYS_MAX, Store};
 
 /// The name of the entry that `CONFIG SET` writes.
 pub(super) const POLICY: &str = "maxmemory-policy";
-/// The refresh interval and the read timeout for that entry.
+/// The refresh interval of that entry, and how long a command waits for it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long `CONFIG SET` converts keys before it replies.
@@ -71,6 +70,7 @@ pub(super) struct PolicyState {
     /// The policy that was read last, and when it must be read again.
     cached: Mutex<(Policy, Option<Deadline>)>,
     is_converting: AtomicBool,
+    is_reading: AtomicBool,
 }
 
 impl PolicyState {
@@ -80,6 +80,7 @@ impl PolicyState {
             configured: configured.unwrap_or(Policy::NoEviction),
             cached: Mutex::new((Policy::NoEviction, None)),
             is_converting: AtomicBool::new(false),
+            is_reading: AtomicBool::new(false),
         }
     }
 }
@@ -111,7 +112,7 @@ async fn write(
 }
 
 /// Returns the policy that `CONFIG SET` stored through any node, and reads it again if the cached one has expired.
-pub(super) async fn current(service: &Service, store: &Store<'_>) -> Policy {
+pub(super) async fn current(service: &Arc<Service>, store: &Store<'_>) -> Policy {
     let (clock, state) = (&store.state.clock, &service.policy);
     let until = {
         let mut cached = state.cached.lock();
@@ -122,20 +123,37 @@ pub(super) async fn current(service: &Service, store: &Store<'_>) -> Policy {
         cached.1 = cached.1.map(|_| clock.deadline(REFRESH_INTERVAL));
         cached.1
     };
-    let read = Box::pin(read(
-        &service.store(store.state, clock.deadline(READ_TIMEOUT)),
-    ))
-    .await;
-    let mut cached = state.cached.lock();
-    // Update the cached policy, unless it was set or read again meanwhile.
-    if let (Ok(found), true) = (read, cached.1 == until) {
+    let is_read = Box::pin(refresh(store.state, service, until, READ_TIMEOUT)).await;
+    // Its owner may be too far away for that wait.
+    if !is_read && !state.is_reading.swap(true, Ordering::Relaxed) {
+        let (state, service) = (store.state.clone(), Arc::clone(service));
+        tokio::spawn(async move {
+            refresh(&state, &service, until, REFRESH_INTERVAL).await;
+            service.policy.is_reading.store(false, Ordering::Relaxed);
+        });
+    }
+    state.cached.lock().0
+}
+
+/// Reads the policy, and caches it unless the one that was valid `until` has been replaced meanwhile. Returns whether it was read.
+async fn refresh(
+    state: &KvState,
+    service: &Service,
+    until: Option<Deadline>,
+    within: Duration,
+) -> bool {
+    let Ok(found) = read(&service.store(state, state.clock.deadline(within))).await else {
+        return false;
+    };
+    let mut cached = service.policy.cached.lock();
+    if cached.1 == until {
         let policy = found
             .as_ref()
             .and_then(policy_of)
-            .unwrap_or(state.configured);
-        *cached = (policy, Some(clock.deadline(REFRESH_INTERVAL)));
+            .unwrap_or(service.policy.configured);
+        *cached = (policy, Some(state.clock.deadline(REFRESH_INTERVAL)));
     }
-    cached.0
+    true
 }
 
 /// The class that a service's policy gives a new key.

@@ -19,7 +19,7 @@ use super::command::{self, Access, Command, Keys};
 use super::connection::Connection;
 use super::error::{failed, unsupported, value_too_large};
 use super::memory::{Budget, until_scarce};
-use super::service::Service;
+use super::service::{CallPermits, Service};
 use super::transaction::{self, Queue, Watched};
 use super::{
     Outcome, Reply, Scope, Shared, blocks, executor, info, keyspace, owner, script, server,
@@ -50,6 +50,7 @@ struct WindowAdmission<'a> {
     admitted: Admitted,
     /// The service's permit, and the listener's.
     permits: Option<(SemaphorePermit<'a>, SemaphorePermit<'a>)>,
+    calls: CallPermits<'a>,
 }
 
 /// Counts a connection among its service's clients.
@@ -323,32 +324,13 @@ impl<'a> Session<'a> {
     }
 
     async fn script(&mut self, mut command: Command) -> Outcome {
-        let (watch, _permit) = (
-            self.shared.state.clock.stopwatch(),
-            self.script_permit().await?,
-        );
+        let watch = self.shared.state.clock.stopwatch();
+        self.run_batch().await;
         let scope = self.admit(std::slice::from_ref(&command), false).await?;
         script::look_up(&scope, &mut command).await?;
         let outcome = self.on_entries(&scope, &command).await;
         self.ends_window |= watch.elapsed() > WINDOW_SCRIPT_TIME;
         outcome
-    }
-
-    /// Waits until the service may run another script, and holds nothing meanwhile that other services need.
-    async fn script_permit(&mut self) -> Outcome<SemaphorePermit<'a>> {
-        self.run_batch().await;
-        let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
-        if let Ok(permit) = service.script_calls.try_acquire() {
-            return Ok(permit);
-        }
-        self.settle().await;
-        self.ends_window = true;
-        let wait_max = self.shared.state.settings.limits.request_timeout;
-        let permit = tokio::time::timeout(wait_max, service.script_calls.acquire()).await;
-        permit
-            .ok()
-            .and_then(Result::ok)
-            .ok_or_else(|| failed(Problem::deadline()))
     }
 
     async fn on_blocks(&mut self, command: &Command) -> Outcome {
@@ -429,12 +411,8 @@ impl<'a> Session<'a> {
             return Err(Reply::Error(text.to_owned()));
         }
         let commands = &mut queue.commands;
-        let permit = match commands.iter().any(|it| it.layout == Keys::Script) {
-            true => Some(self.script_permit().await?),
-            false => None,
-        };
         let scope = self.admit(commands, false).await?;
-        self.ends_window |= permit.is_some();
+        self.ends_window |= commands.iter().any(|it| it.layout == Keys::Script);
         for command in commands.iter_mut() {
             script::look_up(&scope, command).await?;
         }
@@ -474,6 +452,18 @@ impl<'a> Session<'a> {
         }
         let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
         let (shared, verb) = (self.shared, if is_write { Verb::Write } else { Verb::Read });
+        let login = self.login.as_ref().ok_or_else(not_authenticated)?.0;
+        let limits = login.call_limits(self.database, commands);
+        if self
+            .admission
+            .as_mut()
+            .is_some_and(|it| !it.calls.try_acquire(limits))
+        {
+            // It must wait, and may hold nothing meanwhile that others need.
+            Box::pin(self.run_batch()).await;
+            self.settle().await;
+            self.ends_window = true;
+        }
         if let Some(admission) = &mut self.admission {
             if is_write && !admission.may_write {
                 authorize(shared, &self.credential, verb, &mut self.account)?;
@@ -494,6 +484,11 @@ impl<'a> Session<'a> {
             wait_max = wait_max.saturating_sub(wait);
         }
         let service = executor::service(state, &account.caller().service).map_err(failed)?;
+        let mut calls = CallPermits::default();
+        if !calls.try_acquire(limits) {
+            let waited = Box::pin(tokio::time::timeout(wait_max, calls.acquire(limits))).await;
+            waited.map_err(|_elapsed| failed(Problem::deadline()))?;
+        }
         let own = service.window_permits.acquire().await.ok();
         let permits = own.zip(shared.window_permits.acquire().await.ok());
         let admitted = shared.gate.admit(account).await.map_err(failed)?;
@@ -506,6 +501,7 @@ impl<'a> Session<'a> {
             earlier_reply_bytes: self.reply_budget.bytes(),
             admitted,
             permits,
+            calls,
         });
         Ok(scope)
     }
@@ -521,7 +517,7 @@ impl<'a> Session<'a> {
         admission
             .admitted
             .add_bytes(u64::try_from(bytes).unwrap_or(0));
-        drop(admission.permits);
+        drop((admission.permits, admission.calls));
         if let (Some(account), 1..) = (&self.account, admission.uncounted) {
             let gate = &self.shared.gate;
             gate.charge_further(account, admission.uncounted).await;

@@ -32,6 +32,8 @@ struct Key {
     /// Whether the key's value was replaced or removed. If not, `edits` has the changes of its collection.
     is_written: bool,
     edits: Vec<u8>,
+    /// Whether the transaction spans several slots.
+    needs_lock: bool,
     counted_bytes: usize,
 }
 

@@ -192,7 +192,7 @@ impl<'a> Transaction<'a> {
             if !matches!(ended, Ended::Replies { .. }) {
                 return Ok(Some(ended));
             }
-            let steps = self.steps(scope, &snapshot, may_append).await?;
+            let steps = self.steps(scope, &mut snapshot, may_append).await?;
             let has_appends = steps
                 .iter()
                 .any(|it| matches!(it.change, Change::Append(_) | Change::PutInParts(_)));
@@ -334,7 +334,7 @@ impl<'a> Transaction<'a> {
     async fn steps(
         &self,
         scope: &Scope<'_>,
-        snapshot: &Snapshot,
+        snapshot: &mut Snapshot,
         may_append: bool,
     ) -> Outcome<Vec<Step>> {
         let mut steps = snapshot.steps(scope, may_append).await?;

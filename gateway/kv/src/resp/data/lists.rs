@@ -92,6 +92,14 @@ fn edit(list: &mut List<'_>, name: &str, arguments: &[Bytes]) -> Outcome {
             list.remove_range(0..kept.start);
             return Ok(Reply::OK);
         }
+        ("lrem", [count, element]) if count == "1" || count == "-1" => {
+            let found = match count == "1" {
+                true => list.iter().position(|it| it == element),
+                false => list.iter().rposition(|it| it == element),
+            };
+            list.remove_range(found.map_or(0..0, |at| at..at + 1));
+            return Ok(Reply::flag(found.is_some()));
+        }
         ("lrem", [count, element]) => {
             let (count, found) = (
                 number(count)?,

@@ -16,6 +16,7 @@ use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 
 use super::{Job, MEMORY_BYTES_MAX, Script, convert, decode, pack, pattern, sha1, stopped};
 use crate::resp::error::shown;
+use crate::resp::server::REDIS_VERSION;
 use crate::resp::{Outcome, Reply};
 
 const SANDBOX: &str = include_str!("sandbox.lua");
@@ -351,6 +352,7 @@ fn add_slow_functions(
 #[expect(clippy::as_conversions, reason = "the script chose single precision")]
 fn add_pure_functions(lua: &Lua, native: &Table) -> mlua::Result<()> {
     native.set("null", Value::NULL)?;
+    native.set("version", REDIS_VERSION)?;
     native.set(
         "sha1",
         lua.create_function(|_, text: LuaString| Ok(sha1(&text.as_bytes())))?,

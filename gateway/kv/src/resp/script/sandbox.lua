@@ -78,7 +78,7 @@ local function gsub(text, pattern, with, most)
     copied, from, count = last, math.max(first, last), count + 1
     return sub(pattern, 1, 1) ~= "^"
   end
-  while count < (most or math.huge) and replace(search(text, pattern, from, false)) do end
+  while count < floor(most or math.huge) and replace(search(text, pattern, from, false)) do end
   return concat(pieces) .. sub(text, copied + 1), count
 end
 
@@ -107,7 +107,10 @@ function table.sort(list, less)
   raw_sort(list, less and function(a, b) return (less(a, b)) end or function(a, b) return a < b end)
 end
 
-table.foreach, table.foreachi = nil, nil
+for _, name in ipairs({ "foreach", "foreachi" }) do
+  local raw = table[name]
+  table[name] = function(list, visit) return raw(list, function(key, value) return (visit(key, value)) end) end
+end
 
 local function safe_unpack(list, ...)
   local first, last = ...
@@ -132,15 +135,14 @@ end
 -- redis
 
 local is_resp3 = false
-local redis = { LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3 }
+local redis = { REDIS_VERSION = native.version, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3 }
 function redis.setresp(version)
   if version ~= 2 and version ~= 3 then error("RESP version must be 2 or 3.", 2) end
   is_resp3 = version == 3
 end
-local function call(...) return native.call({ ... }, select("#", ...), is_resp3) end
-redis.pcall = call
+function redis.pcall(...) return native.call({ ... }, select("#", ...), is_resp3) end
 function redis.call(...)
-  local reply = call(...)
+  local reply = native.call({ ... }, select("#", ...), is_resp3)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end

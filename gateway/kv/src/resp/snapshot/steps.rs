@@ -1,6 +1,7 @@
 //! Turns a snapshot into the steps of a commit, and keeps its collections for the next transaction.
 
 use axum::http::StatusCode;
+use ultrakv_cache::entry_slot;
 use ultrakv_cluster::EntryError;
 use ultrakv_gateway_core::problem::Problem;
 
@@ -10,15 +11,18 @@ use crate::resp::error::failed;
 use crate::resp::policy::Policy;
 use crate::resp::value::Data;
 use crate::resp::{Outcome, Scope, offload};
-use crate::store::{Change, Content, HEAD_BYTES_MAX, PARTS_GRACE_MS, Step, Written};
+use crate::store::{Change, Content, HEAD_BYTES_MAX, Name, PARTS_GRACE_MS, Step, Written};
 
 /// The size limits of a collection. Decoded, it must leave half of a transaction's memory free.
-const ENCODED_BYTES_MAX: usize = 4 << 20;
+const ENCODED_BYTES_MAX: usize = 16 << 20;
 const HELD_BYTES_MAX: usize = 32 << 20;
+/// Older nodes refuse to change a larger one.
+const UPGRADING_BYTES_MAX: usize = 4 << 20;
 /// A smaller collection is decoded and written whole each time, which costs no more than the alternative.
 const LARGE_BYTES: usize = 512;
-/// A larger collection is written in parts, so that its entry has space for edits.
-const WHOLE_BYTES_MAX: usize = HEAD_BYTES_MAX * 2 / 3;
+/// In a lock, an entry may have this fraction of its collection, or a size that costs no more than parts would.
+const BYTES_PER_HEAD_BYTE: usize = 64;
+const HEAD_BYTES_MIN: usize = 16 << 10;
 /// The work of making one step, as a number of bytes.
 const STEP_BYTES: usize = 256;
 
@@ -31,6 +35,15 @@ enum Write {
 }
 
 impl Key {
+    /// The size up to which edits may grow the entry. A lock copies all of it, so this then balances the copies against writing the
+    /// collection whole.
+    fn head_bytes_max(&self, encoded_bytes: usize) -> usize {
+        if !self.needs_lock || self.is_written || self.old.is_none() {
+            return HEAD_BYTES_MAX;
+        }
+        (encoded_bytes / BYTES_PER_HEAD_BYTE).clamp(HEAD_BYTES_MIN, HEAD_BYTES_MAX)
+    }
+
     fn write(&self, policy: Policy, may_append: bool) -> Write {
         let (value, old) = match (&self.value, &self.old) {
             // A replica may still hold a key that the owner has evicted.
@@ -54,7 +67,7 @@ impl Key {
                 });
         // The value is written whole once a third of it is waste, which bounds the memory and the average cost.
         let is_cheap = encoded_bytes >= LARGE_BYTES
-            && entry_bytes <= HEAD_BYTES_MAX
+            && entry_bytes <= self.head_bytes_max(encoded_bytes)
             && stored_bytes <= encoded_bytes * 3 / 2;
         match may_append
             && is_cheap
@@ -85,9 +98,11 @@ impl Key {
             class,
             expires,
         };
+        let bytes = value.data.encoded_bytes();
         Ok(match write {
             Write::Edits => Change::Append(content(self.edits.clone().into())),
-            _ if may_append && is_collection && value.data.encoded_bytes() > WHOLE_BYTES_MAX => {
+            // In parts, so that its entry has space for edits.
+            _ if may_append && is_collection && bytes > self.head_bytes_max(bytes) * 2 / 3 => {
                 Change::PutInParts(content(value.data.encode()))
             }
             _ => Change::Put(content(value.data.encode())),
@@ -98,10 +113,18 @@ impl Key {
 impl Snapshot {
     /// Returns the versions to check and the changes to write. Collections are written whole unless `may_append`.
     pub(in crate::resp) async fn steps(
-        &self,
+        &mut self,
         scope: &Scope<'_>,
         may_append: bool,
     ) -> Outcome<Vec<Step>> {
+        let slot = |name: &Name| (name.0, entry_slot(&name.1));
+        if self
+            .names()
+            .zip(self.names().skip(1))
+            .any(|(one, next)| slot(one) != slot(next))
+        {
+            self.keys.values_mut().for_each(|key| key.needs_lock = true);
+        }
         let encoded = self
             .keys
             .values()
@@ -153,10 +176,17 @@ fn check_collection(scope: &Scope<'_>, data: &Data) -> Outcome<()> {
     if !scope.service.entries.has_guards() {
         return Err(failed(EntryError::Unavailable));
     }
-    if data.encoded_bytes() <= ENCODED_BYTES_MAX && data.held_bytes() <= HELD_BYTES_MAX {
+    let bytes_max = match scope.service.entries.has_appends() {
+        true => ENCODED_BYTES_MAX,
+        false => UPGRADING_BYTES_MAX,
+    };
+    if data.encoded_bytes() <= bytes_max && data.held_bytes() <= HELD_BYTES_MAX {
         return Ok(());
     }
-    let detail = "a hash, list, set or sorted set is limited to 4 MiB and about 600 000 elements";
+    let detail = format!(
+        "a hash, list, set or sorted set is limited to {} MiB and about 600 000 elements",
+        bytes_max >> 20
+    );
     Err(failed(
         Problem::new(
             StatusCode::PAYLOAD_TOO_LARGE,
