@@ -28,8 +28,7 @@ use crate::format::{PAYLOAD_BYTES_MAX, Position, Record, wide};
 use crate::index::{Index, Summary};
 use crate::storage::Storage;
 
-/// Most reclamations that a block survives; each use earns one. On the conversation trace, limits of 0, 1 and 2 give hit ratios of
-/// .258, .285 and .290.
+/// Most reclamations that a block survives; each use earns one.
 const CREDITS_MAX: u8 = 2;
 
 /// Receives changes to the set of readable blocks. It is called under the store's lock, so it must return at once and not call the
