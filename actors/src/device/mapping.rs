@@ -92,7 +92,7 @@ impl Mapping {
         let mut mask = vec![0_u64; usize::from(node / 64)];
         mask.push(1 << (node % 64));
         let (start, len) = (self.map.as_ptr(), self.map.len());
-        // The kernel reads one bit fewer than it is told.
+        // The kernel ignores the last bit of the given mask length.
         let (mode, bits) = (
             libc::c_long::from(libc::MPOL_PREFERRED),
             mask.len() * 64 + 1,

@@ -43,8 +43,9 @@ const WITHIN_MS_MAX: u32 = 30_000;
 const RESPONSES_PER_BUDGET: u64 = 64;
 /// A response may have this many bytes however small the cache is.
 const RESPONSE_BYTES_MIN: u64 = 256 << 10;
-/// Writes that get pages before their bytes arrive have at most this, and an eighth of the cache's budget, since their senders may stall.
+/// Writes that get pages before their bytes arrive have at most this, and this part of the cache's budget, since their senders may stall.
 const ARRIVING_BYTES_MAX: u64 = 128 << 20;
+const ARRIVING_DIVISOR: u64 = 8;
 
 /// Serves [`Kind::BlockRead`], [`Kind::BlockWrite`] and [`Kind::BlockAsk`].
 #[derive(Clone)]
@@ -71,7 +72,7 @@ pub(crate) const fn domain_of(tag: DomainTag, arena: ultrakv_cache::ArenaId) -> 
 
 impl BlockService {
     pub(super) fn new(parts: &BlockParts) -> Self {
-        let arriving_bytes = (parts.cache.bytes_max() / 8).min(ARRIVING_BYTES_MAX);
+        let arriving_bytes = (parts.cache.bytes_max() / ARRIVING_DIVISOR).min(ARRIVING_BYTES_MAX);
         Self {
             inner: Arc::new(Inner {
                 me: parts.me,
