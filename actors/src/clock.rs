@@ -69,18 +69,21 @@ pub struct Clock {
 
 #[derive(Clone, Debug)]
 enum Source {
-    Machine { origin: Instant },
+    Machine { origin: Instant, origin_ms: u64 },
     Manual { now_ms: Arc<AtomicU64> },
 }
 
 impl Clock {
-    /// Creates a clock that follows the machine's time, with its zero at this call.
+    /// Creates a clock that follows the machine's time. Its zero is the start of the wall clock's current millisecond.
     #[must_use]
     pub fn machine() -> Self {
+        let (unix, now) = (since_epoch(), Instant::now());
+        let origin_ms = millis(unix);
+        let origin = now
+            .checked_sub(unix.saturating_sub(Duration::from_millis(origin_ms)))
+            .unwrap_or(now);
         Self {
-            source: Source::Machine {
-                origin: Instant::now(),
-            },
+            source: Source::Machine { origin, origin_ms },
         }
     }
 
@@ -105,9 +108,28 @@ impl Clock {
     #[must_use]
     pub fn now(&self) -> Now {
         match &self.source {
-            Source::Machine { origin } => Now(millis(origin.elapsed())),
+            Source::Machine { origin, .. } => Now(millis(origin.elapsed())),
             Source::Manual { now_ms } => Now(now_ms.load(Ordering::SeqCst)),
         }
+    }
+
+    /// Returns the monotonic time and the wall-clock time of one instant. Their difference stays the same until the machine's wall clock
+    /// is set, so a time can be converted back and forth without a shift.
+    #[must_use]
+    pub fn now_and_unix(&self) -> (Now, UnixMs) {
+        let Source::Machine { origin, origin_ms } = self.source else {
+            return (self.now(), self.unix());
+        };
+        let rounded_origin_ms =
+            |elapsed| millis(since_epoch().saturating_sub(elapsed) + Duration::from_micros(500));
+        let elapsed = origin.elapsed();
+        let mut measured_ms = rounded_origin_ms(elapsed);
+        if measured_ms != origin_ms {
+            // The thread may have been preempted between the two clocks, which only makes the result larger.
+            measured_ms = measured_ms.min(rounded_origin_ms(origin.elapsed()));
+        }
+        let now_ms = millis(elapsed);
+        (Now(now_ms), UnixMs(measured_ms.saturating_add(now_ms)))
     }
 
     /// Returns `CLOCK_BOOTTIME` in microseconds. It keeps running while the machine is suspended, so a timed grant also expires
@@ -129,15 +151,13 @@ impl Clock {
     /// Wall-clock time, for reports only.
     #[must_use]
     pub fn unix(&self) -> UnixMs {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-        UnixMs(since_epoch.map_or(0, millis))
+        UnixMs(millis(since_epoch()))
     }
 
     /// Wall-clock time in microseconds since 1970, for clients that ask for it.
     #[must_use]
     pub fn unix_us(&self) -> u64 {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-        since_epoch.map_or(0, |it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX))
+        u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX)
     }
 
     /// The deadline of a request that may take `within` from now.
@@ -183,6 +203,12 @@ impl Stopwatch {
     }
 }
 
+fn since_epoch() -> Duration {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+}
+
 /// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -210,6 +236,23 @@ mod tests {
         let clock = Clock::manual();
         clock.advance(Duration::from_secs(1));
         assert_eq!(clock.deadline(Duration::MAX), Deadline::NEVER);
+    }
+
+    #[test]
+    fn the_two_times_keep_their_difference_and_follow_a_wall_clock_that_was_set() {
+        let mut clock = Clock::machine();
+        let difference = |clock: &Clock| {
+            let (now, unix) = clock.now_and_unix();
+            unix.0 - now.0
+        };
+        let first = difference(&clock);
+        while clock.now() < Now(5) {
+            assert_eq!(difference(&clock), first);
+        }
+        if let Source::Machine { origin_ms, .. } = &mut clock.source {
+            *origin_ms -= 60_000;
+        }
+        assert_eq!(difference(&clock), first);
     }
 
     #[test]

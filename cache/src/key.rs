@@ -9,6 +9,7 @@
 //!                                                      ──model, layout─▶ namespace ──parent, name───▶ block key
 //! ```
 
+use std::cell::Cell;
 use std::fmt;
 use std::str::FromStr;
 
@@ -203,9 +204,17 @@ impl EffectiveDomain {
     /// Returns the name under which this domain's entries are stored, within its tag. Half a digest is enough: without the secret,
     /// an attacker can try only one salt per request, and a collision takes 2^64 tries.
     pub fn entry_name(&self) -> [u8; 16] {
+        thread_local! {
+            /// The last result. A request needs it several times, and the digest costs more than a lookup of an entry.
+            static LAST: Cell<Option<(EffectiveDomain, [u8; 16])>> = const { Cell::new(None) };
+        }
+        if let Some((_, name)) = LAST.get().filter(|last| last.0 == *self) {
+            return name;
+        }
         let digest = blake3::derive_key(CONTEXT_ENTRY, &self.0);
         let mut name = [0; 16];
         name.copy_from_slice(digest.split_at(16).0);
+        LAST.set(Some((*self, name)));
         name
     }
 

@@ -4,6 +4,7 @@
 mod host;
 mod router;
 pub(crate) mod ticks;
+mod ttl;
 
 #[cfg(test)]
 mod tests;

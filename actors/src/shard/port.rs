@@ -142,12 +142,14 @@ impl ShardPort {
         self.incarnation.load_full().ok_or(RequestError::Stopped)
     }
 
-    /// Runs the shard extension on this thread, unless the shard is busy or has stopped.
+    /// Runs the shard extension on this thread, unless the shard is busy, has stopped, or has earlier messages for it.
     pub(crate) fn try_step(
         &self,
         step: impl FnOnce(&mut dyn ShardExtension, &mut ExtensionContext<'_>),
     ) {
-        if let Some(incarnation) = &*self.incarnation.load() {
+        if let Some(incarnation) = &*self.incarnation.load()
+            && incarnation.is_inbox_empty()
+        {
             incarnation.try_step(|state| {
                 state.step_extension(step);
             });
@@ -332,10 +334,14 @@ impl Incarnation {
         Ok(())
     }
 
+    fn is_inbox_empty(&self) -> bool {
+        self.inbox.lock().as_ref().is_some_and(Vec::is_empty)
+    }
+
     /// Has the extension handle a message on this thread if the shard is idle and no earlier message waits. Queues it otherwise.
     pub(crate) fn run_or_enqueue(&self, message: ExtensionMessage) -> Result<(), RequestError> {
         let mut unhandled = Some(message);
-        if self.inbox.lock().as_ref().is_some_and(Vec::is_empty) {
+        if self.is_inbox_empty() {
             self.try_step(|state| {
                 let messages = unhandled.take().into_iter().collect();
                 state.step_extension(|extension, world| extension.handle(messages, world));

@@ -37,6 +37,7 @@ use bytes::Bytes;
 pub use extension::count::EntryCounts;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};
+pub(super) use extension::window::Terms;
 use extension::{EntryShard, ExtensionMsg};
 use parking_lot::Mutex;
 use slot_states::SlotStates;

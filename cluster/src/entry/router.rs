@@ -26,7 +26,7 @@ use metrics::{Histogram, counter, histogram};
 pub use query::{EntrySlots, SlotOwner};
 pub use queue::EntryPermit;
 pub use request::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal};
-use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_actors::clock::{Clock, Deadline, Now};
 use ultrakv_actors::telemetry::ROUTE;
 use ultrakv_actors::{Domain, RequestError, telemetry};
 use ultrakv_cache::{EntryClass, entry_slot};
@@ -39,7 +39,7 @@ use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::{Incarnation, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::host::{EntryHost, Shared, SlotState, SubmitError};
+use super::host::{EntryHost, Shared, SubmitError, Terms};
 
 /// Counter: entry requests that were retried. Labels: `cause`.
 const RETRIES: &str = "ultrakv_entry_retries_total";
@@ -62,6 +62,7 @@ const NOT_SERVED: [&str; 3] = [MALFORMED, "lane_stopping", STARTING];
 pub struct EntryRouter {
     inner: Arc<Inner>,
     ack: EntryAck,
+    ttls_from: Option<Now>,
 }
 
 struct Inner {
@@ -80,6 +81,14 @@ struct Latencies {
     put: Histogram,
     delete: Histogram,
     touch: Histogram,
+}
+
+/// The owner of a slot, as far as this node knows.
+#[derive(Clone, Copy)]
+enum Target {
+    Local,
+    Remote(Incarnation),
+    Unowned,
 }
 
 /// How one attempt to send an entry request to its owner ended.
@@ -147,14 +156,35 @@ impl EntryRouter {
                 forward_handler: OnceLock::new(),
             }),
             ack: EntryAck::All,
+            ttls_from: None,
         }
     }
 
     /// Returns a router whose writes are acknowledged as `ack` specifies.
     #[must_use]
     pub fn with_ack(&self, ack: EntryAck) -> Self {
-        let inner = Arc::clone(&self.inner);
-        Self { inner, ack }
+        Self {
+            ack,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a router whose TTLs, written and read, count from an earlier time, and not from when the owner gets the request. For this
+    /// node's entries, that fixes the expiry time to the millisecond; for others, it is off by the request's time in transit.
+    #[must_use]
+    pub fn with_ttls_from(&self, time: Now) -> Self {
+        Self {
+            ttls_from: Some(time),
+            ..self.clone()
+        }
+    }
+
+    const fn terms(&self, deadline: Deadline) -> Terms {
+        Terms {
+            ack: self.ack,
+            deadline,
+            ttls_from: self.ttls_from,
+        }
     }
 
     /// Whether every member protects values that begin with [`super::GUARD_MARK`].
@@ -285,12 +315,12 @@ impl EntryRouter {
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
         self.inner
             .queues
-            .pass(&request, self.inner.clock.remaining(deadline))
+            .pass(&request, &self.inner.clock, deadline)
             .await;
         let response = match self
             .inner
             .shared
-            .submit_one(slot, request, ack, deadline)
+            .submit_one(slot, request, Terms::new(ack, deadline))
             .await
         {
             Ok(response) => response,
@@ -351,24 +381,22 @@ impl EntryRouter {
         let is_read = op.is_read();
         let timeout = Duration::from_millis(inner.shared.plan.unserved_ms_max);
         let give_up = deadline.min(inner.clock.deadline(timeout));
-        let ack = if is_read { EntryAck::All } else { self.ack };
+        let mut terms = self.terms(deadline);
+        if is_read {
+            terms.ack = EntryAck::All;
+        }
         for attempt in 0_u32.. {
-            if inner.lacks_disk(slot, &key, &op, ack) {
+            if inner.lacks_disk(slot, &key, &op, terms.ack) {
                 return Err(EntryRefusal::DiskUnavailable.into());
             }
-            let state = inner.shared.slot_states.get(slot);
+            let (epoch, target) = inner.target(slot);
             let request = Request {
                 ticket: 0,
-                epoch: state
-                    .as_ref()
-                    .map_or(Epoch(0), |state| state.ownership.epoch),
+                epoch: epoch.unwrap_or_default(),
                 key: key.clone(),
                 op: op.clone(),
             };
-            let cause = match inner
-                .attempt(slot, state.as_deref(), (request, ack), deadline)
-                .await
-            {
+            let cause = match inner.attempt(slot, target, request, terms).await {
                 Attempt::Responded(response) => match classify(response) {
                     Disposition::Final(outcome) => return outcome,
                     Disposition::Moved(ownership) => {
@@ -386,9 +414,7 @@ impl EntryRouter {
                 Attempt::InDoubt(error) => return Err(EntryError::OutcomeUnknown(error)),
             };
             counter!(RETRIES, "cause" => cause.label()).increment(1);
-            inner
-                .wait(slot, state.as_deref(), cause, attempt, give_up)
-                .await;
+            inner.wait(slot, epoch, cause, attempt, give_up).await;
             if give_up.passed(inner.clock.now()) {
                 return Err(cause.error());
             }
@@ -416,37 +442,43 @@ impl Inner {
         is_unknown || record.is_some_and(|record| record.ownership.in_sync.iter().any(lacks))
     }
 
-    async fn attempt(
-        &self,
-        slot: u16,
-        state: Option<&SlotState>,
-        request: (Request, EntryAck),
-        deadline: Deadline,
-    ) -> Attempt {
-        let owner = state.and_then(|state| state.ownership.owner());
-        let node = owner.map(|owner| tracing::field::display(owner.node));
-        tracing::debug!(target: ROUTE, slot, owner = node, "sending the request to the slot's owner");
-        match owner {
-            Some(owner) if owner.node == self.me => {
-                let (request, ack) = request;
-                self.attempt_local(slot, request, ack, deadline).await
+    /// Returns a slot's latest known epoch, and where its requests go.
+    fn target(&self, slot: u16) -> (Option<Epoch>, Target) {
+        let states = &self.shared.slot_states;
+        if let Some(epoch) = states.owned_epoch(slot) {
+            return (Some(epoch), Target::Local);
+        }
+        let state = states.get(slot);
+        let target = match state.as_ref().and_then(|it| it.ownership.owner()) {
+            Some(owner) if owner.node == self.me => Target::Local,
+            Some(owner) => Target::Remote(owner),
+            None => Target::Unowned,
+        };
+        (state.map(|it| it.ownership.epoch), target)
+    }
+
+    async fn attempt(&self, slot: u16, target: Target, request: Request, terms: Terms) -> Attempt {
+        let node = match target {
+            Target::Local => Some(self.me),
+            Target::Remote(owner) => Some(owner.node),
+            Target::Unowned => None,
+        };
+        let owner = node.map(tracing::field::display);
+        tracing::debug!(target: ROUTE, slot, owner, "sending the request to the slot's owner");
+        match target {
+            Target::Local => self.attempt_local(slot, request, terms).await,
+            Target::Remote(owner) => {
+                Box::pin(self.attempt_remote(slot, owner, request, terms)).await
             }
-            Some(owner) => self.attempt_remote(slot, owner, &request, deadline).await,
-            None => Attempt::Retry(Cause::Unserved),
+            Target::Unowned => Attempt::Retry(Cause::Unserved),
         }
     }
 
-    async fn attempt_local(
-        &self,
-        slot: u16,
-        request: Request,
-        ack: EntryAck,
-        deadline: Deadline,
-    ) -> Attempt {
+    async fn attempt_local(&self, slot: u16, request: Request, terms: Terms) -> Attempt {
         self.queues
-            .pass(&request, self.clock.remaining(deadline))
+            .pass(&request, &self.clock, terms.deadline)
             .await;
-        match self.shared.submit_one(slot, request, ack, deadline).await {
+        match self.shared.submit_one(slot, request, terms).await {
             Ok(response) => Attempt::Responded(response),
             Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Retry(Cause::Unserved),
             Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),
@@ -458,14 +490,12 @@ impl Inner {
     async fn wait(
         &self,
         slot: u16,
-        state: Option<&SlotState>,
+        known: Option<Epoch>,
         cause: Cause,
         attempt: u32,
         give_up: Deadline,
     ) {
-        let epoch = |state: Option<&SlotState>| state.map(|state| state.ownership.epoch);
-        let known = epoch(state);
-        let has_changed = || epoch(self.shared.slot_states.get(slot).as_deref()) != known;
+        let has_changed = || self.target(slot).0 != known;
         if cause == Cause::Moved && attempt < REDIRECTS_MAX && has_changed() {
             return;
         }

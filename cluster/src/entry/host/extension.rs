@@ -13,6 +13,7 @@ pub(super) mod scan;
 mod tests;
 pub(super) mod window;
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::vec::IntoIter;
@@ -22,7 +23,7 @@ use tokio::sync::oneshot;
 use ultrakv_actors::{
     BootId, DomainTag, ExtensionContext, ExtensionMessage, ExtensionPermit, ShardExtension,
 };
-use ultrakv_cache::{EntryBox, Now};
+use ultrakv_cache::{EntryBox, Now, near};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
     CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, ProposalReason, Replica,
@@ -35,7 +36,7 @@ use super::Shared;
 use super::pace::Pace;
 use super::replicas::Replicas;
 use super::replication_message::{self, ReplicationMessage};
-use super::replies::PendingReplies;
+use super::replies::{Caller, PendingReplies};
 use super::round_robin::next_slots;
 use super::slot_states::LiveMembers;
 use super::store::BoxStore;
@@ -62,7 +63,7 @@ const CLEANUP_MS: u64 = 250;
 /// A message to the shard extension.
 pub(super) enum ExtensionMsg {
     /// Entry requests: a single one, or those of a pipeline window.
-    Window(window::Window),
+    Window(window::Window, Caller),
     /// A client's request to list entry names.
     Scan(scan::Scan, oneshot::Sender<scan::Names>),
     /// A client's request to count the entries of these keys' domains.
@@ -155,21 +156,23 @@ impl EntryShard {
     /// Applies changes of the live members, and a limited number of slot updates. The other slots are updated later, or right
     /// before their next event, so a replica always acts on this node's latest slot state.
     fn apply_updates(&mut self, world: &mut ExtensionContext<'_>) {
-        let live_members = self.shared.slot_states.live_members();
-        let is_new = !Arc::ptr_eq(&live_members, &self.live_members);
-        let members_changed = is_new
-            && (live_members.lives != self.live_members.lives
-                || live_members.alive != self.live_members.alive);
-        self.live_members = live_members;
-        if is_new {
+        if let Some(live_members) = self
+            .shared
+            .slot_states
+            .live_members_after(&self.live_members)
+        {
+            if live_members.lives != self.live_members.lives
+                || live_members.alive != self.live_members.alive
+            {
+                // The action that the plan requires may have changed for any slot.
+                self.updated_slots.extend(self.shared.slots_of(self.shard));
+            }
+            self.live_members = live_members;
             self.begin_sweeps();
         }
-        let mut updated_slots = self.shared.slot_states.take_updates(self.shard);
-        self.updated_slots.append(&mut updated_slots);
-        if members_changed {
-            // The action that the plan requires may have changed for any slot.
-            self.updated_slots.extend(self.shared.slots_of(self.shard));
-        }
+        self.shared
+            .slot_states
+            .move_updates(self.shard, &mut self.updated_slots);
         for _ in 0..SLOT_UPDATES_MAX {
             let Some(slot) = self.updated_slots.first().copied() else {
                 break;
@@ -181,7 +184,7 @@ impl EntryShard {
 
     /// Applies a slot's latest state, if it has a pending update.
     fn apply_slot_update(&mut self, slot: u16, world: &mut ExtensionContext<'_>) {
-        if !self.updated_slots.remove(&slot) {
+        if self.updated_slots.is_empty() || !self.updated_slots.remove(&slot) {
             return;
         }
         self.maybe_served.push(slot);
@@ -276,7 +279,7 @@ impl EntryShard {
                 if let SlotResponse::Found(found) = &response {
                     world.entries.count_lookup(found.is_some());
                 }
-                self.pending_replies.respond(ticket, response);
+                self.pending_replies.respond(ticket, response, world.now);
             }
             Effect::Send { to, message } => {
                 if let Message::Chunk { entries, .. } = &message {
@@ -315,6 +318,12 @@ impl EntryShard {
         {
             let some = left.min(messages.len());
             left -= some;
+            for message in messages.as_slice().iter().take(some) {
+                self.replicas
+                    .get(message.slot)
+                    .into_iter()
+                    .for_each(near::prefetch_all);
+            }
             self.messages(messages.by_ref().take(some), world);
             if !messages.as_slice().is_empty() {
                 self.inbox.push_front((messages, permit));
@@ -354,8 +363,7 @@ impl EntryShard {
     /// Returns a slot's ownership according to its replica, if that is newer than this node's slot state.
     fn newer_ownership(&self, slot: u16) -> Option<(u16, Ownership)> {
         let newest = self.replicas.get(slot)?.ownership()?;
-        let known = self.shared.slot_states.get(slot);
-        let is_newer = known.is_none_or(|known| known.ownership.epoch < newest.epoch);
+        let is_newer = self.shared.slot_states.epoch(slot) < newest.epoch;
         is_newer.then(|| (slot, newest.clone()))
     }
 
@@ -376,9 +384,23 @@ impl EntryShard {
         self.effects = effects;
     }
 
+    fn end_step(&mut self, is_for_clients: bool, world: &mut ExtensionContext<'_>) {
+        self.process_inbox(world);
+        self.add_commit_points(world);
+        self.follow_log(world);
+        // Slots that are moving get ticks, so clients need not pay for them.
+        if !is_for_clients {
+            self.advance_moves(world);
+            self.begin_joins(world);
+            self.sweep(world);
+        }
+        self.follow_served(world);
+        self.send();
+    }
+
     /// Sends the step's outgoing messages, in one frame per peer where they fit.
     fn send(&mut self) {
-        for (to, messages) in std::mem::take(&mut self.outbox) {
+        while let Some((to, messages)) = self.outbox.pop_first() {
             let is_compact =
                 self.shared.view.load().version() >= replication_message::COMPACT_SINCE;
             let peer = to.node;
@@ -414,16 +436,19 @@ impl EntryShard {
 impl ShardExtension for EntryShard {
     fn handle(&mut self, messages: Vec<ExtensionMessage>, world: &mut ExtensionContext<'_>) {
         self.apply_updates(world);
-        // Slots that are moving get ticks, so clients need not pay for them.
         let mut is_for_clients = !messages.is_empty();
         for ExtensionMessage { body, permit } in messages {
             let Ok(message) = body.downcast::<ExtensionMsg>() else {
                 tracing::warn!("the shard extension received a message of unknown type");
                 continue;
             };
-            is_for_clients &= matches!(*message, ExtensionMsg::Window(_));
+            is_for_clients &= matches!(*message, ExtensionMsg::Window(..));
             match *message {
-                ExtensionMsg::Window(window) => self.serve(window, permit, world),
+                ExtensionMsg::Window(_, caller) if caller.has_gone() => {}
+                ExtensionMsg::Window(window, caller) => {
+                    self.serve(window, world);
+                    self.pending_replies.pass_to(caller, Some(permit));
+                }
                 ExtensionMsg::Scan(scan, reply) => drop(reply.send(self.scan(&scan, world))),
                 ExtensionMsg::Count(domains, reply) => {
                     drop(reply.send(self.count(&domains, world)))
@@ -439,16 +464,7 @@ impl ShardExtension for EntryShard {
                 }
             }
         }
-        self.process_inbox(world);
-        self.add_commit_points(world);
-        self.follow_log(world);
-        if !is_for_clients {
-            self.advance_moves(world);
-            self.begin_joins(world);
-            self.sweep(world);
-        }
-        self.follow_served(world);
-        self.send();
+        self.end_step(is_for_clients, world);
     }
 
     fn tick(&mut self, world: &mut ExtensionContext<'_>) {
@@ -475,13 +491,17 @@ impl ShardExtension for EntryShard {
     fn goes_on(&self) -> bool {
         !self.updated_slots.is_empty() || !self.inbox.is_empty()
     }
+
+    fn as_any(&mut self) -> Option<&mut dyn Any> {
+        Some(self)
+    }
 }
 
 /// Adds a slot to a set or removes it.
 fn mark(set: &mut BTreeSet<u16>, slot: u16, belongs: bool) {
     if belongs {
         set.insert(slot);
-    } else {
+    } else if !set.is_empty() {
         set.remove(&slot);
     }
 }

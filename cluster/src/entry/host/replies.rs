@@ -6,78 +6,152 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use ultrakv_actors::ExtensionPermit;
+use ultrakv_cache::Now;
 use ultrakv_cluster_protocol::replica::SlotResponse;
 
-/// The responses to a batch of entry requests, in their order; `None` while one is outstanding. The caller shares them, so that it has
-/// those that arrived when its deadline passes.
-pub(super) type Responses = Arc<Mutex<Vec<Option<SlotResponse>>>>;
+use crate::entry::ttl::Elapsed;
 
-/// A caller that waits for the responses to its batch of entry requests.
+/// The responses to a window's requests, in their order; `None` while one is outstanding.
+pub(super) type Responses = Vec<Option<SlotResponse>>;
+
+/// A caller that waits for the responses to its window.
 #[derive(Debug)]
 pub(super) struct Caller {
-    pub(super) responses: Responses,
-    pub(super) complete: oneshot::Sender<()>,
+    responses: Arc<Mutex<Responses>>,
+    complete: oneshot::Sender<()>,
+}
+
+/// The caller's end of a [`Caller`]. It shares the responses, so that it has those that arrived when its deadline passes.
+pub(super) struct Receiver {
+    pub(super) responses: Arc<Mutex<Responses>>,
+    pub(super) completion: oneshot::Receiver<()>,
+}
+
+impl Caller {
+    pub(super) fn new() -> (Self, Receiver) {
+        let (responses, (complete, completion)) = (Arc::default(), oneshot::channel());
+        let receiver = Receiver {
+            responses: Arc::clone(&responses),
+            completion,
+        };
+        (
+            Self {
+                responses,
+                complete,
+            },
+            receiver,
+        )
+    }
+
+    pub(super) fn has_gone(&self) -> bool {
+        self.complete.is_closed()
+    }
+}
+
+/// How far a window has got. Its requests have consecutive tickets.
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    first_ticket: u64,
+    outstanding: usize,
+    ttls_from: Option<Now>,
+}
+
+impl Progress {
+    fn record(&mut self, all: &mut Responses, ticket: u64, response: SlotResponse, now: Now) {
+        let index = usize::try_from(ticket - self.first_ticket).unwrap_or(usize::MAX);
+        if let Some(cell @ None) = all.get_mut(index) {
+            *cell = Some(Elapsed::between(self.ttls_from, now).add_to(response));
+            self.outstanding -= 1;
+        }
+    }
 }
 
 #[derive(Debug)]
 struct Waiting {
+    progress: Progress,
     caller: Caller,
-    outstanding: usize,
-    /// The permit of the caller's batch of requests, released when all have their responses.
-    permit: ExtensionPermit,
+    permit: Option<ExtensionPermit>,
 }
 
-/// The waiting callers, by the first of their consecutive tickets. The number of permits bounds it.
+impl Waiting {
+    fn complete(self) {
+        // Release the permit first, so that a caller that sends its next request at once finds capacity.
+        drop(self.permit);
+        let _ = self.caller.complete.send(());
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
+    /// The window that is being served, and its responses; none between windows.
+    current: Progress,
+    responses: Responses,
+    /// The waiting callers, by their first tickets. All but one hold a permit, which bounds it.
     waiting: BTreeMap<u64, Waiting>,
     next_ticket: u64,
 }
 
 impl PendingReplies {
-    /// Registers a caller that waits for `count` responses, and returns the first one's ticket.
-    pub(super) fn register(
-        &mut self,
-        count: usize,
-        caller: Caller,
-        permit: ExtensionPermit,
-    ) -> u64 {
-        let first = self.next_ticket;
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Starts a window of `count` requests, and returns the first one's ticket. [`Self::take_complete`] or [`Self::pass_to`] ends it.
+    pub(super) fn begin(&mut self, count: usize, ttls_from: Option<Now>) -> u64 {
+        let first_ticket = self.next_ticket;
         self.next_ticket += u64::try_from(count).unwrap_or(0);
-        let waiting = Waiting {
-            caller,
+        self.current = Progress {
+            first_ticket,
             outstanding: count,
+            ttls_from,
+        };
+        self.responses = (0..count).map(|_| None).collect();
+        first_ticket
+    }
+
+    /// Ends the current window if it has all its responses.
+    pub(super) fn take_complete(&mut self) -> Option<Responses> {
+        (self.current.outstanding == 0).then(|| std::mem::take(&mut self.responses))
+    }
+
+    /// Ends the current window. The caller gets its responses, now or later, and the permit is held until then.
+    pub(super) fn pass_to(&mut self, caller: Caller, permit: Option<ExtensionPermit>) {
+        *caller.responses.lock() = std::mem::take(&mut self.responses);
+        let waiting = Waiting {
+            progress: self.current,
+            caller,
             permit,
         };
-        self.waiting.insert(first, waiting);
-        first
+        if self.current.outstanding == 0 {
+            waiting.complete();
+        } else {
+            self.waiting.insert(self.current.first_ticket, waiting);
+        }
     }
 
     /// Records the response for a ticket, if its caller is still waiting, and wakes the caller once all its responses are in.
-    pub(super) fn respond(&mut self, ticket: u64, response: SlotResponse) {
+    pub(super) fn respond(&mut self, ticket: u64, response: SlotResponse, now: Now) {
+        if !self.responses.is_empty() && ticket >= self.current.first_ticket {
+            return self
+                .current
+                .record(&mut self.responses, ticket, response, now);
+        }
         let Some((&first, waiting)) = self.waiting.range_mut(..=ticket).next_back() else {
             return;
         };
-        let index = usize::try_from(ticket - first).unwrap_or(usize::MAX);
-        let mut responses = waiting.caller.responses.lock();
-        let Some(cell @ None) = responses.get_mut(index) else {
-            return;
-        };
-        *cell = Some(response);
-        drop(responses);
-        waiting.outstanding -= 1;
-        if waiting.outstanding == 0
+        let Waiting {
+            progress, caller, ..
+        } = waiting;
+        progress.record(&mut caller.responses.lock(), ticket, response, now);
+        if progress.outstanding == 0
             && let Some(waiting) = self.waiting.remove(&first)
         {
-            // Release the permit first, so that a caller that sends its next request at once finds capacity.
-            drop(waiting.permit);
-            let _ = waiting.caller.complete.send(());
+            waiting.complete();
         }
     }
 
     /// Drops the callers that have gone, since their requests may wait for a commit much longer than they did.
     pub(super) fn drop_closed(&mut self) {
-        self.waiting
-            .retain(|_, waiting| !waiting.caller.complete.is_closed());
+        self.waiting.retain(|_, waiting| !waiting.caller.has_gone());
     }
 }

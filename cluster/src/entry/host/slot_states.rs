@@ -88,10 +88,10 @@ impl SlotStates {
         }
     }
 
-    /// Returns whether the slot's latest known epoch is newer than `epoch`.
-    pub(super) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
+    /// Returns a slot's latest known epoch; 0 if it has never had an owner.
+    pub(super) fn epoch(&self, slot: u16) -> Epoch {
         let known = self.epochs.get(usize::from(slot));
-        known.is_some_and(|known| known.load(Ordering::SeqCst) / 2 > epoch.0)
+        Epoch(known.map_or(0, |known| known.load(Ordering::SeqCst) / 2))
     }
 
     /// Returns a slot's latest known epoch, if this node owns the slot.
@@ -162,13 +162,14 @@ impl SlotStates {
         self.changes.subscribe()
     }
 
-    /// Takes the slots whose latest state a shard has not applied yet.
-    pub(super) fn take_updates(&self, shard: usize) -> BTreeSet<u16> {
-        match self.updates.get(shard) {
-            Some(updates) if updates.is_due.swap(false, Ordering::SeqCst) => {
-                std::mem::take(&mut updates.slots.lock())
-            }
-            _ => BTreeSet::new(),
+    /// Moves the slots whose latest state a shard has not applied yet into `slots`.
+    pub(super) fn move_updates(&self, shard: usize, slots: &mut BTreeSet<u16>) {
+        if let Some(updates) = self.updates.get(shard)
+            && updates.is_due.load(Ordering::SeqCst)
+        {
+            updates.is_due.store(false, Ordering::SeqCst);
+            let mut taken = std::mem::take(&mut *updates.slots.lock());
+            slots.append(&mut taken);
         }
     }
 
@@ -184,6 +185,12 @@ impl SlotStates {
 
     pub(in crate::entry) fn live_members(&self) -> Arc<LiveMembers> {
         self.live_members.load_full()
+    }
+
+    /// Returns the live members, if they have been replaced since `known`.
+    pub(super) fn live_members_after(&self, known: &Arc<LiveMembers>) -> Option<Arc<LiveMembers>> {
+        let latest = self.live_members.load();
+        (!Arc::ptr_eq(&latest, known)).then(|| Guard::into_inner(latest))
     }
 
     /// Replaces the live members, and returns whether anything changed. Domains that were retired locally stay retired.
@@ -249,18 +256,17 @@ mod tests {
         assert!(!states.learn_ownership(3, state(3, &[]).ownership, 1));
         assert!(states.learn_ownership(3, state(4, &[]).ownership, 1));
         assert_eq!(states.get(3).as_deref(), Some(&state(4, &[2])));
-        let newer =
-            [(3, 3), (3, 4), (4, 0)].map(|(slot, epoch)| states.is_newer(slot, Epoch(epoch)));
-        assert_eq!(newer, [true, false, false]);
-        assert_eq!(states.take_updates(0), BTreeSet::new());
-        assert_eq!(states.take_updates(1), BTreeSet::from([3]));
-        assert_eq!(states.take_updates(1), BTreeSet::new());
+        assert_eq!([3, 4].map(|slot| states.epoch(slot)), [Epoch(4), Epoch(0)]);
+        let updates = |shard| {
+            let mut slots = BTreeSet::new();
+            states.move_updates(shard, &mut slots);
+            slots
+        };
+        assert_eq!(updates(0), BTreeSet::new());
+        assert_eq!(updates(1), BTreeSet::from([3]));
+        assert_eq!(updates(1), BTreeSet::new());
         states.mark_all_updated(1, |slot| slot < 10);
-        assert_eq!(
-            states.take_updates(1),
-            BTreeSet::from([3]),
-            "to its next life"
-        );
+        assert_eq!(updates(1), BTreeSet::from([3]), "to its next life");
         let beyond = SlotState {
             slot: SLOT_COUNT,
             ..state(1, &[])

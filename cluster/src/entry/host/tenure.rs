@@ -21,6 +21,6 @@ pub(super) struct SlotTenure<'a> {
 impl Tenure for SlotTenure<'_> {
     fn is_held(&mut self) -> bool {
         // The order matters: this node learns the slot states that a tenure depends on before the tenure is granted.
-        self.tenure.is_held() && !self.slot_states.is_newer(self.slot, self.known_epoch)
+        self.tenure.is_held() && self.slot_states.epoch(self.slot) <= self.known_epoch
     }
 }

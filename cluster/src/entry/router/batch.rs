@@ -20,7 +20,8 @@ use super::{
     Attempt, Disposition, EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome,
     classify, malformed, unencodable,
 };
-use crate::entry::host::SubmitError;
+use crate::entry::host::{SubmitError, Terms};
+use crate::entry::ttl::Elapsed;
 
 /// The most bytes of names and values in one message to or from an owner, and an upper bound on the rest of each item.
 const GROUP_BYTES_MAX: usize = 3 << 20;
@@ -172,6 +173,26 @@ impl EntryRouter {
         op_of: fn(&T) -> Op,
         deadline: Deadline,
     ) -> impl Iterator<Item = Result<Outcome, EntryError>> + use<T> {
+        let results = match calls {
+            [call] => vec![Some(
+                self.send_to_owner(Key::of(domain, name_of(call)), op_of(call), deadline)
+                    .await,
+            )],
+            _ => Box::pin(self.run_together(domain, calls, name_of, op_of, deadline)).await,
+        };
+        results
+            .into_iter()
+            .map(|it| it.unwrap_or(Err(EntryError::Unavailable)))
+    }
+
+    async fn run_together<T: Sync>(
+        &self,
+        domain: &Domain,
+        calls: &[T],
+        name_of: fn(&T) -> &Bytes,
+        op_of: fn(&T) -> Op,
+        deadline: Deadline,
+    ) -> Results {
         let (inner, Key { domain, .. }) = (&*self.inner, Key::of(domain, &[]));
         let key_of = |call: &T| Key {
             domain,
@@ -202,7 +223,7 @@ impl EntryRouter {
             };
             if let Some(epoch) = states.owned_epoch(slot) {
                 local.extend(Some(request(epoch)).filter(|it| !inner.queues.delays(&it.1)));
-            } else if let Some(state) = states.get(slot).filter(|_| calls.len() > 1)
+            } else if let Some(state) = states.get(slot)
                 && let Some(owner) = state.ownership.owner().filter(|it| it.node != inner.me)
             {
                 let (_, requests) = remote.entry(owner.node).or_insert((owner, Vec::new()));
@@ -211,7 +232,7 @@ impl EntryRouter {
         }
         let mut results = Results::from_iter(calls.iter().map(|_| None));
         let finish = |ticket, result| record(&mut results, ticket, result);
-        let submitted = inner.shared.submit(local, self.ack, deadline, finish);
+        let submitted = inner.shared.submit(local, self.terms(deadline), finish);
         if remote.is_empty() {
             submitted.await;
         } else {
@@ -233,8 +254,6 @@ impl EntryRouter {
         }
         join_all(singles).await;
         results
-            .into_iter()
-            .map(|it| it.unwrap_or(Err(EntryError::Unavailable)))
     }
 
     /// Sends requests to their owner in one message. Those without a result were not applied.
@@ -252,6 +271,10 @@ impl EntryRouter {
         let Some(&(slot, _)) = requests.first().filter(|_| self.has_appends()) else {
             return Vec::new();
         };
+        let elapsed = Elapsed::between(self.ttls_from, self.inner.clock.now());
+        requests
+            .iter_mut()
+            .for_each(|it| elapsed.deduct_from(&mut it.1));
         let is_read = requests.iter().all(|it| it.1.op.is_read());
         let encode = |wait_ms| {
             wire::encode_group(
@@ -272,7 +295,12 @@ impl EntryRouter {
             Ok(responses) => {
                 let unknown = std::iter::repeat(SlotResponse::Unknown);
                 tickets
-                    .zip(responses.into_iter().chain(unknown).map(Ok))
+                    .zip(
+                        responses
+                            .into_iter()
+                            .chain(unknown)
+                            .map(|it| Ok(elapsed.add_to(it))),
+                    )
                     .collect()
             }
             Err(Attempt::InDoubt(error)) => tickets
@@ -322,7 +350,7 @@ impl EntryRouter {
         };
         self.inner
             .shared
-            .submit(requests, ack, deadline, finish)
+            .submit(requests, Terms::new(ack, deadline), finish)
             .await;
         wire::pack_list(&responses).map_err(unencodable)
     }

@@ -121,27 +121,26 @@ impl EntryRouter {
         steps: Vec<EntryStep>,
         deadline: Deadline,
     ) -> Result<u64, EntryError> {
-        let Some(key) = steps.first().map(|step| Key::of(domain, &step.name)) else {
+        let step = |step: &EntryStep| Step {
+            key: Key::of(domain, &step.name),
+            only_if: step.expected.map_or(OnlyIf::Absent, OnlyIf::Version),
+            change: step.change.change(),
+        };
+        let steps = Vec::from_iter(steps.iter().map(step));
+        let Some((Step { key, .. }, others)) = steps.split_first() else {
             return Ok(0);
         };
-        let slot = entry_slot(&key.name);
-        let steps: Vec<Step> = steps
-            .into_iter()
-            .map(|step| Step {
-                key: Key {
-                    domain: key.domain,
-                    name: Arc::from(&*step.name),
-                },
-                only_if: step.expected.map_or(OnlyIf::Absent, OnlyIf::Version),
-                change: step.change.change(),
-            })
-            .collect();
-        if !Step::fit(&steps) || steps.iter().any(|step| entry_slot(&step.key.name) != slot) {
+        let slot = others.first().map(|_| entry_slot(&key.name));
+        if !Step::fit(&steps)
+            || others
+                .iter()
+                .any(|it| Some(entry_slot(&it.key.name)) != slot)
+        {
             return Err(EntryRefusal::TooLarge.into());
         }
         let changes = steps.iter().filter(|step| step.change.is_some()).count();
         let (key, op) = match plain_op(&steps) {
-            Some(op) => (key, op),
+            Some(op) => (key.clone(), op),
             None if self.inner.shared.view.load().version() < GROUPS_SINCE => {
                 return Err(EntryError::Unavailable);
             }

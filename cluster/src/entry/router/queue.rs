@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use ultrakv_actors::{Deadline, Domain};
-use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
+use ultrakv_actors::{Clock, Deadline, Domain};
+use ultrakv_cluster_protocol::replica::{OnlyIf, Op, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::EntryRouter;
@@ -34,30 +34,44 @@ pub struct EntryPermit {
     key: u64,
 }
 
-fn hash(domain: &[u8; 32], name: &[u8]) -> u64 {
+/// `domain` is a key's domain, or its second half.
+fn hash(domain: &[u8], name: &[u8]) -> u64 {
     let secret = domain.last_chunk().copied().unwrap_or_default();
     xxh3_64_with_seed(name, u64::from_le_bytes(secret))
 }
 
 impl Queues {
-    async fn permit(self: &Arc<Self>, key: u64, left: Duration) -> Option<EntryPermit> {
-        let permit = match self.waiting.lock().entry(key) {
+    /// Takes a key's permit, or else a place in its queue.
+    fn enter(self: &Arc<Self>, key: u64) -> Result<EntryPermit, oneshot::Receiver<EntryPermit>> {
+        let mut waiting = self.waiting.lock();
+        match waiting.entry(key) {
             Entry::Vacant(free) => {
                 free.insert(VecDeque::new());
                 self.has_any.store(true, Ordering::Relaxed);
                 let queues = Some(Arc::clone(self));
-                return Some(EntryPermit { queues, key });
+                Ok(EntryPermit { queues, key })
             }
             Entry::Occupied(mut held) => {
                 let (sender, permit) = oneshot::channel();
                 held.get_mut().push_back(sender);
-                permit
+                Err(permit)
             }
-        };
-        tokio::time::timeout(left.min(WAIT_MAX), permit)
-            .await
-            .ok()?
-            .ok()
+        }
+    }
+
+    /// Waits for a key's permit. `left` gives the time limit, and is called only if the permit is taken.
+    async fn permit(
+        self: &Arc<Self>,
+        key: u64,
+        left: impl FnOnce() -> Duration,
+    ) -> Option<EntryPermit> {
+        match self.enter(key) {
+            Ok(permit) => Some(permit),
+            Err(permit) => tokio::time::timeout(left().min(WAIT_MAX), permit)
+                .await
+                .ok()?
+                .ok(),
+        }
     }
 
     /// Whether a request is an unconditional write of a key whose permit is taken.
@@ -74,10 +88,15 @@ impl Queues {
     }
 
     /// Waits until the permits ahead of a request have ended.
-    pub(super) async fn pass(self: &Arc<Self>, request: &Request, left: Duration) {
+    pub(super) async fn pass(
+        self: &Arc<Self>,
+        request: &Request,
+        clock: &Clock,
+        deadline: Deadline,
+    ) {
         if self.delays(request) {
             let key = hash(&request.key.domain, &request.key.name);
-            drop(Box::pin(self.permit(key, left)).await);
+            drop(Box::pin(self.permit(key, || clock.remaining(deadline))).await);
         }
     }
 }
@@ -108,19 +127,16 @@ impl EntryRouter {
         keys: &[(Domain, &[u8])],
         deadline: Deadline,
     ) -> Vec<EntryPermit> {
-        let hash_of = |(domain, name): &(Domain, &[u8])| hash(&Key::of(domain, &[]).domain, name);
+        let hash_of = |(domain, name): &(Domain, &[u8])| hash(&domain.entry_name(), name);
         let mut hashes = Vec::from_iter(keys.iter().map(hash_of));
         hashes.sort_unstable();
         hashes.dedup();
         let (clock, mut permits) = (&self.inner.clock, Vec::with_capacity(hashes.len()));
-        let deadline = deadline.min(clock.deadline(WAIT_MAX));
+        let mut until = None;
         for key in hashes {
-            permits.extend(
-                self.inner
-                    .queues
-                    .permit(key, clock.remaining(deadline))
-                    .await,
-            );
+            let left =
+                || clock.remaining(*until.get_or_insert(deadline.min(clock.deadline(WAIT_MAX))));
+            permits.extend(self.inner.queues.permit(key, left).await);
         }
         permits
     }
@@ -135,13 +151,13 @@ mod tests {
     #[tokio::test]
     async fn permits_pass_in_order_of_arrival_and_skip_those_who_left() {
         let queues = Arc::new(Queues::default());
-        let first = queues.permit(1, WAIT_MAX).await.unwrap();
+        let first = queues.permit(1, || WAIT_MAX).await.unwrap();
         let [mut gone, mut second, mut third] =
-            [(); 3].map(|()| Box::pin(queues.permit(1, WAIT_MAX)));
+            [(); 3].map(|()| Box::pin(queues.permit(1, || WAIT_MAX)));
         for waiter in [&mut gone, &mut second, &mut third] {
             assert!(waiter.now_or_never().is_none());
         }
-        assert!(queues.permit(2, WAIT_MAX).now_or_never().is_some());
+        assert!(queues.permit(2, || WAIT_MAX).now_or_never().is_some());
         drop((gone, first));
         assert!((&mut third).now_or_never().is_none());
         assert!(second.await.is_some() && third.await.is_some());

@@ -8,7 +8,8 @@ use ultrakv_cluster_transport::peer::{PeerError, PeerMessage};
 use ultrakv_wire::Incarnation;
 use ultrakv_wire::frame::WireError;
 
-use super::{Attempt, BUSY, Cause, EntryAck, EntryError, Inner, NOT_SERVED, wire};
+use super::{Attempt, BUSY, Cause, EntryError, Inner, NOT_SERVED, Terms, wire};
+use crate::entry::ttl::Elapsed;
 
 /// How long a write's response is still awaited after its owner has lost the slot. An owner that hands a slot over responds first.
 const LATE_MS_MAX: u64 = 50;
@@ -20,18 +21,23 @@ impl Inner {
         &self,
         slot: u16,
         owner: Incarnation,
-        (request, ack): &(Request, EntryAck),
-        deadline: Deadline,
+        mut request: Request,
+        terms: Terms,
     ) -> Attempt {
-        let encode = |wait_ms| wire::encode_request(slot, wait_ms, request, *ack);
+        let elapsed = Elapsed::between(terms.ttls_from, self.clock.now());
+        elapsed.deduct_from(&mut request);
+        let encode = |wait_ms| wire::encode_request(slot, wait_ms, &request, terms.ack);
         let response = match self
-            .call(slot, owner, request.op.is_read(), encode, deadline)
+            .call(slot, owner, request.op.is_read(), encode, terms.deadline)
             .await
         {
             Ok(message) => wire::decode_response(slot, &message),
             Err(attempt) => return attempt,
         };
-        response.map_or_else(|error| undecodable(owner, &error), Attempt::Responded)
+        response.map_or_else(
+            |error| undecodable(owner, &error),
+            |it| Attempt::Responded(elapsed.add_to(it)),
+        )
     }
 
     /// Sends the message that `encode` makes from a timeout in milliseconds, and waits while the owner has the slot.

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, ReadHalf, WriteHalf};
@@ -192,9 +193,11 @@ pub(super) async fn run(
             _ = stop.wait_for(|_| false) => {}
         }
     };
+    // In a set, it is polled only when it was woken, and not with every frame.
+    let mut interrupted = FuturesUnordered::from_iter([interrupted]);
     tokio::select! {
         result = transfer => tracing::debug!(%peer, ?result, "an entry link ended"),
-        () = interrupted => tracing::debug!(%peer, "closed an entry link"),
+        _ = interrupted.next() => tracing::debug!(%peer, "closed an entry link"),
     }
     let is_this = |it: &Option<Arc<Link>>| it.as_ref().is_some_and(|it| Arc::ptr_eq(it, &link));
     shared.links.write().retain(|_, it| !is_this(it));

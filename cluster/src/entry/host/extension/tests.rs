@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ultrakv_actors::{Clock, Node, NodePlan};
+use ultrakv_actors::{Clock, Node, NodePlan, RequestError};
 use ultrakv_cache::{Budget, EntryClass, SLOT_COUNT, Shard, ShardConfig};
 use ultrakv_cluster_protocol::replica::{
-    Delay, Key, OnlyIf, Op, Proposal, Refusal, Request, Urgency,
+    Change, Delay, Key, OnlyIf, Op, Proposal, Refusal, Request, Step, Urgency,
 };
 
 use ultrakv_wire::NodeId;
 
 use super::super::{EntryHost, HostLinks, HostPlan, Proposer, SlotState, TenureCheck};
+use super::window::{Sent, Terms, Window};
 use super::*;
 use crate::entry::EntryAck;
-use crate::entry::host::replies::{Caller, Responses};
+use crate::entry::host::replies::Receiver;
 use crate::network::dispatch::NoPeers;
 
 type Act = Box<dyn FnOnce() + Send>;
@@ -42,6 +43,13 @@ impl TenureCheck for IdleRaft {
             act();
         }
         !*self.has_expired.lock()
+    }
+}
+
+fn key() -> Key {
+    Key {
+        domain: [0; 32],
+        name: Arc::from(&b"name"[..]),
     }
 }
 
@@ -95,7 +103,7 @@ impl Fixture {
             host,
             raft,
             entries: Shard::new(ShardConfig::new(Budget::of_bytes(1 << 20))),
-            clock: node.clock().clone(),
+            clock: Clock::manual(),
             _node: node,
         }
     }
@@ -106,7 +114,10 @@ impl Fixture {
         self.host.learn(slot_states);
     }
 
-    fn step(&mut self, messages: Vec<ExtensionMessage>) {
+    fn with_world<T>(
+        &mut self,
+        step: impl FnOnce(&mut EntryShard, &mut ExtensionContext<'_>) -> T,
+    ) -> T {
         let mut effects = Vec::new();
         let mut world = ExtensionContext {
             now: self.clock.now(),
@@ -114,46 +125,52 @@ impl Fixture {
             life: incarnation(1).boot,
             entries: self.entries.entries(&mut effects),
         };
-        self.extension.handle(messages, &mut world);
+        step(&mut self.extension, &mut world)
     }
 
-    /// Submits a window with a request for each slot, in one step.
-    fn submit(&mut self, requests: Vec<(u16, Op)>) -> (Responses, oneshot::Receiver<()>) {
-        let responses = Arc::new(Mutex::new(vec![None; requests.len()]));
-        let (complete, completion) = oneshot::channel();
+    fn step(&mut self, messages: Vec<ExtensionMessage>) {
+        self.with_world(|extension, world| extension.handle(messages, world));
+    }
+
+    fn window(&self, requests: Vec<(u16, Op)>) -> Window {
         let request = |op| Request {
             ticket: 0,
             epoch: Epoch(1),
-            key: Key {
-                domain: [0; 32],
-                name: Arc::from(&b"name"[..]),
-            },
+            key: key(),
             op,
         };
         let requests = requests.into_iter().map(|(slot, op)| (slot, request(op)));
-        let body = ExtensionMsg::Window(window::Window {
+        Window {
             requests: requests.collect(),
-            ack: EntryAck::All,
-            deadline: self.clock.deadline(Duration::from_secs(60)),
+            terms: Terms::new(EntryAck::All, self.clock.deadline(Duration::from_secs(60))),
             is_for_a_client: false,
-            caller: Caller {
-                responses: Arc::clone(&responses),
-                complete,
-            },
-        });
-        let permit = self.host.shared().ports[0].request(0).unwrap();
-        self.step(vec![ExtensionMessage {
-            body: Box::new(body),
-            permit,
-        }]);
-        (responses, completion)
+        }
     }
 
-    /// Runs one request, whose response must arrive within the step.
+    /// Submits a window with a request for each slot, as a message.
+    fn submit(&mut self, requests: Vec<(u16, Op)>) -> Receiver {
+        let (caller, receiver) = Caller::new();
+        let body = Box::new(ExtensionMsg::Window(self.window(requests), caller));
+        let permit = self.host.shared().ports[0].request(0).unwrap();
+        self.step(vec![ExtensionMessage { body, permit }]);
+        receiver
+    }
+
+    fn step_for(&mut self, window: Window) -> Result<Sent, RequestError> {
+        let port = self.host.shared().ports[0].clone();
+        self.with_world(|extension, world| extension.step_for(window, &port, world))
+    }
+
+    /// Runs a window of one request, whose response must arrive within the step.
+    fn serve(&mut self, window: Window) -> SlotResponse {
+        let Ok(Sent::Served(mut responses)) = self.step_for(window) else {
+            panic!("the request was not served at once");
+        };
+        responses.remove(0).unwrap()
+    }
+
     fn run(&mut self, slot: u16, op: Op) -> SlotResponse {
-        let (responses, mut completion) = self.submit(vec![(slot, op)]);
-        completion.try_recv().unwrap();
-        responses.lock().remove(0).unwrap()
+        self.serve(self.window(vec![(slot, op)]))
     }
 
     fn get(&mut self, slot: u16) -> SlotResponse {
@@ -243,8 +260,10 @@ async fn window_has_each_response_at_once_and_completes_with_the_last() {
     replicated.ownership.in_sync.push(incarnation(2));
     let states = [slot_state(3, 1, 1), slot_state(4, 1, 2), replicated];
     fixture.host.learn(states);
-    let (responses, mut completion) =
-        fixture.submit(vec![(3, Op::Get), (5, put(None)), (4, Op::Get)]);
+    let Receiver {
+        responses,
+        mut completion,
+    } = fixture.submit(vec![(3, Op::Get), (5, put(None)), (4, Op::Get)]);
     assert!(completion.try_recv().is_err(), "the follower is silent");
     assert!(matches!(responses.lock()[..], [Some(_), None, Some(_)]));
 
@@ -281,4 +300,51 @@ async fn nothing_is_read_after_expiry_loss_of_tenure_or_a_purge() {
     assert_eq!(fixture.get(4), SlotResponse::Found(None));
     let refused = fixture.run(4, put(None));
     assert_eq!(refused, SlotResponse::Refused(Refusal::Purged));
+}
+
+#[tokio::test]
+async fn only_one_window_waits_without_a_permit() {
+    let mut fixture = Fixture::start().await;
+    let mut replicated = slot_state(5, 1, 1);
+    replicated.ownership.in_sync.push(incarnation(2));
+    fixture.host.learn([replicated]);
+    let _all = Vec::from_iter(std::iter::from_fn(|| {
+        fixture.host.shared().ports[0].request(0).ok()
+    }));
+    let sent = [(); 2].map(|()| fixture.step_for(fixture.window(vec![(5, put(None))])));
+    assert!(matches!(
+        sent,
+        [Ok(Sent::Waiting(_)), Err(RequestError::Busy)]
+    ));
+}
+
+#[tokio::test]
+async fn a_ttl_that_counts_from_an_earlier_time_does_not_shift_with_delays() {
+    let mut fixture = Fixture::start().await;
+    fixture.learn(1, 1);
+    let change = Some(Change::Put {
+        value: Arc::from([]),
+        class: EntryClass::Kept,
+        ttl_ms: Some(100),
+    });
+    let commit = Op::commit(&[Step {
+        key: key(),
+        only_if: OnlyIf::Always,
+        change,
+    }]);
+    for (written, op) in [(key(), put(Some(100))), (key().group(), commit)] {
+        let from = Some(fixture.clock.now());
+        let mut delayed = |key, op, ttls_from| {
+            let mut window = fixture.window(vec![(3, op)]);
+            (window.requests[0].1.key, window.terms.ttls_from) = (key, ttls_from);
+            fixture.clock.advance(Duration::from_millis(7));
+            match fixture.serve(window) {
+                SlotResponse::Found(found) => found.unwrap().ttl_ms,
+                _ => None,
+            }
+        };
+        delayed(written, op, from);
+        assert_eq!(delayed(key(), Op::Get, from), Some(100));
+        assert_eq!(delayed(key(), Op::Get, None), Some(79));
+    }
 }

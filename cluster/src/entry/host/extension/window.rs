@@ -1,15 +1,11 @@
 //! The one way of an entry request to its replica, for local clients and peers, reads and writes alike.
 //!
-//! A caller's requests for one shard form a *window*: one message, one permit and one reply. An idle shard handles it on the caller's
-//! thread. Each request then reaches its replica as [`Event::Requests`], as in the simulator, so no rule about serving it is here.
+//! A caller's requests for one shard form a *window*. An idle shard serves it on the caller's thread, and a busy one gets it as one
+//! message. Each request then reaches its replica as [`Event::Requests`], as in the simulator, so no rule about serving it is here.
 
-use std::sync::Arc;
-
-use parking_lot::Mutex;
-use tokio::sync::oneshot::{self, Receiver};
 use tokio::time::timeout;
-use ultrakv_actors::{Deadline, ExtensionContext, ExtensionPermit, RequestError};
-use ultrakv_cache::{EntryBox, EntryTable, near};
+use ultrakv_actors::{Deadline, ExtensionContext, ExtensionPort, RequestError};
+use ultrakv_cache::{EntryBox, EntryTable, Now, near};
 use ultrakv_cluster_protocol::replica::{
     Delay, Event, Op, Refusal, Replica, Request, SlotResponse,
 };
@@ -17,20 +13,52 @@ use ultrakv_cluster_transport::trace;
 
 use super::{EntryShard, ExtensionMsg};
 use crate::entry::EntryAck;
-use crate::entry::host::replies::{Caller, Responses};
+use crate::entry::host::replies::{Caller, Receiver, Responses};
 use crate::entry::host::store::with_table_key;
 use crate::entry::host::{Shared, SubmitError};
+use crate::entry::ttl::Elapsed;
 
 /// The most entries of a batch of pipelined requests that are prefetched into the CPU cache.
 const PREFETCHED_MAX: usize = 64;
 
+/// What all requests of a call share.
+#[derive(Clone, Copy)]
+pub(in crate::entry) struct Terms {
+    pub(in crate::entry) ack: EntryAck,
+    pub(in crate::entry) deadline: Deadline,
+    /// See [`crate::EntryRouter::with_ttls_from`].
+    pub(in crate::entry) ttls_from: Option<Now>,
+}
+
+impl Terms {
+    pub(in crate::entry) const fn new(ack: EntryAck, deadline: Deadline) -> Self {
+        Self {
+            ack,
+            deadline,
+            ttls_from: None,
+        }
+    }
+}
+
 /// A caller's requests for one shard, each with its slot.
 pub(in crate::entry::host) struct Window {
     pub(super) requests: Vec<(u16, Request)>,
-    pub(super) ack: EntryAck,
-    pub(super) deadline: Deadline,
+    pub(super) terms: Terms,
     pub(super) is_for_a_client: bool,
-    pub(super) caller: Caller,
+}
+
+impl Window {
+    fn payload_bytes(&self) -> u64 {
+        let bytes: usize = self.requests.iter().map(|it| it.1.op.payload_bytes()).sum();
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+}
+
+/// What became of a window that a shard has accepted.
+pub(super) enum Sent {
+    /// No further response will come.
+    Served(Responses),
+    Waiting(Receiver),
 }
 
 impl Shared {
@@ -39,26 +67,19 @@ impl Shared {
     pub(in crate::entry) async fn submit(
         &self,
         mut requests: Vec<(u16, Request)>,
-        ack: EntryAck,
-        deadline: Deadline,
+        terms: Terms,
         mut finish: impl FnMut(u64, Result<SlotResponse, SubmitError>),
     ) {
         let mut windows = Vec::new();
         while let Some(shard) = requests.first().map(|(slot, _)| self.shard_of(*slot)) {
-            let mut part = Vec::with_capacity(requests.len());
-            part.extend(requests.extract_if(.., |(slot, _)| self.shard_of(*slot) == shard));
+            let mut others = Vec::with_capacity(requests.len() - 1);
+            others.extend(requests.extract_if(.., |(slot, _)| self.shard_of(*slot) != shard));
+            let part = std::mem::replace(&mut requests, others);
             let tickets: Vec<u64> = part.iter().map(|(_, request)| request.ticket).collect();
-            windows.push((tickets, self.send_window(shard, part, ack, deadline)));
+            windows.push((tickets, self.send_window(shard, part, terms)));
         }
         for (tickets, sent) in windows {
-            let (responses, missing) = match sent {
-                Ok((responses, completion)) => {
-                    let cause = self.await_window(completion, deadline).await;
-                    let responses = std::mem::take(&mut *responses.lock());
-                    (responses, SubmitError::InDoubt(cause))
-                }
-                Err(error) => (Vec::new(), SubmitError::Unsent(error)),
-            };
+            let (responses, missing) = self.receive(sent, terms.deadline).await;
             let mut responses = responses.into_iter();
             for ticket in tickets {
                 finish(ticket, responses.next().flatten().ok_or(missing));
@@ -71,95 +92,126 @@ impl Shared {
         &self,
         slot: u16,
         request: Request,
-        ack: EntryAck,
-        deadline: Deadline,
+        terms: Terms,
     ) -> Result<SlotResponse, SubmitError> {
-        let mut result = Err(SubmitError::Unsent(RequestError::Stopped));
-        self.submit(vec![(slot, request)], ack, deadline, |_, it| result = it)
-            .await;
-        result
+        let sent = self.send_window(self.shard_of(slot), vec![(slot, request)], terms);
+        let (mut responses, missing) = self.receive(sent, terms.deadline).await;
+        responses.pop().flatten().ok_or(missing)
     }
 
     fn send_window(
         &self,
         shard: Option<usize>,
         requests: Vec<(u16, Request)>,
-        ack: EntryAck,
-        deadline: Deadline,
-    ) -> Result<(Responses, Receiver<()>), RequestError> {
+        terms: Terms,
+    ) -> Result<Sent, RequestError> {
         // The sender's metadata is behind then. It retries, and then refuses the write itself.
-        let lacks_log = ack == EntryAck::Disk && self.log.get().is_none();
+        let lacks_log = terms.ack == EntryAck::Disk && self.log.get().is_none();
         let port = shard.and_then(|shard| self.ports.get(shard));
         let port = port.filter(|_| !lacks_log).ok_or(RequestError::Stopped)?;
-        if deadline.passed(self.links.clock.now()) {
+        let mut unserved = Some(Window {
+            requests,
+            terms,
+            is_for_a_client: trace::is_for_a_client(),
+        });
+        // This stays if the step panics, and leaves every request in doubt.
+        let mut sent = Ok(Sent::Served(Responses::new()));
+        port.try_step(|shard: &mut EntryShard, world| {
+            if let Some(window) = unserved.take() {
+                sent = shard.step_for(window, port, world);
+            }
+        });
+        let Some(window) = unserved else {
+            return sent;
+        };
+        if terms.deadline.passed(self.links.clock.now()) {
             return Err(RequestError::Deadline);
         }
-        let bytes: usize = requests.iter().map(|(_, it)| it.op.payload_bytes()).sum();
-        let permit = port.request(u64::try_from(bytes).unwrap_or(u64::MAX))?;
-        let responses = Arc::new(Mutex::new(vec![None; requests.len()]));
-        let (complete, completion) = oneshot::channel();
-        let window = Window {
-            requests,
-            ack,
-            deadline,
-            is_for_a_client: trace::is_for_a_client(),
-            caller: Caller {
-                responses: Arc::clone(&responses),
-                complete,
-            },
-        };
-        port.run_or_send(permit, Box::new(ExtensionMsg::Window(window)))?;
-        Ok((responses, completion))
+        let (permit, (caller, receiver)) = (port.request(window.payload_bytes())?, Caller::new());
+        port.try_send(permit, Box::new(ExtensionMsg::Window(window, caller)))?;
+        Ok(Sent::Waiting(receiver))
     }
 
-    /// Waits for a batch of submitted requests, and returns the cause of any response that is missing then.
-    async fn await_window(&self, completion: Receiver<()>, deadline: Deadline) -> RequestError {
-        if !completion.is_empty() {
-            // A caller that never waits must still let other tasks run.
-            tokio::task::consume_budget().await;
-        } else if timeout(self.links.clock.remaining(deadline), completion)
-            .await
-            .is_err()
-        {
-            return RequestError::Deadline;
+    /// Waits for a window's responses, and returns them with the cause of any that is missing.
+    async fn receive(
+        &self,
+        sent: Result<Sent, RequestError>,
+        deadline: Deadline,
+    ) -> (Responses, SubmitError) {
+        match sent {
+            Ok(Sent::Served(responses)) => {
+                // A caller that never waits must still let other tasks run.
+                tokio::task::consume_budget().await;
+                (responses, SubmitError::InDoubt(RequestError::Stopped))
+            }
+            Ok(Sent::Waiting(Receiver {
+                responses,
+                completion,
+            })) => {
+                let waited = timeout(self.links.clock.remaining(deadline), completion).await;
+                let cause = waited.map_or(RequestError::Deadline, |_| RequestError::Stopped);
+                (
+                    std::mem::take(&mut *responses.lock()),
+                    SubmitError::InDoubt(cause),
+                )
+            }
+            Err(error) => (Responses::new(), SubmitError::Unsent(error)),
         }
-        RequestError::Stopped
     }
 }
 
 impl EntryShard {
-    /// Passes a batch of requests to their replicas. Consecutive ones of a slot form one event, and so one message to each follower.
-    pub(super) fn serve(
+    /// Runs a step for one window, on its caller's thread.
+    pub(super) fn step_for(
         &mut self,
         window: Window,
-        permit: ExtensionPermit,
+        port: &ExtensionPort,
         world: &mut ExtensionContext<'_>,
-    ) {
-        if window.caller.complete.is_closed() {
-            return;
+    ) -> Result<Sent, RequestError> {
+        if window.terms.deadline.passed(world.now) {
+            return Err(RequestError::Deadline);
         }
-        let count = window.requests.len();
+        // Permits bound the windows that wait. While none does, this one takes its permit only if it turns out to need it.
+        let bytes = window.payload_bytes();
+        let permit = (!self.pending_replies.is_empty())
+            .then(|| port.request(bytes))
+            .transpose()?;
+        self.apply_updates(world);
+        self.serve(window, world);
+        let sent = self.pending_replies.take_complete().map(Sent::Served);
+        let sent = sent.unwrap_or_else(|| {
+            let (caller, receiver) = Caller::new();
+            self.pending_replies
+                .pass_to(caller, permit.or_else(|| port.request(bytes).ok()));
+            Sent::Waiting(receiver)
+        });
+        self.end_step(true, world);
+        Ok(sent)
+    }
+
+    /// Passes a batch of requests to their replicas. Consecutive ones of a slot form one event, and so one message to each follower.
+    pub(super) fn serve(&mut self, window: Window, world: &mut ExtensionContext<'_>) {
+        let (count, terms, now) = (window.requests.len(), window.terms, world.now);
         if window.is_for_a_client {
             self.pace.count_requests(count, world.now);
         }
-        if count > 1 {
-            self.prefetch(&window.requests, &world.entries);
-        }
-        let is_late = window.deadline.passed(world.now);
-        let first = self.pending_replies.register(count, window.caller, permit);
+        self.prefetch(&window.requests, &world.entries);
+        let is_late = terms.deadline.passed(now);
+        let first = self.pending_replies.begin(count, terms.ttls_from);
         let (mut requests, mut run) = ((first..).zip(window.requests).peekable(), Vec::new());
         while let Some((ticket, (slot, mut request))) = requests.next() {
             let is_purged = self.live_members.retired.contains(&request.key.tag());
-            let replies = &mut self.pending_replies;
+            let mut respond = |response| self.pending_replies.respond(ticket, response, now);
             match &request.op {
-                _ if is_late => replies.respond(ticket, SlotResponse::Retry(Delay::Busy)),
-                Op::Get if is_purged => replies.respond(ticket, SlotResponse::Found(None)),
-                _ if is_purged => replies.respond(ticket, SlotResponse::Refused(Refusal::Purged)),
+                _ if is_late => respond(SlotResponse::Retry(Delay::Busy)),
+                Op::Get if is_purged => respond(SlotResponse::Found(None)),
+                _ if is_purged => respond(SlotResponse::Refused(Refusal::Purged)),
                 op => {
-                    if window.ack == EntryAck::Disk && !op.is_read() {
+                    if terms.ack == EntryAck::Disk && !op.is_read() {
                         self.logging.required.insert(ticket);
                     }
                     request.ticket = ticket;
+                    Elapsed::between(terms.ttls_from, now).deduct_from(&mut request);
                     run.reserve_exact(usize::from(run.is_empty()));
                     run.push(request);
                 }
@@ -168,10 +220,12 @@ impl EntryShard {
                 self.feed(slot, Event::Requests(std::mem::take(&mut run)), world);
             }
         }
-        self.logging.required.clear();
+        if terms.ack == EntryAck::Disk {
+            self.logging.required.clear();
+        }
     }
 
-    /// Loads what several requests will need, so that their cache misses overlap.
+    /// Loads what requests will need, so that the cache misses overlap.
     fn prefetch(&self, requests: &[(u16, Request)], entries: &EntryTable<'_>) {
         for (slot, _) in requests {
             self.replicas.prefetch(*slot);
