@@ -1,38 +1,58 @@
 //! Converts between replies and Lua values, by Redis's rules. `is_resp3` is the protocol that the script chose with `redis.setresp`.
 
 use bytes::Bytes;
-use mlua::{Lua, Table, Value};
+use mlua::{Lua, LuaString, Table, Value};
 
 use crate::resp::number::format_float;
 use crate::resp::reply::unpacked;
 use crate::resp::{Outcome, Reply};
 
 const DEPTH_MAX: usize = 64;
+/// This many strings are created without a look at the clock.
+const FEW_STRINGS: usize = 16;
 /// The length limit of a status or error reply from a Lua script, in bytes.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-/// Converts the Lua arguments of `redis.call` to bytes, one at a time: Rust can refer to fewer Lua values than a call can have.
-pub(super) fn to_args(values: &Table, count: usize, mut left: usize) -> Outcome<Vec<Bytes>> {
-    if count == 0 {
+/// Converts the Lua arguments of `redis.call` to bytes.
+pub(super) fn to_args(
+    values: impl ExactSizeIterator<Item = Value>,
+    mut left: usize,
+) -> Outcome<Vec<Bytes>> {
+    if values.len() == 0 {
         return Err(Reply::error(
             "Please specify at least one argument for this call",
         ));
     }
-    let to_arg = |index: usize| match values.raw_get(index).unwrap_or_default() {
+    let to_arg = |value: Value| match value {
         Value::String(text) => {
+            let bytes = text.as_bytes();
             // One string can be passed many times, so the total is limited.
-            left = left
-                .checked_sub(text.as_bytes().len())
-                .ok_or_else(super::stopped)?;
-            Ok(Bytes::copy_from_slice(&text.as_bytes()))
+            left = left.checked_sub(bytes.len()).ok_or_else(super::stopped)?;
+            Ok(Bytes::copy_from_slice(&bytes))
         }
-        Value::Integer(number) => Ok(number.to_string().into()),
+        Value::Integer(number) => Ok(Bytes::copy_from_slice(
+            itoa::Buffer::new().format(number).as_bytes(),
+        )),
         Value::Number(number) => Ok(format_float(number).into()),
         _ => Err(Reply::error(
             "Command arguments must be strings or integers",
         )),
     };
-    (1..=count).map(to_arg).collect()
+    values.map(to_arg).collect()
+}
+
+/// Converts `KEYS` or `ARGV`. Polls `is_stopped` as [`to_lua`] does.
+pub(super) fn to_list(
+    lua: &Lua,
+    strings: &[Bytes],
+    is_stopped: &dyn Fn() -> bool,
+) -> Option<Table> {
+    let in_time = strings
+        .iter()
+        .enumerate()
+        .map(|(index, it)| (index < FEW_STRINGS || !is_stopped()).then(|| LuaString::wrap(it)));
+    let list = lua.create_sequence_from(in_time).ok();
+    list.filter(|_| strings.len() <= FEW_STRINGS || !is_stopped())
 }
 
 /// Converts a reply to a Lua value. Polls `is_stopped`, because creating strings whose hashes collide takes quadratic time.
@@ -42,12 +62,12 @@ pub(super) fn to_lua(
     is_resp3: bool,
     is_stopped: &dyn Fn() -> bool,
 ) -> mlua::Result<Value> {
-    if is_stopped() {
-        return Err(super::lua::stop());
-    }
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
     let field = |name: &str, value: Value| lua.create_table_from([(name, value)]).map(Value::Table);
-    let convert = |item: Reply| to_lua(lua, item, is_resp3, is_stopped);
+    let convert = |item: Reply| match is_stopped() {
+        true => Err(super::lua::stop()),
+        false => to_lua(lua, item, is_resp3, is_stopped),
+    };
     match reply {
         Reply::Status(text) => field("ok", string(text.as_bytes())?),
         Reply::Line(text) => field("ok", string(text.as_bytes())?),

@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{
-    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState,
+    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value,
+    VmState,
 };
 use ultrakv_actors::clock::{Clock, Stopwatch};
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
@@ -47,6 +48,9 @@ const JUMPS_MAX: usize = 20_000;
 const INTERPRETERS_MAX: usize = 8;
 const COMPILED_MAX: usize = 256;
 const KEPT_BYTES_MAX: usize = 2 << 20;
+
+/// The most that Lua needs for a string in a list, in addition to its bytes.
+const STRING_OVERHEAD_BYTES: usize = 64;
 
 thread_local! {
     /// By the service's number, the most recently used last.
@@ -201,9 +205,10 @@ impl Context {
     fn call(
         &self,
         lua: &Lua,
-        (args, count, is_resp3): (Table, usize, bool),
+        args: impl ExactSizeIterator<Item = Value>,
+        is_resp3: bool,
     ) -> mlua::Result<Value> {
-        let reply = match convert::to_args(&args, count, self.limits.get().memory_bytes) {
+        let reply = match convert::to_args(args, self.limits.get().memory_bytes) {
             Ok(args) => self.job.borrow_mut().as_mut().and_then(|job| {
                 let reply = job.call(args);
                 self.waited.set(job.waited);
@@ -220,11 +225,8 @@ impl Context {
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
         let (lua, context) = (interpreter()?, Rc::new(Context::default()));
-        let (native, own) = (lua.create_table()?, Rc::clone(&context));
-        native.set(
-            "call",
-            lua.create_function(move |lua, args| own.call(lua, args))?,
-        )?;
+        let native = lua.create_table()?;
+        add_calls(&lua, &native, &context)?;
         let own = Rc::clone(&context);
         native.set(
             "clock",
@@ -273,8 +275,18 @@ impl Interpreter {
 
     fn run(&mut self, script: &Script, args: [&[Bytes]; 2]) -> Option<Reply> {
         let (lua, limits) = (&self.lua, self.context.limits.get());
-        lua.set_memory_limit(lua.used_memory() + limits.memory_bytes)
+        // Under a limit, mlua wraps each allocation in a protected call, which costs several times as much.
+        let strings = args.into_iter().flatten();
+        let do_fit = strings
+            .map(|it| it.len() + STRING_OVERHEAD_BYTES)
+            .sum::<usize>()
+            <= limits.memory_bytes;
+        let memory_limit = lua.used_memory() + limits.memory_bytes;
+        lua.set_memory_limit(if do_fit { 0 } else { memory_limit })
             .ok()?;
+        let [keys, arguments] =
+            args.map(|it| convert::to_list(lua, it, &|| self.context.is_stopped()));
+        lua.set_memory_limit(memory_limit).ok()?;
         if !self.compiled.contains_key(&script.sha) {
             if script.source.len() > limits.source_bytes {
                 return None;
@@ -287,10 +299,6 @@ impl Interpreter {
             self.compiled
                 .insert(Bytes::copy_from_slice(&script.sha), function);
         }
-        let is_stopped = || self.context.is_stopped();
-        let [keys, arguments] = args.map(|it| {
-            convert::to_lua(lua, Reply::Array(Reply::strings(it)), false, &is_stopped).ok()
-        });
         let given = (
             self.compiled.get(&script.sha)?,
             keys?,
@@ -315,6 +323,21 @@ impl Interpreter {
 
 pub(super) fn stop() -> Error {
     Error::runtime("the script was stopped")
+}
+
+/// Adds the two forms of `redis.call`. Rust can refer to fewer Lua values than a call can have, so many arguments come in a table.
+fn add_calls(lua: &Lua, native: &Table, context: &Rc<Context>) -> mlua::Result<()> {
+    let own = Rc::clone(context);
+    let call = move |lua: &Lua, (is_resp3, args): (bool, MultiValue)| {
+        own.call(lua, args.into_iter(), is_resp3)
+    };
+    native.set("call", lua.create_function(call)?)?;
+    let own = Rc::clone(context);
+    let call = move |lua: &Lua, (is_resp3, args, count): (bool, Table, usize)| {
+        let args = (0..count).map(|index| args.raw_get(index + 1).unwrap_or_default());
+        own.call(lua, args, is_resp3)
+    };
+    native.set("call_with_list", lua.create_function(call)?)
 }
 
 /// Adds the functions that can run for long, and so check the time limit themselves.

@@ -134,15 +134,21 @@ end
 
 -- redis
 
+local FEW_ARGUMENTS = 16
 local is_resp3 = false
 local redis = { REDIS_VERSION = native.version, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3 }
 function redis.setresp(version)
   if version ~= 2 and version ~= 3 then error("RESP version must be 2 or 3.", 2) end
   is_resp3 = version == 3
 end
-function redis.pcall(...) return native.call({ ... }, select("#", ...), is_resp3) end
+local function call(...)
+  local count = select("#", ...)
+  if count > FEW_ARGUMENTS then return native.call_with_list(is_resp3, { ... }, count) end
+  return native.call(is_resp3, ...)
+end
+redis.pcall = call
 function redis.call(...)
-  local reply = native.call({ ... }, select("#", ...), is_resp3)
+  local reply = call(...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end
@@ -227,7 +233,7 @@ end
 return function(script, keys, arguments, seed)
   if is_library_changed then libraries, is_library_changed = {}, false end
   globals.KEYS, globals.ARGV, is_resp3 = keys, arguments, false
-  math.randomseed(seed)
+  state = seed % 2147483646 + 1
   local ok, result = raw_pcall(setfenv(script, globals._G))
   globals.KEYS, globals.ARGV = false, false
   if ok then return true, result, is_resp3 end
