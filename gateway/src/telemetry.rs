@@ -163,6 +163,11 @@ fn describe_resp() {
         Unit::Count,
         "Commands of the Redis protocol."
     );
+    describe_counter!(
+        "ultrakv_resp_split_commands_total",
+        Unit::Count,
+        "Redis commands on several keys that ran key by key, and so not atomically."
+    );
 }
 
 fn describe_admission() {

@@ -74,6 +74,15 @@ def test_every_kind_of_increment_counts_once_on_every_owner(members):
     assert counts == [(key, count) for key in keys for count in range(1, 49)]
 
 
+def test_an_expiry_time_is_exact_through_any_node_and_survives_a_slow_transaction(clients):
+    one, other = clients
+    keys, at = [f"timed-{index}" for index in range(12)], 4_102_444_800_123
+    assert all(one.set(key, 1, pxat=at) and other.incr(key) for key in keys)
+    assert [other.pexpiretime(key) for key in keys] == [at] * 12
+    one.eval("while os.clock() < 3 do end for _, key in ipairs(KEYS) do redis.call('incr', key) end", 12, *keys)
+    assert all(abs(other.pexpiretime(key) - at) < 2_900 for key in keys)
+
+
 def test_plain_writes_do_not_starve_a_script(clients):
     one, other = clients
     slow = "local old = redis.call('get', KEYS[1]); while os.clock() < 0.05 do end; return redis.call('append', KEYS[1], 'x')"

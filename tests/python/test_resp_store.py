@@ -108,6 +108,14 @@ def test_a_full_store_serves_transactions_that_only_read_or_delete(binary):
         assert client.delete("large") and client.set("new", bytes(20_000))
 
 
+def test_a_deletion_without_memory_for_its_locks_succeeds_and_is_reported(binary):
+    with resp.start_node(binary, {"cache": {"entry_bytes_max": MIB, "devices": 1}}) as node, connect(node) as client:
+        keys = [f"{index:02000}" for index in range(300)]
+        assert all(client.set(key, 1) for key in keys)
+        assert client.delete(*keys[:2]) == 2 and not testbed.metric(node, "ultrakv_resp_split_commands_total")
+        assert client.delete(*keys) == 298 and testbed.metric(node, "ultrakv_resp_split_commands_total") == 1
+
+
 def test_mset_that_does_not_fit_writes_nothing(binary):
     with resp.start_node(binary, {"cache": {"entry_bytes_max": 4 * MIB}}) as node, connect(node) as client:
         with pytest.raises(redis.OutOfMemoryError):

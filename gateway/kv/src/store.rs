@@ -14,13 +14,13 @@ mod recover;
 
 use bytes::Bytes;
 use ultrakv_actors::Domain;
-use ultrakv_actors::clock::Deadline;
+use ultrakv_actors::clock::{Clock, Deadline, Now};
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{
     EntryAck, EntryCall, EntryError, EntryOptions, EntryReply, EntryRouter, OnlyIf,
 };
 
-pub(crate) use self::commit::{Attempt, Change, Old, Step, Terms, Written, too_large};
+pub(crate) use self::commit::{Attempt, Change, Old, Step, Terms, Written, is_one_slot, too_large};
 pub(crate) use self::format::{Id, Parts, is_guarded};
 pub(crate) use self::locks::{HEAD_BYTES_MAX, Locked, PARTS_GRACE_MS};
 pub(crate) use self::plain::is_met;
@@ -51,10 +51,32 @@ pub(crate) type Name = (u8, Bytes);
 pub(crate) struct Store<'a> {
     pub(crate) state: &'a KvState,
     pub(crate) entries: &'a EntryRouter,
-    service: &'a str,
+    pub(crate) service: &'a str,
     pub(crate) deadline: Deadline,
     /// The transaction whose locks are read as the values that they replaced.
     pub(crate) holder: Option<Id>,
+    /// The time from which the TTLs of the entries that it reads count.
+    pub(crate) began: Moment,
+    /// A key space whose domain the caller has looked up already.
+    pub(crate) known_domain: Option<(u8, &'a Domain)>,
+}
+
+/// One instant on the monotonic clock, by which entries expire, and on the wall clock, which clients use.
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    pub(crate) monotonic: Now,
+    /// Milliseconds since 1970.
+    pub(crate) unix_ms: i64,
+}
+
+impl Moment {
+    pub(crate) fn now(clock: &Clock) -> Self {
+        let (monotonic, unix) = clock.now_and_unix();
+        Self {
+            monotonic,
+            unix_ms: i64::try_from(unix.0).unwrap_or(i64::MAX),
+        }
+    }
 }
 
 /// An entry's content.
@@ -64,6 +86,21 @@ pub(crate) struct Content {
     pub(crate) class: EntryClass,
     /// The expiry time in milliseconds since 1970.
     pub(crate) expires: Option<i64>,
+}
+
+impl Content {
+    /// Returns the call that writes this content, with a TTL that counts from `from_ms`.
+    pub(crate) fn put(self, only_if: OnlyIf, from_ms: i64) -> EntryCall {
+        let options = EntryOptions {
+            class: self.class,
+            ttl_ms: ttl_ms(self.expires, from_ms),
+            only_if,
+        };
+        EntryCall::Put {
+            value: self.bytes,
+            options,
+        }
+    }
 }
 
 /// The salt under which HTTP clients find a Redis database; none for database 0.
@@ -78,7 +115,7 @@ pub(crate) fn ttl_ms(expires: Option<i64>, now_ms: i64) -> Option<u64> {
 }
 
 impl<'a> Store<'a> {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         state: &'a KvState,
         entries: &'a EntryRouter,
         service: &'a str,
@@ -90,10 +127,15 @@ impl<'a> Store<'a> {
             service,
             deadline,
             holder: None,
+            began: Moment::now(&state.clock),
+            known_domain: None,
         }
     }
 
     pub(crate) fn domain(&self, space: u8) -> Result<Domain, EntryError> {
+        if let Some((_, domain)) = self.known_domain.filter(|it| it.0 == space) {
+            return Ok(*domain);
+        }
         let salt = match space {
             ..DATABASES => database_salt(space),
             // No HTTP header can hold this salt.
@@ -125,19 +167,16 @@ impl<'a> Store<'a> {
         }
     }
 
-    /// Returns the call that writes this content to an entry, or deletes the entry.
+    /// Returns the router for calls whose TTLs stand for expiry times.
+    fn timed_entries(&self) -> EntryRouter {
+        self.entries.with_ttls_from(self.began.monotonic)
+    }
+
+    /// Returns the call for [`Self::each`] that writes this content to an entry, or deletes the entry.
     fn write(&self, content: Option<Content>, only_if: OnlyIf) -> EntryCall {
-        let now_ms = self.now_ms();
-        match content.filter(|it| it.expires.is_none_or(|at| at > now_ms)) {
+        match content.filter(|it| it.expires.is_none_or(|at| at > self.now_ms())) {
             None => EntryCall::Delete { only_if },
-            Some(content) => EntryCall::Put {
-                value: content.bytes,
-                options: EntryOptions {
-                    class: content.class,
-                    ttl_ms: ttl_ms(content.expires, now_ms),
-                    only_if,
-                },
-            },
+            Some(content) => content.put(only_if, self.began.unix_ms),
         }
     }
 
@@ -157,7 +196,11 @@ impl<'a> Store<'a> {
             }
             match self.domain(space) {
                 Ok(domain) => {
-                    results.extend(self.entries.batch(&domain, batch, self.deadline).await);
+                    results.extend(
+                        self.timed_entries()
+                            .batch(&domain, batch, self.deadline)
+                            .await,
+                    );
                 }
                 Err(error) => results.extend(batch.iter().map(|_| Err(error))),
             }

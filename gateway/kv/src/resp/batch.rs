@@ -4,19 +4,17 @@
 //! anything but a plain string runs again as any other command.
 
 use bytes::Bytes;
-use ultrakv_cache::EntryClass;
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
-use ultrakv_cluster::{EntryCall, EntryError, EntryOptions, EntryReply, OnlyIf};
+use ultrakv_cluster::{EntryCall, EntryError, EntryReply, OnlyIf};
 
 use super::command::Command;
-use super::data::strings::set_reply;
+use super::data::strings::Set;
 use super::error::failed;
 use super::memory::Budget;
-use super::options::Options;
+use super::service::Service;
 use super::snapshot::wrong_type;
 use super::value::is_plain;
 use super::{Outcome, Reply, Scope, owner};
-use crate::store::ttl_ms;
 
 /// The maximum number of entry operations per batch. With the largest entries, their replies fill one buffer.
 const CALLS_MAX: usize = 64;
@@ -32,35 +30,15 @@ pub(super) fn call_of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Ca
         ("del" | "unlink", [key]) => return Ok(Some((key.clone(), EntryCall::Delete { only_if }))),
         _ => {}
     }
-    // The clock is read only for a command that can have an expiry time.
-    let now_ms = if arguments.len() > 2 {
-        scope.store().now_ms()
-    } else {
-        0
-    };
-    let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? else {
-        return Ok(None);
-    };
-    let needs_old = options.keeps_ttl || options.returns_old || options.expected.is_some();
-    let has_expired = options.expires.is_some_and(|at| at <= now_ms);
-    let fits = key.len() + value.len() <= RECORD_BYTES_MAX && is_plain(value);
-    if needs_old || has_expired || !fits {
-        return Ok(None);
-    }
-    let options = EntryOptions {
-        class: scope
-            .policy
-            .class(EntryClass::Kept, options.expires.is_some()),
-        ttl_ms: ttl_ms(options.expires, now_ms),
-        only_if: options.only_if,
-    };
-    Ok(Some((
-        key.clone(),
-        EntryCall::Put {
-            value: value.clone(),
-            options,
-        },
-    )))
+    let now_ms = scope.began.unix_ms;
+    let fits =
+        |it: &Set<'_>| it.key.len() + it.value.len() <= RECORD_BYTES_MAX && is_plain(it.value);
+    let set = Set::parse(name, arguments, now_ms)?.filter(|it| !it.needs_snapshot() && fits(it));
+    Ok(set.map(|set| {
+        let (value, only_if) = set.write();
+        let content = value.content(value.data.encode(), scope.policy);
+        (set.key.clone(), content.put(only_if, now_ms))
+    }))
 }
 
 #[derive(Default)]
@@ -127,7 +105,7 @@ impl Batch {
                     continue;
                 }
                 Ok(EntryReply::Written(_)) | Err(EntryError::Conflict { .. }) => {
-                    set_reply(command.name, result.is_ok())
+                    Set::reply(command.name, result.is_ok())
                 }
                 Ok(EntryReply::Deleted(existed)) => Reply::flag(*existed),
                 Err(error) => failed(*error),
@@ -173,12 +151,30 @@ pub(super) async fn several_keys(
             outcome => return outcome,
         }
     }
+    if arguments.len() > width {
+        report_split(scope.service, command.name);
+    }
     let replies = key_by_key(scope, single, arguments.chunks(width), budget).await?;
     Ok(if single == "set" {
         Reply::OK
     } else {
         combine(command.name, replies)
     })
+}
+
+/// Counts a command that is not atomic, and logs ever fewer of them.
+fn report_split(service: &Service, command: &str) {
+    metrics::counter!("ultrakv_resp_split_commands_total").increment(1);
+    service.splits.add(1);
+    let (count, service) = (service.splits.get(), &service.name);
+    if count.is_power_of_two() {
+        tracing::warn!(
+            service,
+            command,
+            count,
+            "a command runs key by key, because memory for its locks is lacking or an upgrade is in progress"
+        );
+    }
 }
 
 /// Combines the per-key replies into the command's reply.

@@ -11,10 +11,10 @@ use ultrakv_cluster::block::Ack;
 use super::batch::combine;
 use super::command::{Command, check_key};
 use super::connection::Connection;
+use super::data::strings::Set;
 use super::error::{failed, unsupported};
 use super::keyspace::check_flush;
 use super::memory::Budget;
-use super::options::Options;
 use super::{Outcome, Reply, Scope};
 use crate::blocks::{check_block, verify};
 use crate::name;
@@ -34,7 +34,12 @@ pub(super) async fn run(
 ) -> Outcome {
     let (name, arguments) = (command.name, command.arguments());
     let (cluster, now_ms) = (&scope.state.cluster, scope.store().now_ms());
-    if let Some((key, value, options)) = Options::of_set(name, arguments, now_ms)? {
+    if let Some(Set {
+        key,
+        value,
+        options,
+    }) = Set::parse(name, arguments, now_ms)?
+    {
         if options.only_if != OnlyIf::Always || options.returns_old {
             return Err(unsupported(name, "with a condition or GET on blocks"));
         }

@@ -89,7 +89,7 @@ impl Command {
         checked.map(|()| command)
     }
 
-    fn check(&self) -> Outcome<()> {
+    pub(super) fn check(&self) -> Outcome<()> {
         let least = usize::from(self.arity.unsigned_abs());
         if self.argv.len() < least || (self.arity > 0 && self.argv.len() > least) {
             return Err(error::arity(self.name));

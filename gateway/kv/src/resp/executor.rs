@@ -20,7 +20,7 @@ use super::memory::{Budget, TOTAL_BYTES_MAX};
 use super::policy::{self, Policy};
 use super::service::Service;
 use super::{Outcome, owner};
-use crate::store::{self, Id, Store};
+use crate::store::{self, Id, Moment, Store};
 use crate::{KvParts, KvState};
 
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
@@ -43,6 +43,7 @@ pub(super) struct Scope<'a> {
     pub(super) domain: Domain,
     pub(super) slots: EntrySlots,
     pub(super) deadline: Deadline,
+    pub(super) began: Moment,
     /// See [`Store::holder`].
     pub(super) holder: Option<Id>,
 }
@@ -126,25 +127,25 @@ impl<'a> Scope<'a> {
             database,
             slots,
             deadline,
+            began: store.began,
             holder: None,
         })
     }
 
-    pub(super) fn store(&self) -> Store<'a> {
-        let mut store = self.service.store(self.state, self.deadline);
-        store.holder = self.holder;
-        store
+    pub(super) fn store(&self) -> Store<'_> {
+        Store {
+            state: self.state,
+            entries: &self.service.entries,
+            service: &self.service.name,
+            deadline: self.deadline,
+            holder: self.holder,
+            began: self.began,
+            known_domain: Some((self.database, &self.domain)),
+        }
     }
 
     pub(super) fn budget(&self) -> Budget {
         Budget::new(&self.state.redis.buffer_bytes)
-    }
-
-    pub(super) fn domain_of(&self, database: u8) -> Outcome<Domain> {
-        match database == self.database {
-            true => Ok(self.domain),
-            false => self.store().domain(database).map_err(failed),
-        }
     }
 
     /// Returns the command's context for another database or key space.
@@ -171,16 +172,14 @@ impl<'a> Scope<'a> {
 
 impl OwnedScope {
     pub(super) fn scope(&self) -> Outcome<Scope<'_>> {
-        let domain = self
-            .service
-            .store(&self.state, self.deadline)
-            .domain(self.database);
+        let store = self.service.store(&self.state, self.deadline);
         Ok(Scope {
             state: &self.state,
             service: &self.service,
             policy: self.policy,
             database: self.database,
-            domain: domain.map_err(failed)?,
+            domain: store.domain(self.database).map_err(failed)?,
+            began: store.began,
             slots: EntrySlots::All,
             deadline: self.deadline,
             holder: self.holder,

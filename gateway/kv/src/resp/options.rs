@@ -68,6 +68,8 @@ pub(super) struct Options<'a> {
     pub(super) expected: Option<&'a Bytes>,
     /// The expiry time in milliseconds since 1970.
     pub(super) expires: Option<i64>,
+    /// Whether it was given as a time, and not as a TTL.
+    pub(super) is_absolute: bool,
     /// Whether the key keeps its TTL: with `KEEPTTL` for `SET`, and without `PERSIST` or a time for `GETEX`.
     pub(super) keeps_ttl: bool,
     pub(super) returns_old: bool,
@@ -78,38 +80,10 @@ impl<'a> Options<'a> {
         only_if: OnlyIf::Always,
         expected: None,
         expires: None,
+        is_absolute: false,
         keeps_ttl: false,
         returns_old: false,
     };
-
-    /// The key, value and options of `SET` and of its older forms; none for other commands.
-    pub(super) fn of_set(
-        name: &str,
-        arguments: &'a [Bytes],
-        now_ms: i64,
-    ) -> Outcome<Option<(&'a Bytes, &'a Bytes, Self)>> {
-        let mut options = Self::PLAIN;
-        let (key, value) = match (name, arguments) {
-            ("set", [key, value, rest @ ..]) => {
-                options = Self::parse(name, rest, now_ms)?;
-                (key, value)
-            }
-            ("setex" | "psetex", [key, time, value]) => {
-                options.expires = Some(Unit::of(name).positive(time, now_ms, name)?);
-                (key, value)
-            }
-            ("setnx", [key, value]) => {
-                options.only_if = OnlyIf::Absent;
-                (key, value)
-            }
-            ("getset", [key, value]) => {
-                options.returns_old = true;
-                (key, value)
-            }
-            _ => return Ok(None),
-        };
-        Ok(Some((key, value, options)))
-    }
 
     /// Parses the options. An option may be repeated, but not combined with another of its group.
     pub(super) fn parse(command: &str, args: &'a [Bytes], now_ms: i64) -> Outcome<Self> {
@@ -151,6 +125,7 @@ impl<'a> Options<'a> {
         options.keeps_ttl = expiry.map_or(!is_set, |arg| arg == "keepttl");
         if let Some((unit, arg)) = time {
             options.expires = Some(unit.positive(arg, now_ms, command)?);
+            options.is_absolute = unit.is_absolute;
         }
         Ok(options)
     }

@@ -121,7 +121,7 @@ async fn visit(
 async fn permits(scope: &Scope<'_>, names: Vec<&Name>) -> Outcome<Vec<EntryPermit>> {
     let mut keys = Vec::with_capacity(names.len());
     for (database, key) in names {
-        keys.push((scope.domain_of(*database)?, &**key));
+        keys.push((scope.store().domain(*database).map_err(failed)?, &**key));
     }
     Ok(scope
         .service

@@ -116,7 +116,11 @@ pub(super) async fn current(service: &Arc<Service>, store: &Store<'_>) -> Policy
     let (clock, state) = (&store.state.clock, &service.policy);
     let until = {
         let mut cached = state.cached.lock();
-        if service.has_blocks || cached.1.is_some_and(|until| !until.passed(clock.now())) {
+        if service.has_blocks
+            || cached
+                .1
+                .is_some_and(|until| !until.passed(store.began.monotonic))
+        {
             return cached.0;
         }
         // Until one read has succeeded, every caller tries.
@@ -300,7 +304,7 @@ async fn convert_keys(
     policy: Policy,
 ) -> Result<(), Problem> {
     while !names.is_empty() {
-        let (now_ms, mut small, mut results) = (store.now_ms(), Vec::new(), Vec::new());
+        let (mut small, mut results) = (Vec::new(), Vec::new());
         for (name, found) in names.iter().zip(store.read(&names).await?) {
             let class = policy.class(
                 EntryClass::Kept,
@@ -308,7 +312,7 @@ async fn convert_keys(
             );
             let Some(old) = found
                 .filter(|it| it.class != class)
-                .map(|it| Old::of(it, now_ms))
+                .map(|it| Old::of(it, store.began))
             else {
                 continue;
             };

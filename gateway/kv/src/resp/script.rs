@@ -145,7 +145,7 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
     let slow = service.scripts.slow.get(flag).ok_or_else(stopped)?;
     let is_slow = snapshot.is_slow || slow.load(Ordering::Relaxed);
     let job = Job {
-        snapshot: std::mem::replace(snapshot, Snapshot::new(database, 0, scope.budget())),
+        snapshot: std::mem::replace(snapshot, Snapshot::new(scope, 0)),
         is_read_only: command.access == Access::Read
             || lua::parse_header(&script.source).is_ok_and(|it| it.0),
         reader: is_slow.then(|| (scope.owned(), Handle::current())),
@@ -237,12 +237,17 @@ impl Job {
     }
 
     fn parse(&self, args: Vec<Bytes>) -> Outcome<Command> {
-        let name = args.first().and_then(|name| find(name)).map(|it| it.name);
-        let name = name.ok_or_else(|| Reply::error("Unknown command called from script"))?;
-        let command = Command::parse(args).map_err(|error| match error == arity(name) {
-            true => Reply::error("Wrong number of args calling command from script"),
-            false => error,
-        })?;
+        let found = args.first().and_then(|name| find(name));
+        let mut command =
+            found.ok_or_else(|| Reply::error("Unknown command called from script"))?;
+        let name = command.name;
+        command.argv = args;
+        command
+            .check()
+            .map_err(|error| match error == arity(name) {
+                true => Reply::error("Wrong number of args calling command from script"),
+                false => error,
+            })?;
         if command.run.is_none() && !matches!(name, "keys" | "randomkey" | "scan")
             || name == "unwatch"
         {

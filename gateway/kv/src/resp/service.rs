@@ -14,6 +14,8 @@ use crate::KvState;
 use crate::store::Store;
 
 const KEY_GROUPS: u16 = 1_024;
+/// One group of keys may have the limit on concurrent requests, divided by this.
+const KEY_CALLS_DIVISOR: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Counter(AtomicU64);
@@ -83,6 +85,8 @@ pub(super) struct Service {
     pub(super) calls: Vec<[Counter; 2]>,
     pub(super) hits: Counter,
     pub(super) misses: Counter,
+    /// Commands on several keys that ran key by key.
+    pub(super) splits: Counter,
 }
 
 impl Service {
@@ -99,7 +103,7 @@ impl Service {
             script_calls: Semaphore::new(requests_max.div_ceil(4)),
             window_permits: Semaphore::new((3 * requests_max).div_ceil(8)),
             key_calls: (0..KEY_GROUPS)
-                .map(|_| Semaphore::new(requests_max.div_ceil(32)))
+                .map(|_| Semaphore::new(requests_max.div_ceil(KEY_CALLS_DIVISOR)))
                 .collect(),
             scripts: Scripts::default(),
             policy: PolicyState::new(values),
@@ -109,6 +113,7 @@ impl Service {
             calls: super::command::all().map(|_| Default::default()).collect(),
             hits: Counter::default(),
             misses: Counter::default(),
+            splits: Counter::default(),
         }
     }
 

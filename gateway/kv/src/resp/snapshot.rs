@@ -12,9 +12,10 @@ use ultrakv_cache::EntryClass;
 use super::collection::{Collection, Editor};
 use super::decoded::PartsState;
 use super::memory::Budget;
+use super::policy::Policy;
 use super::value::{Data, Kind};
-use super::{Outcome, Reply};
-use crate::store::{Name, Old};
+use super::{Outcome, Reply, Scope};
+use crate::store::{Content, Name, Old};
 
 #[derive(Clone)]
 pub(super) struct Value {
@@ -22,6 +23,26 @@ pub(super) struct Value {
     /// The expiry time in milliseconds since 1970.
     pub(super) expires: Option<i64>,
     pub(super) class: EntryClass,
+}
+
+impl Value {
+    /// A value that replaces whatever its key had.
+    pub(super) const fn new(data: Data, expires: Option<i64>) -> Self {
+        Self {
+            data,
+            expires,
+            class: EntryClass::Kept,
+        }
+    }
+
+    /// The content of its entry. `bytes` is its encoding, or that of its edits.
+    pub(super) const fn content(&self, bytes: Bytes, policy: Policy) -> Content {
+        Content {
+            bytes,
+            class: policy.class(self.class, self.expires.is_some()),
+            expires: self.expires,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -55,6 +76,8 @@ pub(super) struct Snapshot {
     pub(super) now_ms: i64,
     /// Whether all values that are read will be needed.
     pub(super) keeps_values: bool,
+    /// Whether a decoded collection is used without a check of its version. See [`Self::is_stale`].
+    pub(super) defers_check: bool,
     /// Whether every script gets a thread of its own.
     pub(super) is_slow: bool,
     /// Set with an error that is not meant for the client.
@@ -72,16 +95,17 @@ pub(super) fn wrong_type() -> Reply {
 }
 
 impl Snapshot {
-    pub(super) const fn new(database: u8, now_us: u64, budget: Budget) -> Self {
+    pub(super) fn new(scope: &Scope<'_>, now_us: u64) -> Self {
         Self {
             keys: BTreeMap::new(),
-            database,
+            database: scope.database,
             now_us,
-            now_ms: (now_us / 1_000).cast_signed(),
+            now_ms: scope.began.unix_ms,
             keeps_values: false,
+            defers_check: false,
             is_slow: false,
             restart: None,
-            budget,
+            budget: scope.budget(),
             failure: None,
             lookups: (0, 0),
             edits: 0,
@@ -137,15 +161,7 @@ impl Snapshot {
 
     /// Sets a key to a new value.
     pub(super) fn put(&mut self, key: &Bytes, data: Data, expires: Option<i64>) -> Outcome<()> {
-        let class = EntryClass::Kept;
-        self.write(
-            self.name(key),
-            Some(Value {
-                data,
-                expires,
-                class,
-            }),
-        )
+        self.write(self.name(key), Some(Value::new(data, expires)))
     }
 
     pub(super) fn remove(&mut self, key: &Bytes) -> Option<Value> {
@@ -196,11 +212,9 @@ impl Snapshot {
         change: impl FnOnce(&mut Editor<'_, T>) -> Outcome<R>,
     ) -> Outcome<R> {
         let key = self.keys.entry(self.name(key)).or_default();
-        let value = key.value.get_or_insert_with(|| Value {
-            data: T::empty(),
-            expires: None,
-            class: EntryClass::Kept,
-        });
+        let value = key
+            .value
+            .get_or_insert_with(|| Value::new(T::empty(), None));
         let edits = &mut key.edits;
         let collection = T::of_mut(&mut value.data).ok_or_else(wrong_type)?;
         let result = change(&mut Editor { collection, edits });

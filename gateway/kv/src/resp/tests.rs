@@ -169,3 +169,74 @@ fn a_value_larger_than_an_entry_is_replaced_whole() {
     assert_eq!(run("GET large"), "\"small\"");
     assert_eq!(run("DBSIZE"), "1");
 }
+
+#[test]
+fn an_expiry_time_is_kept_to_the_millisecond() {
+    const AT: &str = "4102444800123";
+    let server = Server::start();
+    let mut connection = server.connect();
+    let mut run = |line: &str| send(&mut connection, line);
+    assert_eq!(run(&format!("SET a 0 PXAT {AT}")), "OK");
+    let both = "EVAL `redis.call('incr', KEYS[1]) redis.call('incr', KEYS[2])` 2 a";
+    for _ in 0..50 {
+        for change in [
+            "INCR a".to_owned(),
+            format!("{both} {{a}}b"),
+            format!("{both} b"),
+        ] {
+            run(&change);
+            assert_eq!(run("PEXPIRETIME a"), AT, "{change}");
+        }
+    }
+    assert_eq!(run("GET a"), "\"150\"");
+}
+
+#[test]
+fn a_collection_that_is_rewritten_in_parts_keeps_every_change() {
+    let server = Server::start();
+    let mut connection = server.connect();
+    let mut run = |line: &str| send(&mut connection, line);
+    for count in 1..=40 {
+        let value = "v".repeat(100_000 + count);
+        run(&format!("HSET hash {} {value}", count % 12));
+        assert_eq!(run("HINCRBY hash count 1"), count.to_string());
+    }
+    // A transaction that fails after a change makes the next one decode the stored value.
+    let failing = "EVAL `redis.call('hset', KEYS[1], 'count', 0) return ('x'):rep(2^27)` 1 hash";
+    assert!(run(failing).contains("script_stopped"));
+    assert_eq!(run("HGET hash count"), "\"40\"");
+    for count in 29..=40 {
+        assert_eq!(
+            run(&format!("HSTRLEN hash {}", count % 12)),
+            (100_000 + count).to_string()
+        );
+    }
+}
+
+#[test]
+fn a_script_passes_on_any_number_of_arguments() {
+    let server = Server::start();
+    let mut connection = server.connect();
+    let push = "EVAL `return redis.call('rpush', KEYS[1], unpack(ARGV))` 1";
+    for count in (12..20).chain([7_000]) {
+        let line = format!("{push} list-{count} {}", "x ".repeat(count));
+        assert_eq!(send(&mut connection, &line), count.to_string());
+    }
+}
+
+#[test]
+fn a_decoded_collection_is_not_used_after_its_key_was_deleted() {
+    let server = Server::start();
+    let mut connection = server.connect();
+    let mut run = |line: &str| send(&mut connection, line);
+    let fill = format!("HSET key field old large {}", "v".repeat(2_000));
+    // On the old hash, these would be an append, no change, and an error.
+    for command in [
+        "HSET key field new",
+        "HSET key field old",
+        "SADD key member",
+    ] {
+        let replies = [fill.as_str(), "HLEN key", "DEL key", command, "DEL key"].map(&mut run);
+        assert_eq!(replies, ["2", "2", "1", "1", "1"], "{command}");
+    }
+}

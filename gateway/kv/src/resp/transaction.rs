@@ -18,7 +18,9 @@ use super::offload::{self, INLINE_BYTES_MAX};
 use super::options::database;
 use super::snapshot::{Restart, Snapshot};
 use super::{Outcome, Reply, Scope, script};
-use crate::store::{Attempt, Change, Locked, Name, Step, Terms, Written, is_present, too_large};
+use crate::store::{
+    Attempt, Change, Locked, Moment, Name, Step, Terms, Written, is_present, too_large,
+};
 
 const WATCHED_KEYS_MAX: usize = 512;
 /// The memory overhead of a queued argument, in addition to its bytes.
@@ -180,9 +182,11 @@ impl<'a> Transaction<'a> {
         reply_bytes_max: usize,
         budget: &mut Budget,
     ) -> Outcome<Option<Ended>> {
-        let mut snapshot =
-            Snapshot::new(scope.database, scope.state.clock.unix_us(), scope.budget());
+        let began = Moment::now(&scope.state.clock);
+        let scope = &Scope { began, ..*scope };
+        let mut snapshot = Snapshot::new(scope, scope.state.clock.unix_us());
         snapshot.is_slow = attempts.is_slow;
+        snapshot.defers_check = attempts.conflicts == 0 && self.only_adds();
         let may_append = scope.service.entries.has_appends() && !attempts.is_full;
         let (mut held, mut written) = (scope.budget(), Written::new());
         let tried = async {
@@ -192,7 +196,9 @@ impl<'a> Transaction<'a> {
             if !matches!(ended, Ended::Replies { .. }) {
                 return Ok(Some(ended));
             }
-            let steps = self.steps(scope, &mut snapshot, may_append).await?;
+            let Some(steps) = self.current_steps(scope, &mut snapshot, may_append).await? else {
+                return Ok(None);
+            };
             let has_appends = steps
                 .iter()
                 .any(|it| matches!(it.change, Change::Append(_) | Change::PutInParts(_)));
@@ -230,11 +236,38 @@ impl<'a> Transaction<'a> {
             }
             (outcome, None) => outcome,
         };
-        snapshot.finish(scope, may_append, &written);
+        snapshot.finish(scope, may_append, written);
         if let Ok(Some(Ended::Replies { .. })) = outcome {
             budget.absorb(held);
         }
         outcome
+    }
+
+    /// Whether it is one command that usually ends in an append to its only key, and has a short reply.
+    fn only_adds(&self) -> bool {
+        let adds = |name| {
+            matches!(
+                name,
+                "hset" | "hincrby" | "lpush" | "rpush" | "sadd" | "zadd" | "zincrby"
+            )
+        };
+        self.watched.is_empty() && matches!(self.commands, [it] if adds(it.name))
+    }
+
+    /// As [`Self::steps`]; `None` if the commands ran on an outdated collection, and the commit might not notice.
+    async fn current_steps(
+        &self,
+        scope: &Scope<'_>,
+        snapshot: &mut Snapshot,
+        may_append: bool,
+    ) -> Outcome<Option<Vec<Step>>> {
+        let steps = self.steps(scope, snapshot, may_append).await;
+        let appends =
+            matches!(steps.as_deref(), Ok([it]) if matches!(it.change, Change::Append(_)));
+        if !appends && snapshot.is_stale(&scope.store()).await? {
+            return Ok(None);
+        }
+        steps.map(Some)
     }
 
     fn terms(&self, scope: &Scope<'_>, attempts: &Attempts, keys: usize) -> Terms {
@@ -271,7 +304,7 @@ impl<'a> Transaction<'a> {
             holder: Some(locked.id),
             ..*scope
         };
-        *snapshot = Snapshot::new(scope.database, snapshot.now_us, scope.budget());
+        *snapshot = Snapshot::new(scope, snapshot.now_us);
         snapshot.is_slow = true;
         let (ended, steps) = match self
             .execute(&holding, snapshot, reply_bytes_max, held)

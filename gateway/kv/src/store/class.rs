@@ -29,15 +29,12 @@ impl Store<'_> {
                 .await;
         }
         // Each entry is replaced in place, which a full store allows.
-        let (names, now_ms) = (
-            Vec::from_iter(old.parts().into_iter().flat_map(|it| it.names())),
-            self.now_ms(),
-        );
+        let names = Vec::from_iter(old.parts().into_iter().flat_map(|it| it.names()));
         let found = self.peek(&names).await?;
         let parts = names
             .into_iter()
             .zip(found)
-            .filter_map(|(name, it)| Some((name, Old::of(it?, now_ms))));
+            .filter_map(|(name, it)| Some((name, Old::of(it?, self.began))));
         for entries in [parts.collect(), vec![(name.clone(), old)]] {
             let call = |(name, old): (Name, Old)| {
                 (

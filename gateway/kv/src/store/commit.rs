@@ -2,8 +2,6 @@
 //!
 //! The owner of a slot does that alone for small changes within the slot. Any others take [locks](super::locks).
 
-use std::collections::BTreeMap;
-
 use axum::http::StatusCode;
 use bytes::Bytes;
 use ultrakv_cache::entry_slot;
@@ -15,7 +13,7 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::format::{Parts, is_guarded};
 use super::locks::Locked;
-use super::{Content, Name, Store, is_present, ttl_ms};
+use super::{Content, Moment, Name, Store, is_present, ttl_ms};
 
 /// What is kept of a value that is not needed. A reference to parts fits.
 const START_BYTES: usize = 64;
@@ -60,8 +58,8 @@ pub(crate) struct Terms {
     pub(crate) locks_reads: bool,
 }
 
-/// The new versions of entries that a commit wrote, including all that it appended to.
-pub(crate) type Written = BTreeMap<Name, u64>;
+/// Entries as a commit has left them, including all that it appended to.
+pub(crate) type Written = Vec<(Name, Old)>;
 
 pub(crate) enum Attempt {
     Committed(Written),
@@ -82,15 +80,17 @@ pub(crate) fn too_large() -> Problem {
 }
 
 impl Old {
-    /// `now_ms` is the time from which the entry's TTL counts.
-    pub(crate) fn of(found: EntryFound, now_ms: i64) -> Self {
+    /// `from` is the time from which the entry's TTL counts.
+    pub(crate) fn of(found: EntryFound, from: Moment) -> Self {
         Self {
             version: found.version,
             length: found.value.len(),
             content: Content {
                 bytes: found.value,
                 class: found.class,
-                expires: found.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms)),
+                expires: found
+                    .ttl_ms
+                    .map(|ms| from.unix_ms.saturating_add_unsigned(ms)),
             },
         }
     }
@@ -145,6 +145,14 @@ impl Step {
     }
 }
 
+pub(crate) fn is_one_slot<'a>(names: impl ExactSizeIterator<Item = &'a Name>) -> bool {
+    let mut slots = names.map(|name| (name.0, entry_slot(&name.1)));
+    slots.len() <= 1
+        || slots
+            .next()
+            .is_some_and(|first| slots.all(|it| it == first))
+}
+
 pub(super) fn conflict_as_attempt(result: Result<Attempt, EntryError>) -> Result<Attempt, Problem> {
     match result {
         Err(EntryError::Conflict { .. }) => Ok(Attempt::Conflict),
@@ -164,24 +172,21 @@ impl Store<'_> {
         if steps.len() <= 1 && steps.iter().all(|it| it.change == Change::Keep) {
             return Ok(Attempt::Committed(Written::new()));
         }
-        let slot = |step: &Step| (step.name.0, entry_slot(&step.name.1));
-        let first = steps.first().map(slot);
         let bytes: Option<usize> = steps.iter().map(Step::plain_bytes).sum();
         let is_small =
             steps.len() <= COMMIT_STEPS_MAX && bytes.is_some_and(|it| it <= COMMIT_BYTES_MAX);
-        let is_in_slot = is_small
-            && !terms.locks_reads
-            && steps.iter().skip(1).all(|it| Some(slot(it)) == first);
-        match first.filter(|_| is_in_slot) {
-            Some((space, _)) => conflict_as_attempt(self.commit_in_slot(space, steps).await),
+        let is_in_slot =
+            is_small && !terms.locks_reads && is_one_slot(steps.iter().map(|it| &it.name));
+        match steps.first().map(|it| it.name.0).filter(|_| is_in_slot) {
+            Some(space) => conflict_as_attempt(self.commit_in_slot(space, steps).await),
             None => Box::pin(self.commit_with_locks(steps, terms)).await,
         }
     }
 
     async fn commit_in_slot(&self, space: u8, steps: Vec<Step>) -> Result<Attempt, EntryError> {
-        let (domain, now_ms, mut written) = (self.domain(space)?, self.now_ms(), Written::new());
+        let (domain, mut written) = (self.domain(space)?, Written::new());
         let put = |new: Content| EntryChange::Put {
-            ttl_ms: ttl_ms(new.expires, now_ms),
+            ttl_ms: ttl_ms(new.expires, self.began.unix_ms),
             class: new.class,
             value: new.bytes,
         };
@@ -192,7 +197,11 @@ impl Store<'_> {
                 Change::Delete => EntryChange::Delete,
                 Change::Put(new) | Change::PutInParts(new) => put(new),
                 Change::Append(more) => {
-                    written.insert(step.name.clone(), 0);
+                    written.extend(step.old.map(|mut old| {
+                        old.length += more.bytes.len();
+                        old.content.expires = more.expires;
+                        (step.name.clone(), old)
+                    }));
                     let value = Append::encode(&Key::of(&domain, &[]), base, offset, &more.bytes);
                     put(Content {
                         bytes: Bytes::from_owner(value),
@@ -208,10 +217,10 @@ impl Store<'_> {
         };
         let steps = steps.into_iter().map(step).collect();
         let version = self
-            .entries
+            .timed_entries()
             .commit_for_version(&domain, steps, self.deadline)
             .await?;
-        written.values_mut().for_each(|it| *it = version);
+        written.iter_mut().for_each(|it| it.1.version = version);
         Ok(Attempt::Committed(written))
     }
 

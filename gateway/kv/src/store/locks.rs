@@ -11,8 +11,8 @@ use ultrakv_gateway_core::problem::Problem;
 use super::commit::{CONFLICT, conflict_as_attempt};
 use super::format::{Id, Lock, PART_BYTES, Parts, Record, State, is_guarded, list_name};
 use super::{
-    Attempt, BATCH_BYTES, BATCH_CALLS_MAX, Change, Content, Name, Old, RECORDS, Step, Store, Terms,
-    Written, too_large,
+    Attempt, BATCH_BYTES, BATCH_CALLS_MAX, Change, Content, Moment, Name, Old, RECORDS, Step,
+    Store, Terms, Written, too_large,
 };
 
 /// How much longer than their key the parts of a value live.
@@ -261,10 +261,10 @@ impl Store<'_> {
                     .filter(|it| is_unread(it))
                     .map(|it| it.name.clone()),
             );
-            let (now_ms, mut meets_lock) = (self.now_ms(), false);
+            let mut meets_lock = false;
             let found = self.peek(&names).await?;
             for (step, found) in steps.iter_mut().filter(|it| is_unread(it)).zip(found) {
-                meets_lock |= !transaction.refresh(step, found, now_ms)?;
+                meets_lock |= !transaction.refresh(step, found, self.began)?;
             }
             if meets_lock {
                 tokio::time::sleep(Duration::from_millis(tries.into())).await;
@@ -373,7 +373,7 @@ impl Locked {
         &mut self,
         step: &mut Step,
         found: Option<EntryFound>,
-        now_ms: i64,
+        from: Moment,
     ) -> Result<bool, EntryError> {
         if let Some((old, found)) = step
             .old
@@ -395,7 +395,7 @@ impl Locked {
         }
         let recorded = step.replaced_parts();
         step.version = found.as_ref().map(|it| it.version);
-        step.old = found.map(|it| Old::of(it, now_ms));
+        step.old = found.map(|it| Old::of(it, from));
         self.has_changed = true;
         (step.replaced_parts() == recorded && fits(step))
             .then_some(true)

@@ -50,7 +50,7 @@ impl Store<'_> {
             return Err(Problem::from(EntryError::from(EntryRefusal::TooLarge))
                 .hint("read it with a Redis client"));
         }
-        let head = Old::of(found.clone(), 0);
+        let head = Old::of(found.clone(), self.began);
         let Some((value, _)) = Box::pin(self.assemble(&name, &head, parts)).await? else {
             let is_evicted = Box::pin(self.read_one(&name))
                 .await?
@@ -81,12 +81,11 @@ impl Store<'_> {
                 .hint("only a Redis database holds values in parts, of up to 64 MiB")
         })?;
         while !self.is_late() {
-            let now_ms = self.now_ms();
             let old = self.read_one(&name).await?;
             if !is_met(only_if, old.as_ref().map(|old| old.version)) {
                 return Err(EntryError::Conflict { version: None }.into());
             }
-            let old = old.map(|old| Old::of(old, now_ms));
+            let old = old.map(|old| Old::of(old, self.began));
             let step = Step::new(name.clone(), old, Change::Put(content.clone()));
             if self.commit(step).await? {
                 return Ok(());

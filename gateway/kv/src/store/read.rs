@@ -21,8 +21,12 @@ pub(crate) fn is_present(version: Option<u64>) -> bool {
 impl Store<'_> {
     /// Reads the raw entries without resolving locks.
     pub(super) async fn peek(&self, names: &[Name]) -> Result<Vec<Option<EntryFound>>, EntryError> {
+        if let [(space, key)] = names {
+            let (entries, domain) = (self.timed_entries(), self.domain(*space)?);
+            return Ok(vec![entries.get(&domain, key, self.deadline).await?]);
+        }
         let calls = names.iter().map(|name| (name.clone(), EntryCall::Get));
-        let results = self.each(calls.collect()).await;
+        let results = Box::pin(self.each(calls.collect())).await;
         let found = |result| match result? {
             EntryReply::Found(found) => Ok(found),
             _ => Err(EntryError::Unavailable),
@@ -32,6 +36,10 @@ impl Store<'_> {
 
     /// Reads the versions of the raw entries. An absent key has one too, except during an upgrade.
     pub(crate) async fn versions(&self, names: &[Name]) -> Result<Vec<Option<u64>>, EntryError> {
+        if let [(space, key)] = names {
+            let (domain, keys) = (self.domain(*space)?, std::slice::from_ref(key));
+            return self.entries.versions(&domain, keys, self.deadline).await;
+        }
         let mut versions = Vec::with_capacity(names.len());
         let by_space = names.chunk_by(|one, other| one.0 == other.0);
         for names in by_space
@@ -45,9 +53,8 @@ impl Store<'_> {
         Ok(versions)
     }
 
-    /// Reads the entries, each at a moment when it was not locked. Their TTLs count from the start of the call.
+    /// Reads the entries, each at a moment when it was not locked. Their TTLs count from [`Self::began`].
     pub(crate) async fn read(&self, names: &[Name]) -> Result<Vec<Option<EntryFound>>, Problem> {
-        let began_ms = self.now_ms();
         let mut all = self.peek(names).await?;
         for (name, found) in names.iter().zip(&mut all) {
             while let Some(entry) = found
@@ -58,7 +65,7 @@ impl Store<'_> {
                         value: old.bytes,
                         version: entry.version,
                         class: old.class,
-                        ttl_ms: ttl_ms(old.expires, began_ms),
+                        ttl_ms: ttl_ms(old.expires, self.began.unix_ms),
                     });
                     break;
                 }
@@ -67,11 +74,7 @@ impl Store<'_> {
                     return Err(EntryError::Unavailable.into());
                 }
                 Box::pin(self.resolve(name, entry.version, lock)).await?;
-                let waited_ms = self.now_ms() - began_ms;
                 *found = self.peek(std::slice::from_ref(name)).await?.pop().flatten();
-                if let Some(ttl_ms) = found.as_mut().and_then(|it| it.ttl_ms.as_mut()) {
-                    *ttl_ms = ttl_ms.saturating_add_signed(waited_ms);
-                }
             }
         }
         Ok(all)
@@ -91,11 +94,13 @@ impl Store<'_> {
     ) -> Result<Option<(Bytes, Option<i64>)>, Problem> {
         let appended = Parts::appended(&head.content.bytes).unwrap_or_default();
         let mut value = BytesMut::with_capacity(parts.length + appended.len());
-        let (now_ms, mut expires) = (self.now_ms(), None);
+        let mut expires = None;
         for names in Vec::from_iter(parts.names()).chunks(READ_KEYS_MAX) {
             for part in self.peek(names).await?.iter().flatten() {
                 value.extend_from_slice(&part.value);
-                expires = part.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms));
+                expires = part
+                    .ttl_ms
+                    .map(|ms| self.began.unix_ms.saturating_add_unsigned(ms));
             }
         }
         if value.len() == parts.length {

@@ -10,7 +10,7 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::format::{Id, Lock, Parts, Record, State, list_name};
 use super::read::READ_KEYS_MAX;
-use super::{Content, Name, RECORDS, Store, Written, is_present};
+use super::{Content, Name, Old, RECORDS, Store, Written, is_present};
 use crate::KvState;
 
 /// How long a reader waits for a lock before it aborts the lock's transaction; `LOCK_TIMEOUT_PER_KEY` is added for each of its keys.
@@ -126,23 +126,30 @@ impl Store<'_> {
         }
     }
 
-    /// Releases locks, and adds the new versions to `written`. Returns false if another caller had already released one of them.
+    /// Releases locks, and adds the new entries to `written`. Returns false if another caller had already released one of them.
     pub(super) async fn release(
         &self,
         locks: Vec<Release>,
         written: &mut Written,
     ) -> Result<bool, EntryError> {
         let call = |(name, version, content): Release| {
-            (
-                name.clone(),
-                (name, self.write(content, OnlyIf::Version(version))),
-            )
+            (name, self.write(content, OnlyIf::Version(version)))
         };
-        let (names, calls): (Vec<_>, Vec<_>) = locks.into_iter().map(call).unzip();
+        let results = self.each(locks.iter().cloned().map(call).collect()).await;
         let mut is_first = true;
-        for (name, result) in names.into_iter().zip(self.each(calls).await) {
+        for ((name, _, content), result) in locks.into_iter().zip(results) {
             match result {
-                Ok(EntryReply::Written(version)) => _ = written.insert(name, version),
+                Ok(EntryReply::Written(version)) => written.extend(content.map(|content| {
+                    let length = content.bytes.len();
+                    (
+                        name,
+                        Old {
+                            version,
+                            content,
+                            length,
+                        },
+                    )
+                })),
                 Ok(_) => {}
                 Err(EntryError::Conflict { .. }) => is_first = false,
                 Err(error) => return Err(error),

@@ -109,7 +109,7 @@ impl Snapshot {
         match self.value(key).map(|value| value.expires) {
             None => -2,
             Some(None) => -1,
-            Some(Some(at)) => (at - base).saturating_add(unit.ms / 2) / unit.ms,
+            Some(Some(at)) => (at - base).max(0).saturating_add(unit.ms / 2) / unit.ms,
         }
     }
 

@@ -1,8 +1,11 @@
 //! Strings and counters.
 
+mod set;
+
 use bytes::Bytes;
 use ultrakv_cache::EntryClass;
 
+pub(in crate::resp) use self::set::Set;
 use crate::resp::command::Command;
 use crate::resp::error::{arity, value_too_large};
 use crate::resp::number::{add_floats, add_integers, float, number, range};
@@ -10,20 +13,12 @@ use crate::resp::options::Options;
 use crate::resp::snapshot::{Snapshot, Value};
 use crate::resp::value::Data;
 use crate::resp::{Outcome, Reply};
-use crate::store::{VALUE_BYTES_MAX, is_met};
+use crate::store::VALUE_BYTES_MAX;
 
 pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let (name, arguments) = (command.name, command.arguments());
-    if let Some((key, value, options)) = Options::of_set(name, arguments, snapshot.now_ms)? {
-        let old = options
-            .returns_old
-            .then(|| snapshot.string(key))
-            .transpose()?;
-        let is_written = snapshot.set(key, value, options)?;
-        return Ok(match old {
-            Some(old) => Reply::optional(old),
-            None => set_reply(name, is_written),
-        });
+    if let Some(set) = Set::parse(name, arguments, snapshot.now_ms)? {
+        return set.run(name, snapshot);
     }
     match (name, arguments) {
         ("get", [key]) => snapshot.string(key).map(Reply::optional),
@@ -79,15 +74,6 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
     }
 }
 
-/// The reply of `SET` or one of its older forms, unless it returns the old value.
-pub(in crate::resp) fn set_reply(name: &str, is_written: bool) -> Reply {
-    match name {
-        "setnx" => Reply::flag(is_written),
-        _ if is_written => Reply::OK,
-        _ => Reply::Null,
-    }
-}
-
 impl Snapshot {
     /// Returns a key's string value; empty if the key is absent.
     pub(super) fn bytes(&self, key: &Bytes) -> Outcome<Bytes> {
@@ -105,26 +91,13 @@ impl Snapshot {
         self.write(self.name(key), Some(value))
     }
 
-    /// Sets a key's string value if the condition holds, and returns whether it did.
-    fn set(&mut self, key: &Bytes, bytes: &Bytes, options: Options<'_>) -> Outcome<bool> {
-        let old = self.value(key);
-        let holds = is_met(options.only_if, old.map(|_| 0))
-            && (options.expected.is_none() || self.string(key)?.as_ref() == options.expected);
-        let kept = old.filter(|_| options.keeps_ttl);
-        let expires = kept.map_or(options.expires, |old| old.expires);
-        if holds {
-            self.put(key, Data::String(bytes.clone()), expires)?;
-        }
-        Ok(holds)
-    }
-
     fn set_all(&mut self, command: &Command) -> Outcome {
         let (pairs, only_new) = (command.pairs(0)?, command.name == "msetnx");
         if only_new && command.keys().any(|key| self.value(key).is_some()) {
             return Ok(Reply::flag(false));
         }
         for [key, value] in pairs {
-            self.set(key, value, Options::PLAIN)?;
+            self.put(key, Data::String(value.clone()), None)?;
         }
         Ok(if only_new {
             Reply::flag(true)

@@ -42,10 +42,12 @@ impl Snapshot {
                 unknown = Vec::from_iter(rest.iter().filter(|it| !self.has(it)).cloned());
                 names = &unknown;
             }
-            // Taken before the read, so that its delay and that of the write cancel in a TTL.
-            let now_ms = store.now_ms();
+            if names.is_empty() {
+                continue;
+            }
+            self.defers_check = false;
             for (name, found) in names.iter().zip(store.read(names).await.map_err(failed)?) {
-                let mut old = found.map(|found| Old::of(found, now_ms));
+                let mut old = found.map(|found| Old::of(found, store.began));
                 if !self.keeps_values && self.budget.bytes() > VALUES_BYTES_MAX {
                     old.iter_mut().for_each(Old::shorten);
                 }
@@ -87,7 +89,10 @@ impl Snapshot {
         store: &Store<'_>,
         (names, all): (Vec<Name>, Vec<Decoded>),
     ) -> Outcome<()> {
-        let versions = store.versions(&names).await.map_err(failed)?;
+        let versions = match self.defers_check {
+            true => all.iter().map(|it| Some(it.old.version)).collect(),
+            false => store.versions(&names).await.map_err(failed)?,
+        };
         for (
             (name, version),
             Decoded {
@@ -118,6 +123,15 @@ impl Snapshot {
             self.insert(name, Some(old), data, parts)?;
         }
         Ok(())
+    }
+
+    /// Makes up for a deferred check of the only key's version. An append needs none, since its commit checks the version.
+    pub(in crate::resp) async fn is_stale(&self, store: &Store<'_>) -> Outcome<bool> {
+        let Some(name) = self.names().next().filter(|_| self.defers_check) else {
+            return Ok(false);
+        };
+        let versions = Box::pin(store.versions(std::slice::from_ref(name))).await;
+        Ok(versions.map_err(failed)? != [self.version(name)])
     }
 
     /// Decodes the value of a key that was read, if that is quick. Returns whether commands can use the value.
@@ -183,13 +197,12 @@ impl Snapshot {
                 (key.value, key.is_written) = (None, true);
                 return Ok(());
             };
-            (bytes, key.parts) = (
-                whole,
-                Some(PartsState {
-                    expires,
-                    found_at: self.now_ms,
-                }),
-            );
+            key.parts = Some(PartsState {
+                expires,
+                found_at: self.now_ms,
+                source_bytes: whole.len(),
+            });
+            bytes = whole;
         }
         value.data = offload::run(bytes.len(), || Data::decode(&bytes)).await;
         let held_bytes = value.data.held_bytes();

@@ -1,17 +1,16 @@
 //! Turns a snapshot into the steps of a commit, and keeps its collections for the next transaction.
 
 use axum::http::StatusCode;
-use ultrakv_cache::entry_slot;
 use ultrakv_cluster::EntryError;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::{Key, Snapshot, Value};
-use crate::resp::decoded::Decoded;
+use crate::resp::decoded::{Decoded, PartsState};
 use crate::resp::error::failed;
 use crate::resp::policy::Policy;
 use crate::resp::value::Data;
 use crate::resp::{Outcome, Scope, offload};
-use crate::store::{Change, Content, HEAD_BYTES_MAX, Name, PARTS_GRACE_MS, Step, Written};
+use crate::store::{Change, HEAD_BYTES_MAX, PARTS_GRACE_MS, Step, Written, is_one_slot};
 
 /// The size limits of a collection. Decoded, it must leave half of a transaction's memory free.
 const ENCODED_BYTES_MAX: usize = 16 << 20;
@@ -89,15 +88,7 @@ impl Key {
         if is_collection {
             check_collection(scope, &value.data)?;
         }
-        let (class, expires) = (
-            scope.policy.class(value.class, value.expires.is_some()),
-            value.expires,
-        );
-        let content = |bytes| Content {
-            bytes,
-            class,
-            expires,
-        };
+        let content = |bytes| value.content(bytes, scope.policy);
         let bytes = value.data.encoded_bytes();
         Ok(match write {
             Write::Edits => Change::Append(content(self.edits.clone().into())),
@@ -117,12 +108,7 @@ impl Snapshot {
         scope: &Scope<'_>,
         may_append: bool,
     ) -> Outcome<Vec<Step>> {
-        let slot = |name: &Name| (name.0, entry_slot(&name.1));
-        if self
-            .names()
-            .zip(self.names().skip(1))
-            .any(|(one, next)| slot(one) != slot(next))
-        {
+        if !is_one_slot(self.keys.keys()) {
             self.keys.values_mut().for_each(|key| key.needs_lock = true);
         }
         let encoded = self
@@ -141,27 +127,39 @@ impl Snapshot {
         offload::run(bytes, || self.keys.iter().map(step).collect()).await
     }
 
-    /// Keeps the collections that equal what is stored: the unchanged ones, and those whose edits were `written`.
-    pub(in crate::resp) fn finish(self, scope: &Scope<'_>, may_append: bool, written: &Written) {
+    /// Keeps the collections that equal what is stored: the unchanged ones, and the edited ones that were `written`, as appends or in parts.
+    pub(in crate::resp) fn finish(self, scope: &Scope<'_>, may_append: bool, mut written: Written) {
+        written.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        let mut written = written.into_iter().peekable();
         for (name, key) in self.keys {
-            let write = key.write(scope.policy, may_append);
-            let (Some(mut old), Some(Value { data, expires, .. })) = (key.old, key.value) else {
+            let (write, new) = (
+                key.write(scope.policy, may_append),
+                written.next_if(|it| it.0 == name),
+            );
+            let (Some(old), Some(Value { data, expires, .. })) = (key.old, key.value) else {
                 continue;
             };
-            match (write, written.get(&name)) {
-                _ if data.size().is_none() || data.encoded_bytes() < LARGE_BYTES => continue,
-                (Write::Nothing, _) => {}
-                (Write::Edits, Some(version)) => {
-                    (old.version, old.content.expires) = (*version, expires);
-                    old.length += key.edits.len();
+            let (old, parts) = match (write, new, key.parts) {
+                _ if key.is_written
+                    || data.size().is_none()
+                    || data.encoded_bytes() < LARGE_BYTES =>
+                {
+                    continue;
+                }
+                (Write::Nothing, _, parts) => (old, parts),
+                (Write::Edits, Some((_, new)), parts) => (new, parts),
+                // One that has shrunk much is decoded again, which frees its source.
+                (Write::Whole, Some((_, new)), Some(parts))
+                    if new
+                        .parts()
+                        .is_some_and(|it| it.length >= parts.source_bytes / 2) =>
+                {
+                    let expires = expires.map(|at| at.saturating_add(PARTS_GRACE_MS));
+                    (new, Some(PartsState { expires, ..parts }))
                 }
                 _ => continue,
-            }
-            let decoded = Decoded {
-                old,
-                parts: key.parts,
-                data,
             };
+            let decoded = Decoded { old, parts, data };
             scope
                 .state
                 .redis
