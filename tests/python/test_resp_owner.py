@@ -79,8 +79,8 @@ def test_an_expiry_time_is_exact_through_any_node_and_survives_a_slow_transactio
     keys, at = [f"timed-{index}" for index in range(12)], 4_102_444_800_123
     assert all(one.set(key, 1, pxat=at) and other.incr(key) for key in keys)
     assert [other.pexpiretime(key) for key in keys] == [at] * 12
-    one.eval("while os.clock() < 3 do end for _, key in ipairs(KEYS) do redis.call('incr', key) end", 12, *keys)
-    assert all(abs(other.pexpiretime(key) - at) < 2_900 for key in keys)
+    one.eval("while os.clock() < 2 do end for _, key in ipairs(KEYS) do redis.call('incr', key) end", 12, *keys)
+    assert all(abs(other.pexpiretime(key) - at) < 1_900 for key in keys)
 
 
 def test_plain_writes_do_not_starve_a_script(clients):
@@ -147,7 +147,8 @@ def test_a_script_that_walks_a_list_of_keys_changes_only_those_that_it_names(cli
     assert one.mget(keys) == [b"3", b"1", b"1"] + [b"2", b"1", b"1"] * 99
 
 
-def test_a_busy_key_delays_no_other_key_or_service(binary):
+@pytest.mark.parametrize("command", [["INCR", "busy"], ["SET", "busy", 1, "KEEPTTL"]], ids=["INCR", "SET"])
+def test_a_busy_key_delays_no_other_key_or_service(binary, command):
     settings = {"limits": {"requests_concurrent_max": 8}, "services": {"other": {}}}
     with resp.start_node(binary, settings) as node, contextlib.ExitStack() as stack:
         slow, other, same, *waiting = (stack.enter_context(Raw(resp.port(node))) for _ in range(9))
@@ -160,8 +161,8 @@ def test_a_busy_key_delays_no_other_key_or_service(binary):
         slow.socket.sendall(resp.encode("EVAL", "while true do end", 1, "busy"))
         wait_until(lambda: calls("eval"), "the script")
         for client in waiting:
-            client.socket.sendall(resp.encode("INCR", "busy") * 200)
-        wait_until(lambda: calls("incr") >= len(waiting), "the commands")
+            client.socket.sendall(resp.encode(*command) * 200)
+        wait_until(lambda: calls(command[0].lower()) >= len(waiting), "the commands")
         assert other.call("GET", "busy") == b"$-1\r\n"
         assert same.call("INCR", "quiet") == same.call("EVAL", "return 1", 1, "quiet") == b":1\r\n"
         assert not select.select([slow.socket], [], [], 0)[0], "the others waited for the script"

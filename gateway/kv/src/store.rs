@@ -70,7 +70,7 @@ pub(crate) struct Moment {
 }
 
 impl Moment {
-    pub(crate) fn now(clock: &Clock) -> Self {
+    fn now(clock: &Clock) -> Self {
         let (monotonic, unix) = clock.now_and_unix();
         Self {
             monotonic,

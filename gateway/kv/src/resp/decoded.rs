@@ -19,8 +19,8 @@ pub(super) struct PartsState {
     pub(super) expires: Option<i64>,
     /// When all of them were last found. Both times are in milliseconds since 1970.
     pub(super) found_at: i64,
-    /// The length of the buffer that the collection was decoded from, which its elements keep alive.
-    pub(super) source_bytes: usize,
+    /// Their greatest length since the collection was decoded. It keeps its capacity, and the buffer that it was decoded from.
+    pub(super) peak_bytes: usize,
 }
 
 pub(super) struct Decoded {
@@ -69,7 +69,7 @@ impl DecodedCache {
     pub(super) fn put(&self, service: usize, (space, key): &Name, mut decoded: Decoded) {
         decoded.old.shorten();
         // The elements are slices of the stored value.
-        let stored_bytes = decoded.old.length + decoded.parts.map_or(0, |it| it.source_bytes);
+        let stored_bytes = decoded.old.length + decoded.parts.map_or(0, |it| it.peak_bytes);
         let bytes = ITEM_OVERHEAD_BYTES + key.len() + stored_bytes + decoded.data.held_bytes();
         let (name, item) = (
             (*space, key.to_vec().into()),

@@ -144,6 +144,16 @@ impl<'a> Scope<'a> {
         }
     }
 
+    /// Returns the context with the present time and domain. During a wait, the clock may have been set, or the service purged.
+    pub(super) fn renewed(&self) -> Outcome<Self> {
+        let store = self.service.store(self.state, self.deadline);
+        Ok(Self {
+            domain: store.domain(self.database).map_err(failed)?,
+            began: store.began,
+            ..*self
+        })
+    }
+
     pub(super) fn budget(&self) -> Budget {
         Budget::new(&self.state.redis.buffer_bytes)
     }

@@ -8,6 +8,7 @@ use ultrakv_cluster::EntryRouter;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::command::{Command, Keys};
+use super::data::strings::Set;
 use super::policy::PolicyState;
 use super::script::Scripts;
 use crate::KvState;
@@ -120,11 +121,10 @@ impl Service {
     pub(super) fn call_limits(&self, database: u8, commands: &[Command]) -> CallLimits<'_> {
         // These do not wait for each other.
         let is_plain = |it: &Command| {
-            matches!(it.name, "get" | "mget" | "exists" | "watch")
-                || matches!(
-                    it.name,
-                    "set" | "setex" | "psetex" | "setnx" | "del" | "unlink"
-                )
+            matches!(
+                it.name,
+                "get" | "mget" | "exists" | "watch" | "del" | "unlink"
+            ) || matches!(Set::parse(it.name, it.arguments(), 0), Ok(Some(set)) if !set.needs_snapshot())
         };
         if matches!(commands, [it] if is_plain(it)) {
             return [None; 2];

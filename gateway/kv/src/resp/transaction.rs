@@ -18,9 +18,7 @@ use super::offload::{self, INLINE_BYTES_MAX};
 use super::options::database;
 use super::snapshot::{Restart, Snapshot};
 use super::{Outcome, Reply, Scope, script};
-use crate::store::{
-    Attempt, Change, Locked, Moment, Name, Step, Terms, Written, is_present, too_large,
-};
+use crate::store::{Attempt, Change, Locked, Name, Step, Terms, Written, is_present, too_large};
 
 const WATCHED_KEYS_MAX: usize = 512;
 /// The memory overhead of a queued argument, in addition to its bytes.
@@ -182,8 +180,7 @@ impl<'a> Transaction<'a> {
         reply_bytes_max: usize,
         budget: &mut Budget,
     ) -> Outcome<Option<Ended>> {
-        let began = Moment::now(&scope.state.clock);
-        let scope = &Scope { began, ..*scope };
+        let scope = &scope.renewed()?;
         let mut snapshot = Snapshot::new(scope, scope.state.clock.unix_us());
         snapshot.is_slow = attempts.is_slow;
         snapshot.defers_check = attempts.conflicts == 0 && self.only_adds();

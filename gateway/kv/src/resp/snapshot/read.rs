@@ -200,7 +200,7 @@ impl Snapshot {
             key.parts = Some(PartsState {
                 expires,
                 found_at: self.now_ms,
-                source_bytes: whole.len(),
+                peak_bytes: whole.len(),
             });
             bytes = whole;
         }

@@ -148,14 +148,22 @@ impl Snapshot {
                 }
                 (Write::Nothing, _, parts) => (old, parts),
                 (Write::Edits, Some((_, new)), parts) => (new, parts),
-                // One that has shrunk much is decoded again, which frees its source.
+                // One that has shrunk much is decoded again, which frees memory.
                 (Write::Whole, Some((_, new)), Some(parts))
                     if new
                         .parts()
-                        .is_some_and(|it| it.length >= parts.source_bytes / 2) =>
+                        .is_some_and(|it| it.length >= parts.peak_bytes / 2) =>
                 {
                     let expires = expires.map(|at| at.saturating_add(PARTS_GRACE_MS));
-                    (new, Some(PartsState { expires, ..parts }))
+                    let peak_bytes = parts.peak_bytes.max(data.encoded_bytes());
+                    (
+                        new,
+                        Some(PartsState {
+                            expires,
+                            peak_bytes,
+                            ..parts
+                        }),
+                    )
                 }
                 _ => continue,
             };
