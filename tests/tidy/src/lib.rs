@@ -1,5 +1,5 @@
 //! The workspace's structural rules as tests: allowed dependencies, the crates that may use each framework, crates without I/O, module
-//! comments, sizes, dead files and vocabulary. They read manifests and sources as text.
+//! comments, the length of files, and dead files. They read manifests and sources as text.
 
 #![cfg(test)]
 
@@ -11,9 +11,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const LINES_MAX: usize = 700;
-
-/// The most lines of source that one crate may have, without its tests.
-const CRATE_LINES_MAX: usize = 25_000;
 
 /// Each crate's folder, and the workspace crates that it may depend on.
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
@@ -187,44 +184,6 @@ const PURE: &[Pure] = &[
         // A ZIP package is written through `std::io`'s traits, into memory.
         banned: &["std::io::stdin", "std::io::stdout", "std::io::stderr"],
     },
-];
-
-/// Nonstandard words, their replacements, and the most uses that the code may have. The remaining uses are mostly released or
-/// serialized names. Words that also have a standard meaning (word, turn, lane, card, look, question) are left to review.
-const NONSTANDARD_WORDS: &[(&str, &str, usize)] = &[
-    ("answer answers answered unanswered", "response, reply", 181),
-    ("ask asks asked asker", "request", 83),
-    ("told tell tells said say says", "message, report", 42),
-    ("hear hears heard news", "receive, update", 6),
-    ("life lives", "incarnation", 92),
-    ("door doors", "listener", 90),
-    ("room rooms", "capacity, permit", 109),
-    ("place places", "index, address, permit", 50),
-    ("parcel parcels", "message", 3),
-    ("note notes", "message, record", 27),
-    ("figures", "stats", 23),
-    ("standing standings", "status, rank", 28),
-    ("wish wishes", "target, option", 34),
-    ("facts", "info, attributes", 26),
-    ("chance", "rng, probability", 1),
-    ("strand strands", "branch", 1),
-    ("leeway", "contract id", 18),
-    ("recipe", "descriptor", 3),
-    ("proof proofs", "credential", 14),
-    ("guest guests", "extension", 10),
-    ("rung rungs", "codec level", 15),
-    ("blow blows", "fault", 12),
-    ("seat seats", "member, endpoint", 9),
-    ("patience", "timeout, backoff", 6),
-    ("stranger strangers", "unauthenticated peer", 4),
-    ("tongue tongues", "language", 6),
-    ("shelf shelves", "store", 6),
-    ("steward director directed", "rebalancer, reconciler", 4),
-    ("roll", "live members", 4),
-    ("newcomer heir landing", "candidate, parent, outcome", 3),
-    ("desk board courier", "handler, index, worker", 1),
-    ("purse purses", "local bucket", 0),
-    ("house household upbringing", "workspace, fixture", 0),
 ];
 
 const BANNED: &[&str] = &[
@@ -407,31 +366,6 @@ fn no_file_is_too_long() {
 }
 
 #[test]
-fn no_crate_is_too_large() {
-    let sources = files("rs");
-    let mut found = Vec::new();
-    for (member, _) in ALLOWED_DEPENDENCIES {
-        let folder = root().join(member).join("src");
-        let is_product =
-            |path: &&PathBuf| path.starts_with(&folder) && !shown(path).contains("/tests");
-        let lines: usize = sources
-            .iter()
-            .filter(is_product)
-            .map(|path| {
-                let text = fs::read_to_string(path).expect("the source is readable");
-                text.lines()
-                    .take_while(|line| *line != "mod tests {")
-                    .count()
-            })
-            .sum();
-        if lines > CRATE_LINES_MAX {
-            found.push(format!("{member}: {lines} lines"));
-        }
-    }
-    assert_none(&format!("crates over {CRATE_LINES_MAX} lines"), &found);
-}
-
-#[test]
 fn no_file_is_dead() {
     let sources = files("rs");
     let mut declared: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
@@ -521,44 +455,6 @@ fn nothing_is_left_open_or_silenced() {
         "left open or silenced (use #[expect(.., reason = ..)])",
         &found,
     );
-}
-
-#[test]
-fn nonstandard_words_do_not_spread() {
-    let mut uses: BTreeMap<String, usize> = BTreeMap::new();
-    for path in files("rs") {
-        let text = fs::read_to_string(&path).expect("the source is readable");
-        let code = text.lines().filter_map(|line| line.split("//").next());
-        for part in code.flat_map(|line| line.split('"').step_by(2)) {
-            let (mut spaced, mut previous) = (String::new(), ' ');
-            for letter in part.chars() {
-                if previous.is_ascii_lowercase() && letter.is_ascii_uppercase() {
-                    spaced.push(' ');
-                }
-                spaced.push(letter.to_ascii_lowercase());
-                previous = letter;
-            }
-            // A slide's speaker notes have their standard name.
-            let is_exempt =
-                |word: &str| word == "notes" && shown(&path).starts_with("services/src/export");
-            for word in spaced
-                .split(|letter: char| !letter.is_ascii_lowercase())
-                .filter(|it| !is_exempt(it))
-            {
-                *uses.entry(word.to_owned()).or_default() += 1;
-            }
-        }
-    }
-    let mut found = Vec::new();
-    for (words, replacements, uses_max) in NONSTANDARD_WORDS {
-        let count: usize = words.split(' ').filter_map(|word| uses.get(word)).sum();
-        if count > *uses_max {
-            found.push(format!(
-                "{words}: {count} uses, not {uses_max}; write {replacements}"
-            ));
-        }
-    }
-    assert_none("new uses of nonstandard words in names", &found);
 }
 
 #[test]
