@@ -23,6 +23,7 @@ class Stats(NamedTuple):
     cpu_copies: float
     kernels: int
     calls: int
+    pieces: int
     other_contexts: int
     seconds: float
 
@@ -58,7 +59,8 @@ def counted(node, size, transfer):
     transfer()
     more = {name: count - before[name] for name, count in node.counts(RANK).items()}
     crossings, cpu_copies = (more["uploaded"] + more["downloaded"]) / size, (more["staged"] + more["pageable"]) / size
-    return Stats(size, crossings, cpu_copies, more["kernels"], more["calls"], int(node.counts(0)["memory"] > 0), time.monotonic() - began)
+    other_contexts = int(node.counts(0)["memory"] > 0)
+    return Stats(size, crossings, cpu_copies, more["kernels"], more["calls"], more["pieces"], other_contexts, time.monotonic() - began)
 
 
 def measure(binary, model, count, spans_layers, strategy="adaptive"):

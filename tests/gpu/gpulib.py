@@ -13,7 +13,12 @@ from harness import common, persistence, testbed
 from ultrakv import Client, GpuTensor
 
 IS_SIMULATED = os.environ.get("ULTRAKV_GPU_DRIVER") != "real"
-COUNTS = ["memory", "calls", "kernels", "uploaded", "downloaded", "staged", "pageable"]
+COUNTS = ["memory", "calls", "kernels", "uploaded", "downloaded", "staged", "pageable", "pieces", "small_pieces", "cpu_nanoseconds"]
+
+
+def read_counts(path):
+    """The test driver's counters for one process and GPU, from their file in the control folder."""
+    return dict(zip(COUNTS, struct.unpack(f"<{len(COUNTS)}Q", path.read_bytes()), strict=True))
 
 
 class Node(common.Node):
@@ -35,8 +40,7 @@ class Node(common.Node):
 
     def counts(self, device=0):
         """The driver's counters for the node's use of a GPU."""
-        counts = pathlib.Path(self._control.name, f"counts-{device}-{self.process.pid}").read_bytes()
-        return dict(zip(COUNTS, struct.unpack("<7Q", counts), strict=True))
+        return read_counts(pathlib.Path(self._control.name, f"counts-{device}-{self.process.pid}"))
 
     def inject(self, fault):
         path = pathlib.Path(self._control.name, fault)

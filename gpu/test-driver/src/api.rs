@@ -10,7 +10,7 @@ use crate::control::Control;
 use crate::driver::{Device, Work};
 use crate::host::{Host, Origin, unpin};
 use crate::launch::Launch;
-use crate::ledger::Count;
+use crate::ledger::{Count, thread_cpu_nanoseconds};
 use crate::memory::{FIRST_ADDRESS, Handle};
 use crate::{Result, Status, narrow, ptx, require};
 
@@ -49,9 +49,12 @@ fn current(act: impl FnOnce(&mut Device) -> Result) -> Result {
     on(context.ok_or(Status::INVALID_CONTEXT)? - 1, |device| {
         require(device.retained > 0, Status::INVALID_CONTEXT)?;
         device.ledger.add(Count::Calls, 1);
+        let began = thread_cpu_nanoseconds();
         device.check()?;
         let outcome = act(device);
         device.publish();
+        let spent = thread_cpu_nanoseconds() - began;
+        device.ledger.add(Count::CpuNanoseconds, narrow(spent));
         outcome
     })
 }

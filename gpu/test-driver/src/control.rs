@@ -1,6 +1,7 @@
 //! External test controls: environment variables, and files that inject faults.
 
 use std::env;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use crate::{Result, Status};
@@ -33,6 +34,12 @@ impl Control {
             .as_ref()
             .map(file)
             .is_some_and(|file| file.exists())
+    }
+
+    /// The number in a control file.
+    pub(crate) fn number(&self, file: &str) -> Option<NonZeroU64> {
+        let text = std::fs::read_to_string(self.folder.as_ref()?.join(file)).ok()?;
+        text.trim().parse().ok()
     }
 
     /// Injects a kernel bug for tests: in `ptx`, replaces the first line of the control file `edit-ptx` with the rest of that file.

@@ -5,17 +5,20 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Instant;
 
+use crate::bus::{self, Bus, Direction};
 use crate::control::Control;
 use crate::host::{Host, Origin};
 use crate::launch::Launch;
 use crate::ledger::{Count, Ledger};
 use crate::memory::Memory;
 use crate::ptx::Kernel;
-use crate::{Result, Status, require};
+use crate::{Result, Status, require, wide};
 
 /// The device memory that a context takes.
 const CONTEXT_BYTES: u64 = 256 << 20;
+const SMALL_BYTES_DEFAULT: u64 = 256 << 10;
 
 pub(crate) enum Work {
     Upload(Host, u64),
@@ -30,6 +33,8 @@ struct Event {
     /// The stream on which the event is recorded but not yet reached.
     pending: Option<usize>,
     was_queried: bool,
+    /// When the copies before it have crossed the bus.
+    arrival: Option<Instant>,
 }
 
 /// A device and its primary context.
@@ -42,6 +47,9 @@ pub(crate) struct Device {
     pub(crate) modules: BTreeMap<usize, Vec<Arc<Kernel>>>,
     pub(crate) functions: BTreeMap<usize, Arc<Kernel>>,
     pub(crate) pinned: BTreeMap<usize, Vec<u8>>,
+    bus: Bus,
+    /// A shorter copy over the bus counts as small.
+    small_bytes: u64,
     streams: BTreeMap<usize, VecDeque<Work>>,
     events: BTreeMap<usize, Event>,
     /// An error that every later call returns.
@@ -54,12 +62,16 @@ impl Device {
         Self {
             ordinal,
             ledger: Ledger::new(control.folder.clone(), ordinal),
+            small_bytes: control
+                .number("small-bytes")
+                .map_or(SMALL_BYTES_DEFAULT, u64::from),
             control,
             retained: 0,
             memory: Memory::new(ordinal),
             modules: BTreeMap::new(),
             functions: BTreeMap::new(),
             pinned: BTreeMap::new(),
+            bus: Bus::default(),
             streams: BTreeMap::new(),
             events: BTreeMap::new(),
             sticky: None,
@@ -160,13 +172,25 @@ impl Device {
     pub(crate) fn enqueue(&mut self, stream: usize, work: Work) -> Result {
         self.validate(&work)?;
         self.stream(stream)?;
-        if let Work::Record(event) = work {
-            let event = self.event(event)?;
-            // CUDA allows recording an event again before it is reached, but UltraKV has no reason to.
-            require(event.pending.is_none(), Status::NOT_SUPPORTED)?;
-            (event.pending, event.was_queried) = (Some(stream), false);
+        match work {
+            Work::Upload(host, _) => self.bus.queue(stream, Direction::Up, wide(host.len)),
+            Work::Download(_, host) => self.bus.queue(stream, Direction::Down, wide(host.len)),
+            Work::Record(event) => self.record(event, stream)?,
+            Work::Copy { .. } | Work::Launch(_) => {}
         }
         self.stream(stream)?.push_back(work);
+        Ok(())
+    }
+
+    fn record(&mut self, event: usize, stream: usize) -> Result {
+        // CUDA allows recording an event again before it is reached, but UltraKV has no reason to.
+        require(self.event(event)?.pending.is_none(), Status::NOT_SUPPORTED)?;
+        let arrival = self.bus.book(stream, self.control.number("bus-speed"));
+        *self.event(event)? = Event {
+            pending: Some(stream),
+            was_queried: false,
+            arrival,
+        };
         Ok(())
     }
 
@@ -187,7 +211,8 @@ impl Device {
         while let Some(stream) = self.event(event)?.pending {
             require(may_run && self.run_next(stream)?, Status::NOT_READY)?;
         }
-        Ok(())
+        let arrival = self.event(event)?.arrival;
+        require(arrival.is_none_or(|at| at <= bus::now()), Status::NOT_READY)
     }
 
     pub(crate) fn synchronize(&mut self) -> Result {
@@ -207,6 +232,10 @@ impl Device {
 
     fn count_copy(&mut self, direction: Count, host: Host) -> Result {
         self.ledger.add(direction, host.len);
+        self.ledger.add(Count::Pieces, 1);
+        if wide(host.len) < self.small_bytes {
+            self.ledger.add(Count::SmallPieces, 1);
+        }
         match host.origin()? {
             Origin::Allocated => self.ledger.add(Count::Staged, host.len),
             Origin::Pageable => self.ledger.add(Count::Pageable, host.len),

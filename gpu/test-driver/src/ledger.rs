@@ -1,12 +1,14 @@
 //! A process's memory use and activity counters for one device. They are kept in a file in the control folder, where tests and
 //! other processes read them.
 
-#![expect(unsafe_code, reason = "maps a file")]
+#![expect(unsafe_code, reason = "maps a file, and reads a clock")]
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use memmap2::MmapMut;
+
+use crate::wide;
 
 /// The test driver's usage counters; the file has a little-endian `u64` for each.
 #[derive(Clone, Copy)]
@@ -20,9 +22,24 @@ pub(crate) enum Count {
     /// Bytes uploaded or downloaded through memory from `cuMemHostAlloc`. `Pageable` counts those through pageable memory.
     Staged,
     Pageable,
+    /// Contiguous copies over the bus. A batch has one for each of its elements.
+    Pieces,
+    SmallPieces,
+    /// The CPU time of the calls. Most of it is work that a GPU would do, so measurements subtract it.
+    CpuNanoseconds,
 }
 
-const BYTES: u64 = 7 * 8;
+const BYTES: u64 = 10 * 8;
+
+pub(crate) fn thread_cpu_nanoseconds() -> u64 {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: it writes only to `time`.
+    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    time.tv_sec.unsigned_abs() * 1_000_000_000 + time.tv_nsec.unsigned_abs()
+}
 
 pub(crate) struct Ledger {
     counts: Option<MmapMut>,
@@ -56,7 +73,7 @@ impl Ledger {
     }
 
     pub(crate) fn add(&mut self, count: Count, more: usize) {
-        self.update(count, |sum| sum + u64::try_from(more).unwrap_or(0));
+        self.update(count, |sum| sum + wide(more));
     }
 
     /// Returns the device memory that all other running processes use.

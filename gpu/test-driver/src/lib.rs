@@ -4,6 +4,7 @@
 //! tests call.
 
 mod api;
+mod bus;
 mod control;
 mod driver;
 mod host;
@@ -50,6 +51,10 @@ type Result<T = ()> = std::result::Result<T, Status>;
 
 fn require(condition: bool, otherwise: Status) -> Result {
     if condition { Ok(()) } else { Err(otherwise) }
+}
+
+fn wide(number: usize) -> u64 {
+    u64::try_from(number).unwrap_or(u64::MAX)
 }
 
 fn narrow(number: u64) -> usize {
