@@ -1,0 +1,69 @@
+"""Real nodes for paced engines. The first is on the engines' machine and has its test GPUs; the others are reached by TCP."""
+
+import contextlib
+import os
+import pathlib
+import tempfile
+from collections import Counter
+from unittest import mock
+
+import gpulib
+from harness import testbed
+from harness.testbed import KIB, MIB
+
+GPUS = {"ULTRAKV_TEST_GPUS": "8", "ULTRAKV_TEST_GPU_BYTES": str(80 << 30)}
+SMALL_PIECE_BYTES = 256 * KIB
+
+
+class Cache:
+    """Each node stands for `gib` GiB. One byte stands for `scale`, a power of two up to 128. `settings` go into the section `cache`."""
+
+    def __init__(self, nodes=1, gib=64, scale=128, **settings):
+        self.scale = scale
+        self.small_bytes = SMALL_PIECE_BYTES // scale
+        # Pages that the model has not written would shrink to nothing.
+        section = {"bytes_max": int(gib * 1024 * MIB / scale), "entry_bytes_max": MIB, "shrink": False} | settings
+        binary = testbed.binary()
+        with contextlib.ExitStack() as stack:
+            self.control = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="ultrakv-pace-")))
+            (self.control / "small-bytes").write_text(str(self.small_bytes))
+            self.limit_bus(0)
+            with self._on_test_gpus():
+                if nodes == 1:
+                    self.nodes = [stack.enter_context(testbed.start_node(binary, {"cache": section}))]
+                else:
+                    remote = {"binary": {"local": False}, "cache": section | {"device": "cpu"}}
+                    cluster = testbed.start_cluster(binary, nodes, {"cache": section}, overrides=dict.fromkeys(range(1, nodes), remote))
+                    self.nodes = stack.enter_context(cluster).nodes
+            self._stack = stack.pop_all()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._stack.close()
+
+    def _on_test_gpus(self):
+        return mock.patch.dict(os.environ, GPUS, ULTRAKV_TEST_GPU_CONTROL=str(self.control))
+
+    def limit_bus(self, gigabits, stretch=1):
+        """Sets the speed of each GPU's bus in true Gbit/s, for engines with this stretch. 0 lifts the limit."""
+        (self.control / "bus-speed").write_text(str(round(gigabits * 1e9 / 8 / self.scale / stretch)))
+
+    def bus_seconds(self, size):
+        """The real time that `size` shrunken bytes take on a bus."""
+        speed = int((self.control / "bus-speed").read_text())
+        return size / speed if speed else 0
+
+    def counts(self):
+        """The driver's counters for the running nodes, the `requests` and `keys` that they received, and their `node_cpu`."""
+        counts = Counter()
+        for node in self.nodes:
+            if node.alive():
+                counts["node_cpu"] += testbed.cpu_seconds(node.process.pid)
+                counts["requests"] += int(testbed.metric(node, "ultrakv_binary_requests_total"))
+                counts["keys"] += int(testbed.metric(node, "ultrakv_binary_keys_total"))
+                for path in self.control.glob(f"counts-*-{node.process.pid}"):
+                    counts.update(gpulib.read_counts(path))
+        counts["node_cpu"] -= counts.pop("cpu_nanoseconds", 0) / 1e9
+        return counts

@@ -1,0 +1,135 @@
+"""An engine's own process: vLLM's `EngineCore`, as a workload drives it."""
+
+import functools
+import itertools
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from vllm import SamplingParams
+from vllm.config import set_current_vllm_config
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.request import Request
+
+from .clock import LockstepClock, WallClock
+from .config import adapt_constants
+from .executor import PacedExecutor
+from .meter import Meter
+from .workloads import tokens
+
+# vLLM's loop pauses this long after a step that ran no model.
+IDLE_SECONDS = 0.001
+WARM_UP_TOKENS = 1024
+
+
+@dataclass
+class Answer:
+    """The model's seconds and steps from a request's arrival to its first token."""
+
+    tag: Any
+    seconds: float | None = None
+    steps: int | None = None
+
+
+class Unanswered(NamedTuple):
+    answer: Answer
+    arrived_at: float
+    arrival_step: int
+    on_end: Callable[[Answer], None] | None
+
+
+class Core:
+    def __init__(self, setup, config):
+        self._clock = WallClock(setup.stretch) if setup.stretch else LockstepClock()
+        self._meter = Meter()
+        self._request_ids = map(str, itertools.count())
+        self.unanswered = {}
+        adapt_constants(setup.cache.scale, self._clock)
+        with set_current_vllm_config(config):
+            self.vllm = EngineCore(config, functools.partial(PacedExecutor, setup, self._clock, self._meter), True)
+        self._executor = self.vllm.model_executor
+        self._executor.scheduler = self.vllm.scheduler
+        if setup.connector:
+            self._meter.watch(self.vllm.scheduler.connector, "scheduler_hooks_cpu")
+
+    def now(self):
+        """In the model's seconds."""
+        return self._clock.now() / self._clock.stretch
+
+    def add(self, prompt, output_tokens=1, *, loads=True, saves=True, tag=None, on_end=None):
+        """Adds a request. Later steps fill in the `Answer` that it returns, and pass it to `on_end` after the last token."""
+        sampling = SamplingParams(max_tokens=output_tokens, ignore_eos=True, skip_reading_prefix_cache=not loads)
+        request = Request(next(self._request_ids), prompt, sampling, None, block_hasher=self.vllm.request_block_hasher)
+        if not saves:
+            request.kv_transfer_params = {"ultrakv_save": False}
+        answer = Answer(tag)
+        self.unanswered[request.request_id] = Unanswered(answer, self.now(), self._executor.finished_steps, on_end)
+        self._meter.add(prompts=1, prompt_tokens=len(prompt))
+        self.vllm.add_request(request)
+        return answer
+
+    def step(self):
+        """One turn of vLLM's loop."""
+        batches, has_run_model = self.vllm.step_fn()
+        for batch in (batches or {}).values():
+            if batch.scheduler_stats:
+                self._meter.add_statistics(batch.scheduler_stats.kv_connector_stats or {})
+            for output in batch.outputs:
+                self._record(output)
+        if not has_run_model and self.vllm.scheduler.has_requests():
+            self._clock.advance_to(self._clock.now() + IDLE_SECONDS * self._clock.stretch)
+
+    def _record(self, output):
+        assert output.new_token_ids, f"a request ended with {output.finish_reason}"
+        answer, arrived_at, arrival_step, on_end = self.unanswered[output.request_id]
+        if answer.seconds is None:
+            answer.seconds = self.now() - arrived_at
+            answer.steps = self._executor.finished_steps - arrival_step
+        if output.finished:
+            del self.unanswered[output.request_id]
+            if on_end:
+                on_end(answer)
+
+    def has_work(self):
+        return self.vllm.scheduler.has_requests() or bool(self.vllm.batch_queue)
+
+    def drain(self):
+        """Steps until all requests and saves have ended."""
+        while self.has_work():
+            self.step()
+        self._clock.settle()
+
+    def warm_up(self):
+        self.add(tokens(f"warm-up {os.getpid()}", WARM_UP_TOKENS))
+
+    def forget(self):
+        self.drain()
+        assert self.vllm.reset_prefix_cache(), "vLLM refused to reset its prefix cache"
+        # After a reset the connector checks the weights, which should not delay a request that is measured.
+        self.add(tokens("after a reset", 32), saves=False)
+        self.drain()
+
+    def counts(self):
+        self.drain()
+        return self._executor.counts()
+
+    def shut_down(self):
+        self.drain()
+        self._executor.shutdown()
+        self.vllm.scheduler.shutdown()
+
+
+def serve(pipe, setup, config):
+    """Serves an `Engine`. A message without a function is a submitted request."""
+    core = Core(setup, config)
+    while True:
+        while core.has_work() and not pipe.poll():
+            core.step()
+        function, arguments, options = pipe.recv()
+        if function is None:
+            core.add(*arguments, **options, on_end=pipe.send)
+        else:
+            result = function(core, *arguments, **options)
+            core.drain()
+            pipe.send(result)

@@ -1,0 +1,99 @@
+"""The handle of a paced engine, which runs in processes of its own."""
+
+from dataclasses import dataclass, field
+from operator import methodcaller
+
+from .cache import Cache
+from .models import LLAMA_8B, Model
+from .process import Child
+
+ULTRAKV = "UltraKVConnector"
+# Only its scheduler's half runs; its copies take no time.
+SIMPLE_OFFLOAD = "SimpleCPUOffloadConnector"
+
+
+class WrongPagesError(AssertionError):
+    """A request read keys or values that do not belong to its tokens."""
+
+
+@dataclass(frozen=True)
+class Setup:
+    cache: Cache
+    model: Model = LLAMA_8B
+    ranks: int = 1
+    first_gpu: int = 0
+    # The capacity of vLLM's own cache.
+    gpu_tokens: int = 450_000
+    # The real seconds that a second of the model takes. With `None` the engine runs in lockstep.
+    stretch: float | None = None
+    checks_pages: bool = False
+    connector: str | None = ULTRAKV
+    role: str = "kv_both"
+    # The connector's options, and arguments of vLLM's `EngineArgs`.
+    options: dict = field(default_factory=dict)
+    vllm_arguments: dict = field(default_factory=dict)
+
+
+class Engine:
+    """Takes the fields of `Setup`. It has computed one prompt by the time it is returned."""
+
+    def __init__(self, cache, **fields):
+        # Importing vLLM takes long, and a script must be able to start without it.
+        from . import config, core
+
+        self._cache = cache
+        setup = Setup(cache, **fields)
+        self._child = Child(core.serve, setup, config.vllm_config(setup))
+        self._call(methodcaller("warm_up"))
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, error_type, *_):
+        try:
+            if error_type is None and not self._child.pipe.closed:
+                self._call(methodcaller("shut_down"))
+        finally:
+            self.kill()
+
+    def kill(self):
+        self._child.kill()
+
+    def _call(self, function, *arguments, **options):
+        self._child.pipe.send((function, arguments, options))
+        return self.receive()
+
+    def run(self, workload, *arguments, **options):
+        """Calls ``workload(core, ...)`` in the engine's process, and waits until its requests and saves have ended.
+
+        Returns its result, and what the engine and the cache counted meanwhile.
+        """
+        before = self.counts()
+        before.update(self._cache.counts())
+        result = self._call(workload, *arguments, **options)
+        after = self.counts()
+        after.update(self._cache.counts())
+        return result, after - before
+
+    def counts(self):
+        """The engine's counts since its start, summed over its ranks."""
+        counts = self._call(methodcaller("counts"))
+        if counts["wrong_tokens"]:
+            raise WrongPagesError(f"{counts['wrong_tokens']} of {counts['checked_tokens']} tokens were read with wrong contents")
+        return counts
+
+    def forget(self):
+        """Empties vLLM's own prefix cache."""
+        self._call(methodcaller("forget"))
+
+    def submit(self, prompt, **options):
+        """Adds a request as `Core.add` does, without waiting. Receive all answers before calling the methods above."""
+        self._child.pipe.send((None, (prompt,), options))
+
+    def receive(self):
+        """The `Answer` of the next submitted request that ends."""
+        return self._child.pipe.recv()
+
+    def fileno(self):
+        """Lets `multiprocessing.connection.wait` find the engines that have an answer."""
+        return self._child.pipe.fileno()

@@ -1,0 +1,103 @@
+"""A tensor-parallel rank. It calls vLLM's connector hooks as the GPU model runner and the worker's loop do."""
+
+import time
+from collections import deque
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import NamedTuple
+
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer import kv_transfer_state
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector, KVConnector
+from vllm.v1.worker.utils import allocate_kv_cache
+
+from . import stand_ins
+from .contents import Contents
+from .engine import ULTRAKV
+from .gpu import Gpu
+from .meter import Meter
+from .streams import Event
+
+
+class Launched(NamedTuple):
+    output: ModelRunnerOutput
+    end: Event
+    # With polling, adds the transfers that have ended to the output.
+    take_transfers: Callable | None
+
+
+class Rank(stand_ins.Worker):
+    def __init__(self, setup, config, cache_config, number, clock, meter):
+        super().__init__(setup, config)
+        self._clock = clock
+        self._meter = meter
+        self._launched = deque()
+        # A single rank shares the scheduler's thread, so vLLM polls only when it takes a step's output.
+        self._polls_while_waiting = setup.ranks > 1 and not clock.is_lockstep
+        self._gpu = Gpu(setup.first_gpu + number, setup.cache, clock, meter)
+        layout = config.cache_config.get_resolved_kv_cache_layout()
+        tensors = allocate_kv_cache(cache_config, self._gpu.device, layout, allocate=self._gpu.allocate)
+        self._contents = Contents([self._gpu.stored_bytes(tensors[name]) for name in setup.model.layer_names], number, meter)
+        parallel_state._TP = SimpleNamespace(rank_in_group=number, world_size=setup.ranks)
+        parallel_state._PP = SimpleNamespace(rank_in_group=0, world_size=1)
+        if setup.connector == ULTRAKV:
+            connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache_config)
+            kv_transfer_state._KV_CONNECTOR_AGENT = connector
+            self._hooks = ActiveKVConnector(config, cache_config, tensors, output_copy_stream=None)
+            meter.watch(connector, "worker_hooks_cpu")
+        else:
+            self._hooks = stand_ins.InstantOffload() if setup.connector else KVConnector()
+
+    def launch(self, step, seconds, sequences):
+        end = Event(self._gpu, blocking=True)
+        self._hooks.handle_preemptions(step)
+        if not step.total_num_scheduled_tokens:
+            self._launched.append(Launched(self._hooks.no_forward(step), end, None))
+            return
+        self._hooks.pre_forward(step)
+        self._gpu.model_stream.enqueue(lambda: self._contents.forward(sequences), seconds * self._clock.stretch)
+        self._hooks.finish_forward()
+        end.record()
+        take_transfers = self._hooks.transfer_results_taker()
+        output = ModelRunnerOutput([], kv_connector_output=self._hooks.post_forward(step.finished_req_ids))
+        self._launched.append(Launched(output, end, take_transfers))
+
+    def settle(self):
+        """Waits for the background work, and returns when the oldest step ends."""
+        self._clock.settle()
+        return self._launched[0].end.due
+
+    def collect(self):
+        """Waits for the oldest step, and returns the connector's output."""
+        output, end, take_transfers = self._launched.popleft()
+        self.poll_until(end.query)
+        end.synchronize()
+        if take_transfers:
+            take_transfers(output)
+        return output.kv_connector_output
+
+    def poll_until(self, condition):
+        """Polls for finished transfers, for as long as vLLM would."""
+        while self._polls_while_waiting and not condition() and (due := self._hooks.next_poll_time()) is not None:
+            time.sleep(max(due - time.monotonic(), 0))
+            self._hooks.poll()
+
+    def counts(self):
+        return self._meter.read()
+
+    def shutdown(self):
+        kv_transfer_state.ensure_kv_transfer_shutdown()
+
+
+def serve(pipe, *arguments):
+    """The loop of a rank that has a process of its own."""
+    rank = Rank(*arguments, Meter())
+    while True:
+        rank.poll_until(pipe.poll)
+        call, wants_reply = pipe.recv()
+        result = call(rank)
+        if wants_reply:
+            pipe.send(result)
