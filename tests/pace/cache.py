@@ -55,15 +55,22 @@ class Cache:
         speed = int((self.control / "bus-speed").read_text())
         return size / speed if speed else 0
 
+    def _running_nodes(self):
+        return [node for node in self.nodes if node.alive()]
+
+    def _driver_counts(self):
+        paths = [path for node in self._running_nodes() for path in self.control.glob(f"counts-*-{node.process.pid}")]
+        return sum((Counter(gpulib.read_counts(path)) for path in paths), Counter())
+
     def counts(self):
-        """The driver's counters for the running nodes, the `requests` and `keys` that they received, and their `node_cpu`."""
-        counts = Counter()
-        for node in self.nodes:
-            if node.alive():
-                counts["node_cpu"] += testbed.cpu_seconds(node.process.pid)
-                counts["requests"] += int(testbed.metric(node, "ultrakv_binary_requests_total"))
-                counts["keys"] += int(testbed.metric(node, "ultrakv_binary_keys_total"))
-                for path in self.control.glob(f"counts-*-{node.process.pid}"):
-                    counts.update(gpulib.read_counts(path))
-        counts["node_cpu"] -= counts.pop("cpu_nanoseconds", 0) / 1e9
+        """The driver's counters for the running nodes, and the `requests` and `keys` that they received."""
+        counts = self._driver_counts()
+        for node in self._running_nodes():
+            counts["requests"] += int(testbed.metric(node, "ultrakv_binary_requests_total"))
+            counts["keys"] += int(testbed.metric(node, "ultrakv_binary_keys_total"))
         return counts
+
+    def cpu_seconds(self):
+        """The CPU time of the running nodes, outside the driver."""
+        total = sum(testbed.cpu_seconds(node.process.pid) for node in self._running_nodes())
+        return total - self._driver_counts()["cpu_nanoseconds"] / 1e9

@@ -68,12 +68,14 @@ class Engine:
 
         Returns its result, and what the engine and the cache counted meanwhile.
         """
-        before = self.counts()
-        before.update(self._cache.counts())
+        before = self.counts() + self._cache.counts()
+        # Reporting their counts costs the nodes more than a short load does, so that stays outside.
+        cpu_before = self._cache.cpu_seconds()
         result = self._call(workload, *arguments, **options)
-        after = self.counts()
-        after.update(self._cache.counts())
-        return result, after - before
+        node_cpu = self._cache.cpu_seconds() - cpu_before
+        counts = self.counts() + self._cache.counts() - before
+        counts["node_cpu"] = node_cpu
+        return result, counts
 
     def counts(self):
         """The engine's counts since its start, summed over its ranks."""
