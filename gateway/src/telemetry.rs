@@ -150,6 +150,11 @@ fn describe_binary() {
         Unit::Count,
         "Keys of chains received by the binary protocol."
     );
+    describe_counter!(
+        "ultrakv_binary_joins_failed_total",
+        Unit::Count,
+        "Stores that were given up because the writer of another part of their blocks did not arrive."
+    );
     describe_gauge!(
         "ultrakv_binary_handles",
         Unit::Count,

@@ -169,6 +169,9 @@ class Cluster:
                 return seed
         return self._peer(member)
 
+    def known_node(self, node_id: str | None) -> Node | None:
+        return next((node for node in self._nodes() if node.id == node_id), None) if node_id else None
+
     def _peer(self, member: Member) -> Node | None:
         if (address := _parse_address(member.address)) is None:
             return None

@@ -20,8 +20,8 @@ from xxhash import xxh3_64, xxh3_64_intdigest  # type: ignore[import-not-found, 
 from . import _memory
 from ._memory import BufferAddresses, Region
 from ._stream import PARTS_MAX, PIECE_BYTES, Bytes, ProtocolError, Stream, TlsStream, frame
-from .errors import AuthenticationError, RequestError, UltraKVError
-from .keys import Chain, Location, Member
+from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
+from .keys import Chain, Handle, Location, Member
 
 HELLO, REGISTER, UNREGISTER, LOCATE, LOAD, STORE, EXPECT = range(1, 8)
 BLOCK = 128
@@ -38,6 +38,7 @@ _HELD = 0x8000
 _KNOWN, _NOT_STORED = 1, 2
 # A connection with GPU pages has no other region.
 _PAGES_REGION = 1
+_NO_HANDLE = Handle()
 _U32 = struct.Struct("<I")
 _U64 = struct.Struct("<Q")
 _HANDLE = struct.Struct("<QI")
@@ -141,6 +142,7 @@ class Connection:
             self.members = _members(description["nodes"])
             self.has_codecs: bool = description.get("codecs", False)
             self._takes_prompt_options: bool = description.get("prompts", False)
+            self.parts_max: int = description.get("parts_max", 1)
             # The GPUs on which this connection can register pages.
             self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
         except BaseException:
@@ -196,24 +198,32 @@ class Connection:
                     numbers[at] = offsets[at] = 0
         return addresses
 
-    def _handle(self, chain: Chain) -> int:
-        return chain.route.handles.get(self.node, 0) if chain.may_use_handles and self.version > 1 else 0
+    def _handle(self, chain: Chain) -> Handle:
+        return chain.route.handles.get(self.node, _NO_HANDLE) if chain.may_use_handles and self.version > 1 else _NO_HANDLE
 
-    def _encode(self, chain: Chain, count: int, handle: int = 0, options: bytes = b"") -> bytes:
-        """The first `count` keys of a chain, by their handle if there is one."""
+    def _ensure_handle(self, chain: Chain) -> None:
+        """Gets a handle for a chain that later requests will use too."""
+        if chain.is_reused and chain.may_use_handles and self.version > 1 and self._handle(chain).keys < chain.count:
+            with chain.route.learning(self.stream.deadline):
+                if self._handle(chain).keys < chain.count:
+                    self.locate(chain, chain.total - 1)
+
+    def _encode(self, chain: Chain, count: int, handle: Handle = _NO_HANDLE, options: bytes = b"") -> bytes:
+        """The first `count` keys of a chain, by their handle as far as it reaches."""
+        if chain.part.parts > self.parts_max:
+            raise UnavailableError("parts_unsupported", f"the node cannot keep blocks in {chain.part.parts} parts", "upgrade it")
+        if chain.part.parts > 1:
+            options += b',"part":%d,"join":%s' % (chain.part.number, json.dumps(chain.part.join).encode())
         # The node's deadline is a little earlier, so a slow request ends cleanly.
         timeout_ms = max(1, int((self.stream.deadline - monotonic()) * 900))
         prompt = chain.prompt_options if self._takes_prompt_options else b""
         options = b'%s%s%s,"timeout_ms":%d}' % (chain.options, options, prompt, timeout_ms)
-        kept = count if handle else 0
-        reference = _HANDLE.pack(handle, kept) if self.version > 1 else b""
-        return _U32.pack(len(options)) + options + reference + chain.encode_keys(count - kept)
+        kept = min(count, handle.keys) if handle.number else 0
+        reference = _HANDLE.pack(handle.number, kept) if self.version > 1 else b""
+        return _U32.pack(len(options)) + options + reference + chain.encode_keys(kept, count)
 
     def _request(self, kind: int, chain: Chain, positions: Sequence[int], views: list[memoryview], addresses: BufferAddresses) -> bytes:
-        if chain.is_reused and chain.may_use_handles and self.version > 1 and self.node not in chain.route.handles:
-            with chain.route.learning(self.stream.deadline):
-                if self.node not in chain.route.handles:
-                    self.locate(chain, chain.total - 1)
+        self._ensure_handle(chain)
         lengths = [sum(length for _, length in chain.segments)] * len(views) if chain.segments else map(len, views)
         items = b"".join(map(_ITEM.pack, positions, addresses.numbers, addresses.offsets, lengths))
         grouped = b',"grouped":true' if kind == LOAD and self.version > 1 else b""
@@ -235,13 +245,9 @@ class Connection:
             placements = struct.unpack_from(f"<{count}H", body, first)[start:]
             cached = next((at for at, placement in enumerate(placements) if placement < _HELD), wanted)
         else:
-            handle = self._handle(chain)
-            keep = not handle and chain.needs_handle
-            options = b',"start":%d,"keep":%s' % (start, b"true" if keep else b"false") + _options(query or {})
-            body = self._call(LOCATE, self._encode(chain, chain.total, handle, options))
-            (handle, count), first = _HANDLE.unpack_from(body), _HANDLE.size
-            if keep:
-                chain.route.handles[self.node] = handle
+            body = self._locate_by_handle(chain, start, _options(query or {}))
+            _, count = _HANDLE.unpack_from(body)
+            first = _HANDLE.size
             placements = struct.unpack_from(f"<{count}H", body, first)
             cached = count - (placements[-1] < _HELD)
             flags = cached * len(query["attachments"]) if query else 0
@@ -252,6 +258,23 @@ class Connection:
         if len(members) != wanted:
             raise ProtocolError("the placements do not match the request")
         return Location(start, start + cached, members, self.node, rest[:flags]), self.node if self.version == 1 else None
+
+    def _locate_by_handle(self, chain: Chain, start: int, query: bytes, *, may_retry: bool = True) -> bytes:
+        """Sends a LOCATE, and remembers the handle that it returns."""
+        handle = self._handle(chain) if may_retry else _NO_HANDLE
+        keep = chain.needs_handle and handle.keys < chain.total
+        options = b',"start":%d,"keep":%s%s' % (start, b"true" if keep else b"false", query)
+        try:
+            body = self._call(LOCATE, self._encode(chain, chain.total, handle, options))
+        except RequestError as error:
+            if error.code != "handle_invalid" or not may_retry:
+                raise
+            # On this connection, because closing it would end the handles of other chains.
+            return self._locate_by_handle(chain, start, query, may_retry=False)
+        if keep:
+            number, _ = _HANDLE.unpack_from(body)
+            chain.route.handles[self.node] = Handle(number, chain.total)
+        return body
 
     def expect(self, chain: Chain) -> None:
         self._call(EXPECT, self._encode(chain, chain.count))
@@ -345,8 +368,9 @@ class Connection:
     def transfer_pages(self, kind: int, chain: Chain, start: int, pages: Sequence[int], block_bytes: int) -> int:
         """A LOAD or STORE of GPU pages. However it ends, the pages can be reused afterwards."""
         items = [_ITEM.pack(position, _PAGES_REGION, page, block_bytes) for position, page in enumerate(pages, start)]
+        self._ensure_handle(chain)
+        encoded = self._encode(chain, chain.count, self._handle(chain), self._item_options(chain))
         try:
-            encoded = self._encode(chain, chain.count, options=self._item_options(chain))
             body = self._call(kind, encoded + _U32.pack(len(items)) + b"".join(items))
         except UltraKVError:
             raise  # The node has finished with the pages.

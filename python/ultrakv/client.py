@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import asdict
 from time import monotonic
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 from . import _memory
@@ -26,7 +26,7 @@ from ._cluster import Cluster, Node
 from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection, Hello
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
-from .keys import Chain, Location, Match, Member
+from .keys import Chain, Location, Match, Member, Part
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
@@ -110,6 +110,16 @@ def _stripes(batch: Batch, count: int) -> list[Batch]:
 
 def _first_undone(batches: list[Batch], end: int) -> int:
     return min([batch.positions[batch.done] for batch in batches if batch.done < len(batch.views)], default=end)
+
+
+class NearestNode(NamedTuple):
+    """The node that a client sends its lookups to."""
+
+    id: str
+    # Whether the client reaches it on its Unix socket.
+    is_local: bool
+    # The limit of `Namespace.in_parts`.
+    parts_max: int
 
 
 class Client:
@@ -209,6 +219,12 @@ class Client:
         """Whether the service compresses or quantizes blocks, so that declaring a `Layout` pays. Raises `UnavailableError`."""
         return self._cluster.run(None, lambda connection: connection.has_codecs, self._deadline(timeout))
 
+    def nearest_node(self, *, timeout: float | None = None) -> NearestNode:
+        """The node on this machine, or else the first that responds. Raises `UnavailableError`."""
+        deadline = self._deadline(timeout)
+        local = self._cluster.local_node(deadline)
+        return self._cluster.run(local, lambda c: NearestNode(c.node, c.is_local, c.parts_max), deadline)
+
     def buffer(self, nbytes: int) -> memoryview:
         """Zeroed memory that nodes on this machine read and fill directly.
 
@@ -273,7 +289,8 @@ class Client:
         cluster = self._cluster
         limit = cluster.response_timeout * (1 + chain.total / _KEYS_PER_TIMEOUT)
         # A node places new chains near the client only if the request arrives on its Unix socket.
-        location, lagging = self._run(cluster.local_node(deadline), chain, lambda c: c.locate(chain, start, query), deadline, limit)
+        node = cluster.local_node(deadline) or cluster.known_node(chain.part.via)
+        location, lagging = self._run(node, chain, lambda c: c.locate(chain, start, query), deadline, limit)
         self._located_at = monotonic()
         # In version 1, only the node that a block is assigned to can confirm a miss.
         queried = {lagging}
@@ -324,7 +341,7 @@ class Client:
         for future in futures:
             future.result()
 
-    def _match(self, chain: Chain, names: list[str], prefetch: bool, count_as: str | None, deadline: float) -> Match:
+    def _match(self, chain: Chain, names: list[str], prefetch: bool, count_as: str | None, deadline: float, start: int = 0) -> Match:
         # Without a handle to fill, the node hashes the keys only up to the first missing block.
         chain.needs_handle = chain.is_reused
         cluster, locations = self._cluster, []
@@ -332,17 +349,18 @@ class Client:
         if chain.count:
             # Only a node on this machine gains by fetching from the holder.
             is_near = prefetch and cluster.local_node(deadline) is not None
-            locations.append(found := self._locate(chain, 0, deadline, query | {"prefetch": is_near, "count_as": count_as}))
-            holder = found.members[found.end - 1]
+            locations.append(found := self._locate(chain, start, deadline, query | {"prefetch": is_near, "count_as": count_as}))
+            holder = found.members[found.end - start - 1]
             # The holder knows its latest attachments before the directory does, and has the disk to read from.
-            if found.end and ((names or prefetch) if holder.id != found.source else prefetch and not is_near):
+            if found.end > start and ((names or prefetch) if holder.id != found.source else prefetch and not is_near):
                 node = cluster.node(holder, deadline)
-                locations.append(self._run(node, chain, lambda c: c.locate(chain, 0, query)[0], deadline, cluster.response_timeout))
+                locations.append(self._run(node, chain, lambda c: c.locate(chain, start, query)[0], deadline, cluster.response_timeout))
         blocks = min(locations[0].end, chain.count) if locations else 0
         attached = dict.fromkeys(names, bytes(blocks))
         for location in locations:
+            count = location.end - start
             for at, name in enumerate(names):
-                flags = location.attached[at * location.end : (at + 1) * location.end].ljust(blocks, b"\0")
+                flags = (bytes(start) + location.attached[at * count : (at + 1) * count]).ljust(blocks, b"\0")
                 attached[name] = bytes(map(operator.or_, attached[name], flags))
         return Match(blocks, attached)
 
@@ -376,7 +394,8 @@ class Client:
         if not views:
             return 0
         first = start
-        if self._has_no_choice(chain) and (
+        # The writers of all parts must start at the same block.
+        if self._has_no_choice(chain) and chain.part.parts == 1 and (
             sum(map(len, views)) <= self._unlocated_bytes or (self._cluster.local_node(deadline) and _memory.is_shared(views[0]))
         ):
             batches = [Batch(None, range(start, chain.count), views)]
@@ -405,6 +424,7 @@ class Namespace:
         self._options = options
         self._model = model
         self._attachment: str | None = None
+        self._part = Part()
         self._user: str | None = None
         self._prompt: dict[str, Any] = {}
 
@@ -453,9 +473,41 @@ class Namespace:
         view._attachment = name
         return view
 
+    def in_parts(self, parts: int) -> Namespace:
+        """The blocks that have so many parts, such as one for each rank. A block is cached once all its parts are.
+
+        Different numbers never share blocks, and 1 returns this namespace. Loads and stores need `part`.
+        """
+        if not isinstance(parts, int) or parts < 1 or self._part.parts > 1:
+            raise RequestError("option_invalid", "parts is a positive integer, and can be set only once")
+        if parts == 1:
+            return self
+        view = copy.copy(self)
+        view._options += b',"parts":%d' % parts
+        view._part = Part(parts)
+        return view
+
+    def part(self, number: int, *, join: int | None = None, via: str | None = None) -> Namespace:
+        """A view whose loads and stores move one part of each block.
+
+        Args:
+            number: The part, from 0.
+            join: A new 64-bit number for each store. The writers of all parts pass the same
+                one, with the same keys and `start`, and the node has them wait for each other.
+            via: The id of the node that they all ask where to store, unless one is on their machine.
+        """
+        if not isinstance(number, int) or not 0 <= number < self._part.parts:
+            raise RequestError("option_invalid", f"a part's number is 0 to {self._part.parts - 1}")
+        if self._part.parts == 1:
+            return self
+        view = copy.copy(self)
+        view._part = Part(self._part.parts, number, join, via)
+        return view
+
     def _chain(self, keys: Sequence[bytes], hints: bytes = b"", **prompt: Any) -> Chain:
         chain = Chain(self._options + hints, keys, (self._client, self._options))
         chain.attachment = self._attachment
+        chain.part = self._part
         if self._user or self._prompt or prompt:
             chain.prompt_options = b"," + json.dumps({"user": self._user, "prompt": self._prompt | prompt}).encode()[1:-1]
         return chain
@@ -474,6 +526,7 @@ class Namespace:
         keys: Sequence[bytes],
         attachments: Iterable[str] = (),
         *,
+        start: int = 0,
         prefetch: bool = False,
         count_as: str | None = None,
         timeout: float | None = None,
@@ -482,8 +535,11 @@ class Namespace:
 
         With `prefetch`, nodes start to bring the prefix up from disk and to this machine.
         The node's statistics count the result only if `count_as` names a model.
+        Blocks before `start` are taken to be cached, without attachments.
         """
-        return self._client._match(self._chain(keys), list(attachments), prefetch, count_as, self._client._deadline(timeout))
+        if start and not 0 < start < _length(keys):
+            raise RequestError("option_invalid", "start must be the index of a key")
+        return self._client._match(self._chain(keys), list(attachments), prefetch, count_as, self._client._deadline(timeout), start)
 
     def load(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, segments: Segments = (), timeout: float | None = None

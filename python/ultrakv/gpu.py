@@ -73,6 +73,7 @@ class GpuPages:
 
     Attributes:
         block_bytes: The length of a block, which is one page of every tensor.
+        node: The id of the node that last mapped the pages, if one has.
     """
 
     def __init__(self, cluster: Cluster, device: int, tensors: Sequence[GpuTensor], page_count: int) -> None:
@@ -81,6 +82,7 @@ class GpuPages:
         self._gpu, self._registration = _export(device, tensors, page_count)
         self._cluster, self._page_count = cluster, page_count
         self.block_bytes = sum(page_bytes for _, page_bytes, _ in tensors)
+        self.node: str | None = None
         self._lock = threading.Lock()
         # Each has the pages registered. None once closed.
         self._idle: list[Connection] | None = []
@@ -117,6 +119,7 @@ class GpuPages:
             if isinstance(error, FAILURES) and not isinstance(error, UltraKVError):
                 raise _no_ipc(f"the registration failed: {error}") from None
             raise
+        self.node = connection.node
         return connection
 
     def _keep(self, connection: Connection) -> None:
@@ -144,6 +147,10 @@ class GpuPages:
                 count = connection.transfer_pages(kind, chain, start, pages, self.block_bytes)
             except BaseException as error:
                 connection.close()
+                chain.route.handles.pop(connection.node, None)
+                if isinstance(error, RequestError) and error.code == "handle_invalid" and chain.may_use_handles:
+                    chain.may_use_handles = False
+                    continue
                 if idle is not None and self._cluster.should_reconnect(idle, error):
                     continue
                 if isinstance(error, FAILURES) and not isinstance(error, UltraKVError):

@@ -41,13 +41,23 @@ class Match(NamedTuple):
     attached: dict[str, bytes]
 
 
+class Handle(NamedTuple):
+    """A node's number for the first `keys` keys of a chain. It is 0 if the node could not keep them."""
+
+    number: int = 0
+    keys: int = 0
+
+
+# The handles of one chain, by the options of a namespace and by node id.
+Handles = dict[bytes, dict[str, Handle]]
+
+
 class Route:
     """The cached location and handles of a chain in one namespace."""
 
-    def __init__(self) -> None:
+    def __init__(self, handles: dict[str, Handle]) -> None:
         self.location: Location | None = None
-        # By node id, for the whole chain. 0 means that the node could not keep it.
-        self.handles: dict[str, int] = {}
+        self.handles = handles
         self._lock = threading.Lock()
 
     @contextlib.contextmanager
@@ -70,7 +80,7 @@ class Keys(Sequence[bytes]):
     each transfer. Threads can share it.
     """
 
-    __slots__ = ("_count", "_data", "_keys", "_lengths", "_routes")
+    __slots__ = ("_count", "_data", "_handles", "_keys", "_lengths", "_routes")
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         try:
@@ -86,6 +96,7 @@ class Keys(Sequence[bytes]):
             raise RequestError("key_invalid", f"a key has 1 to {KEY_BYTES_MAX} bytes")
         self._keys, self._data, self._lengths, self._count = list(keys), data, lengths, len(lengths)
         self._routes: dict[object, Route] = {}
+        self._handles: Handles = {}
 
     def __len__(self) -> int:
         return self._count
@@ -107,15 +118,32 @@ class Keys(Sequence[bytes]):
             return list(map(self._keys.__getitem__, positions))
         prefix = object.__new__(Keys)
         prefix._keys, prefix._data, prefix._lengths, prefix._routes = self._keys, self._data, self._lengths, self._routes
+        prefix._handles = self._handles
         prefix._count = len(positions)
         return prefix
+
+
+def with_handles(keys: Sequence[bytes], handles: Handles) -> Keys:
+    """`Keys` that use and add to `handles`. All `Keys` that share those must be prefixes of one chain."""
+    chain = Keys(keys)
+    chain._handles = handles
+    return chain
+
+
+class Part(NamedTuple):
+    """The arguments of `Namespace.in_parts` and `part`."""
+
+    parts: int = 1
+    number: int = 0
+    join: int | None = None
+    via: str | None = None
 
 
 class Chain:
     """The options and keys of one call."""
 
-    def __init__(self, options: bytes, keys: Sequence[bytes], namespace: object = None) -> None:
-        """`options` is a JSON object without its closing brace."""
+    def __init__(self, options: bytes, keys: Sequence[bytes], namespace: tuple[object, bytes] = (None, b"")) -> None:
+        """`options` is a JSON object without its closing brace. `namespace` is the client, and the options that name the blocks."""
         self.options = options
         self._keys = keys if isinstance(keys, Keys) else Keys(keys)
         self.count = self._keys._count
@@ -129,8 +157,11 @@ class Chain:
         self.segments: Sequence[tuple[int, int]] = ()
         # More options, for the nodes that take them.
         self.prompt_options = b""
-        self.route = self._keys._routes.setdefault(namespace, Route())
+        self.part = Part()
+        handles = self._keys._handles.setdefault(namespace[1], {})
+        self.route = self._keys._routes.setdefault(namespace, Route(handles))
 
-    def encode_keys(self, count: int) -> bytes:
-        lengths = self._keys._lengths[:count]
-        return struct.pack(f"<I{count}H", count, *lengths) + self._keys._data[: sum(lengths)]
+    def encode_keys(self, start: int, end: int) -> bytes:
+        lengths = self._keys._lengths[start:end]
+        keys = b"".join(self._keys._keys[start:end]) if start else self._keys._data[: sum(lengths)]
+        return struct.pack(f"<I{len(lengths)}H", len(lengths), *lengths) + keys

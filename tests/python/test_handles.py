@@ -12,7 +12,7 @@ from harness.testbed import MIB, chain, payload, split
 from ultrakv import Keys
 
 HELD = 0x8000
-HANDLES_MAX = 64
+HANDLES_MAX = 1024
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_a_forged_or_foreign_handle_is_refused(guarded, raw):
     assert not is_refused(raw, (handle, 2))
 
 
-def test_a_handle_ends_after_64_newer_ones_or_with_its_connection(guarded, raw):
+def test_a_handle_ends_after_1024_newer_ones_or_with_its_connection(guarded, raw):
     with Raw(guarded, version=2) as owner:
         oldest, *newer = (locate(owner, chain(1), keep=True)[0] for _ in range(HANDLES_MAX + 1))
         assert is_refused(raw, (oldest, 1)) and not is_refused(raw, (newer[0], 1))

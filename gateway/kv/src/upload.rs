@@ -6,6 +6,7 @@
 
 mod gpu;
 mod parallel;
+mod parts;
 mod pools;
 
 use std::cell::RefCell;
@@ -25,6 +26,7 @@ use ultrakv_cluster::block::{Ack, ChainWriter};
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 
+pub(crate) use self::parts::UploadPart;
 pub(crate) use self::pools::Pools;
 use crate::KvState;
 

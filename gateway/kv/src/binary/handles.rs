@@ -9,11 +9,13 @@ use ultrakv_actors::Entropy;
 use ultrakv_cache::{BlockAddress, Namespace};
 use ultrakv_gateway_core::problem::Problem;
 
-/// The limit on the block keys that all chain handles of a node hold together; each key takes 72 bytes.
-const KEYS_MAX: usize = 1 << 20;
-/// The fixed overhead of a chain handle, in keys, that is charged against `KEYS_MAX`.
+/// All chain handles of a node hold one key for this many bytes of its budget, and at least `KEYS_MIN`. A key takes 72 bytes.
+const BUDGET_BYTES_PER_KEY: u64 = 128 << 10;
+const KEYS_MIN: usize = 1 << 20;
+/// The fixed overhead of a chain handle, in keys, that is charged against that limit.
 const OVERHEAD_KEYS: usize = 8;
-const CONNECTION_HANDLES_MAX: usize = 64;
+/// An engine keeps a handle for each running request.
+const CONNECTION_HANDLES_MAX: usize = 1_024;
 
 /// The block addresses of a chain, kept behind a handle so that later requests need not resend and rehash its keys.
 pub(super) struct Resolved {
@@ -50,7 +52,6 @@ impl Resolved {
 }
 
 /// A node's table of chain handles: ids by which clients refer to a chain whose keys they have already sent.
-#[derive(Default)]
 pub(super) struct Handles(Mutex<Table>);
 
 #[derive(Default)]
@@ -60,6 +61,7 @@ struct Table {
     by_age: BTreeMap<u64, u64>,
     created: u64,
     keys: usize,
+    keys_max: usize,
 }
 
 impl Table {
@@ -73,7 +75,15 @@ impl Table {
 }
 
 impl Handles {
-    /// The chain of a handle, if it is of this namespace and has at least `kept` keys.
+    pub(super) fn new(budget_bytes: u64) -> Self {
+        let keys = usize::try_from(budget_bytes / BUDGET_BYTES_PER_KEY).unwrap_or(usize::MAX);
+        Self(Mutex::new(Table {
+            keys_max: keys.max(KEYS_MIN),
+            ..Table::default()
+        }))
+    }
+
+    /// The chain of a handle, if it is of this namespace and has at least `kept` addresses.
     pub(super) fn get(
         &self,
         handle: u64,
@@ -119,7 +129,7 @@ impl OwnHandles {
                 .for_each(|oldest| table.remove(oldest));
         }
         table.keys += chain.addresses.len() + OVERHEAD_KEYS;
-        while table.keys > KEYS_MAX
+        while table.keys > table.keys_max
             && let Some(oldest) = table.by_age.values().next().copied()
         {
             table.remove(oldest);
@@ -151,8 +161,8 @@ mod tests {
     fn the_oldest_handles_end_at_either_limit_and_the_rest_with_their_connection() {
         let namespace = Namespace::new(&EffectiveDomain::from_bytes([1; 32]), "model", &[]);
         let address = namespace.chain([&b"key"[..]].into_iter())[0];
-        let (all, entropy) = (Arc::new(Handles::default()), Entropy::seeded(1));
-        for (keys, created, open) in [(1, 70, CONNECTION_HANDLES_MAX), (KEYS_MAX / 16, 20, 15)] {
+        let (all, entropy) = (Arc::new(Handles::new(0)), Entropy::seeded(1));
+        for (keys, created, open) in [(1, 1_030, CONNECTION_HANDLES_MAX), (KEYS_MIN / 16, 20, 15)] {
             let chain = Arc::new(Resolved::new(
                 namespace.clone(),
                 vec![address; keys],

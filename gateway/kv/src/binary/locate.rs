@@ -5,14 +5,59 @@ use std::collections::BTreeMap;
 use bytes::BufMut as _;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
-use ultrakv_cluster::ClusterHandle;
 use ultrakv_cluster::block::Location;
+use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{CACHED, KEYS_MAX};
 
 use super::namespace::Request;
 use super::session::{Session, to_json};
+
+/// Where the whole blocks of a chain are, from a request's `start` on.
+#[derive(Clone)]
+pub(super) struct Placement {
+    /// Each node with the number of consecutive blocks that it holds.
+    pub(super) holders: Vec<(NodeId, usize)>,
+    /// The node that should store the missing blocks, if any are missing.
+    target: Option<NodeId>,
+    /// The nodes that may hold blocks, and did not respond.
+    pub(super) silent: Vec<NodeId>,
+}
+
+impl Placement {
+    async fn find(
+        cluster: &ClusterHandle,
+        request: &Request,
+        affinity: Affinity,
+    ) -> Result<Self, Problem> {
+        let chain = (request.addresses(), request.start * request.parts);
+        let found = cluster
+            .locate_chain(&request.domain, chain, affinity, request.deadline)
+            .await?;
+        let mut holders: Vec<(NodeId, usize)> = Vec::new();
+        for node in found
+            .holders
+            .chunks_exact(request.parts)
+            .filter_map(<[_]>::last)
+        {
+            match holders.last_mut() {
+                Some((last, blocks)) if last == node => *blocks += 1,
+                _ => holders.push((*node, 1)),
+            }
+        }
+        Ok(Self {
+            holders,
+            target: found.target,
+            silent: found.silent,
+        })
+    }
+
+    /// The number of cached blocks.
+    pub(super) fn cached(&self) -> usize {
+        self.holders.iter().map(|(_, blocks)| blocks).sum()
+    }
+}
 
 impl Session {
     /// Serves a `LOCATE`: finds a chain's cached prefix and the nodes that hold it. `unresolved` are the chain's remaining keys, which are
@@ -24,34 +69,22 @@ impl Session {
         span: Option<&mut Span>,
     ) -> Result<Vec<u8>, Problem> {
         let cluster = &self.shared.state.cluster;
-        let affinity = match self.socket.is_local() {
-            true => Affinity::Machine,
-            false => Affinity::None,
-        };
-        let found = loop {
-            let chain = (request.addresses(), request.start);
-            let found = cluster
-                .locate_chain(&request.domain, chain, affinity, request.deadline)
-                .await?;
-            if found.target.is_some() || unresolved.is_empty() {
-                break found;
-            }
-            let more = unresolved.len().min(8 * request.addresses().len());
-            request.extend(unresolved.split_off(..more).unwrap_or_default());
-        };
+        let found = self.place(&mut request, &mut unresolved).await?;
         if request.prefetch {
             let chain = request.addresses().to_vec();
             // With no tokens the fetch is not weighed against the embedded model's prefill: an engine loads its hit in any case.
             // A busy prefetcher only costs time.
             let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
         }
-        let (attached, usable) = self.describe_hit(&request, found.holders.len()).await?;
+        let (attached, usable) = self.describe_hit(&request, found.cached()).await?;
         request.count_lookup(cluster, unresolved, &found, usable);
         if let Some(span) = span {
             span.set("ultrakv.hit_blocks", usable);
         }
         let located = |is_cached| move |node| Location { node, is_cached };
-        let mut locations: Vec<Location> = found.holders.into_iter().map(located(true)).collect();
+        let holders = found.holders.into_iter();
+        let holders = holders.flat_map(|(node, blocks)| std::iter::repeat_n(node, blocks));
+        let mut locations: Vec<Location> = holders.map(located(true)).collect();
         let mut body = Vec::new();
         if self.version > 1 {
             locations.extend(found.target.map(located(false)));
@@ -71,7 +104,8 @@ impl Session {
             locations.extend(rest.map(|it| if it.is_cached { it } else { missing }));
         }
         body.put_u32_le(u32::try_from(locations.len()).unwrap_or(u32::MAX));
-        let (mut numbers, mut nodes) = (BTreeMap::new(), Vec::new());
+        let mut numbers = BTreeMap::new();
+        let mut nodes = Vec::new();
         for location in locations {
             let number = *numbers.entry(location.node).or_insert_with(|| {
                 nodes.push(cluster.endpoint(location.node));
@@ -89,6 +123,32 @@ impl Session {
         Ok(body)
     }
 
+    /// Finds the chain's placement, and moves keys from `unresolved` to the request until one is missing.
+    async fn place(
+        &self,
+        request: &mut Request,
+        unresolved: &mut &[&[u8]],
+    ) -> Result<Placement, Problem> {
+        let cluster = &self.shared.state.cluster;
+        let affinity = match self.socket.is_local() {
+            true => Affinity::Machine,
+            false => Affinity::None,
+        };
+        if let Some(key) = request.join_key(request.blocks() - 1) {
+            let agreed = self.shared.joins.placement(key);
+            let find = || Placement::find(cluster, request, affinity);
+            return agreed.get_or_try_init(find).await.cloned();
+        }
+        loop {
+            let found = Placement::find(cluster, request, affinity).await?;
+            if found.target.is_some() || unresolved.is_empty() {
+                return Ok(found);
+            }
+            let more = unresolved.len().min(8 * request.blocks());
+            request.extend(unresolved.split_off(..more).unwrap_or_default());
+        }
+    }
+
     /// Returns one flag byte per attachment and cached block: 1 if that attachment of the block is cached too; and the blocks up to the
     /// last that has them all. If requested, it also prefetches the hit from disk.
     async fn describe_hit(
@@ -96,10 +156,14 @@ impl Session {
         request: &Request,
         cached: usize,
     ) -> Result<(Vec<u8>, usize), Problem> {
-        let (cluster, start) = (&self.shared.state.cluster, request.start);
-        let (chain, _) = request.addresses().split_at(start + cached);
-        let mut wanted = request.prefetch.then(|| chain.split_at(start).1.to_vec());
-        let (mut flags, mut usable) = (Vec::new(), cached);
+        let cluster = &self.shared.state.cluster;
+        let (chain, _) = request
+            .addresses()
+            .split_at((request.start + cached) * request.parts);
+        let (_, hit) = chain.split_at(request.start * request.parts);
+        let mut wanted = request.prefetch.then(|| hit.to_vec());
+        let mut flags = Vec::new();
+        let mut usable = cached;
         for name in &request.attachments {
             let (addresses, found) = request.find_attachments(cluster, chain, name).await?;
             let end = found
@@ -108,8 +172,8 @@ impl Session {
                 .map_or(0, |last| last + 1);
             usable = usable.min(end);
             if let Some(wanted) = &mut wanted {
-                wanted.extend(last_attachments(&addresses, &found));
-                wanted.truncate(KEYS_MAX);
+                wanted.extend(request.last_attachments(&addresses, &found));
+                wanted.truncate(KEYS_MAX * request.parts);
             }
             flags.extend(found.iter().map(|is_cached| u8::from(*is_cached)));
             tokio::task::yield_now().await;
@@ -122,29 +186,36 @@ impl Session {
 }
 
 impl Request {
-    /// The addresses of an attachment of the blocks from `start` on, and whether each is cached.
+    /// The addresses of all parts of an attachment of the blocks from `start` on, and whether each block has them all.
     pub(super) async fn find_attachments(
         &self,
         cluster: &ClusterHandle,
         chain: &[BlockAddress],
         name: &str,
     ) -> Result<(Vec<BlockAddress>, Vec<bool>), Problem> {
-        let addresses =
-            (self.start..chain.len()).filter_map(|last| self.attached(chain.get(..=last)?, name));
-        let addresses = Vec::from_iter(addresses);
+        let mut addresses = Vec::new();
+        for block in self.start..chain.len() / self.parts {
+            let (prefix, _) = chain.split_at((block + 1) * self.parts);
+            addresses.extend((0..self.parts).filter_map(|part| self.attached(prefix, name, part)));
+        }
         let found = cluster
             .find_attachments(&self.domain, chain, &addresses, self.deadline)
             .await?;
-        Ok((addresses, found))
+        let found = found
+            .chunks(self.parts)
+            .map(|parts| !parts.contains(&false));
+        Ok((addresses, found.collect()))
     }
-}
 
-/// The last consecutive attachments that are cached, backwards. A load needs only that window or state.
-pub(super) fn last_attachments(
-    addresses: &[BlockAddress],
-    found: &[bool],
-) -> impl Iterator<Item = BlockAddress> {
-    let backwards = addresses.iter().zip(found).rev();
-    let backwards = backwards.skip_while(|(_, is_cached)| !**is_cached);
-    backwards.map_while(|(address, is_cached)| is_cached.then_some(*address))
+    /// The last consecutive attachments that are cached, backwards. A load needs only that window or state.
+    pub(super) fn last_attachments(
+        &self,
+        addresses: &[BlockAddress],
+        found: &[bool],
+    ) -> impl Iterator<Item = BlockAddress> {
+        let backwards = addresses.chunks(self.parts).zip(found).rev();
+        let backwards = backwards.skip_while(|(_, is_cached)| !**is_cached);
+        let cached = backwards.map_while(|(parts, is_cached)| is_cached.then_some(parts));
+        cached.flatten().copied()
+    }
 }

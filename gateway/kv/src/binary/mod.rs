@@ -4,10 +4,14 @@
 
 mod gpu;
 mod handles;
+mod join;
 mod load;
 mod locate;
 mod namespace;
+mod options;
+mod parts;
 mod prompt;
+mod receive;
 mod region;
 mod session;
 mod socket;
@@ -29,6 +33,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::handles::Handles;
+use self::join::Joins;
 use self::region::OpenRegions;
 use crate::KvState;
 
@@ -41,6 +46,7 @@ struct Shared {
     gate: Gate,
     regions: OpenRegions,
     handles: Arc<Handles>,
+    joins: Joins,
     entropy: Entropy,
     /// The bytes of blocks that stay leased until they have been written to a socket.
     sending_bytes: AtomicU64,
@@ -50,11 +56,13 @@ impl BinaryProtocol {
     /// Creates the protocol handler; `gate` authorizes requests and applies their limits.
     #[must_use]
     pub fn new(state: KvState, gate: Gate) -> Self {
+        let handles = Handles::new(state.cluster.cache().bytes_max());
         Self(Arc::new(Shared {
             state,
             gate,
             regions: OpenRegions::default(),
-            handles: Arc::default(),
+            handles: Arc::new(handles),
+            joins: Joins::default(),
             entropy: Entropy::machine(),
             sending_bytes: AtomicU64::new(0),
         }))
@@ -97,6 +105,9 @@ struct NodesResponse {
     /// Whether the node takes the options for users, tickets, traces and retention. Only in `HELLO`.
     #[serde(skip_serializing_if = "Option::is_none")]
     prompts: Option<bool>,
+    /// The most parts that a block can have. Only in `HELLO`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parts_max: Option<u8>,
     /// This node, then the other members that are up.
     nodes: Vec<NodeAddress>,
 }
@@ -131,6 +142,7 @@ impl NodesResponse {
             gpus: gpus.iter().map(ToString::to_string).collect(),
             codecs: None,
             prompts: None,
+            parts_max: None,
             nodes: nodes.collect(),
         }
     }

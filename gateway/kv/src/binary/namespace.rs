@@ -1,229 +1,46 @@
 //! Converts the options and keys of a request into a domain and block addresses.
+//!
+//! Clients count *blocks*, one for each key. A block has one address for each of its [parts], and *positions* count those.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Deserialize;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cache::{
-    BlockAddress, BlockKind, BlockLayout, Dtype, LAYOUT_VERSION, Namespace, TTL_ADMITTED,
-};
-use ultrakv_cluster::prompt::{KEEP_MS_MAX, extend_hashes, hash_parts};
+use ultrakv_cache::{BlockAddress, BlockLayout, TTL_ADMITTED};
+use ultrakv_cluster::prompt::{extend_hashes, hash_parts};
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Admitted;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Chain, Item, Kind, Prefix, VERSION};
 
-use super::Shared;
 use super::handles::Resolved;
+use super::join::JoinKey;
+use super::options::{Options, invalid};
 use super::prompt::PromptOptions;
 use super::region::Segment;
+use super::{Shared, parts};
 use crate::KvState;
 use crate::blocks::next_use;
-use crate::name::SALT_BYTES_MAX;
 
-const MODEL_BYTES_MAX: usize = 1_024;
-const SEGMENTS_MAX: usize = 512;
-const ATTACHMENTS_MAX: usize = 64;
-const ATTACHMENT_NAME_BYTES_MAX: usize = 64;
 /// The number of keys that a lookup hashes before its first cache query.
 const LOOKUP_KEYS_FIRST: usize = 256;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Options {
-    model: String,
-    salt: Option<String>,
-    layout: Option<Layout>,
-    tokens: Option<u32>,
-    timeout_ms: Option<u64>,
-    ttl_ms: Option<u64>,
-    next_use_ms: Option<u32>,
-    prefetch: Option<bool>,
-    keep: Option<bool>,
-    start: Option<usize>,
-    #[serde(default)]
-    segments: Vec<Segment>,
-    #[serde(default)]
-    grouped: bool,
-    #[serde(default)]
-    attachments: Vec<String>,
-    count_as: Option<String>,
-    user: Option<String>,
-    #[serde(default)]
-    prompt: PromptOptions,
-}
-
-impl Options {
-    fn parse(json: &[u8], version: u32, kind: Kind) -> Result<Self, Problem> {
-        let options: Self = parse_json(json).map_err(|problem| invalid(problem.detail()))?;
-        if !(1..=MODEL_BYTES_MAX).contains(&options.model.len()) {
-            return Err(invalid(&format!(
-                "model must be 1 to {MODEL_BYTES_MAX} bytes"
-            )));
-        }
-        if options
-            .salt
-            .as_ref()
-            .is_some_and(|salt| salt.len() > SALT_BYTES_MAX)
-        {
-            return Err(invalid(&format!(
-                "salt must be at most {SALT_BYTES_MAX} bytes"
-            )));
-        }
-        let has_handles = options.keep.is_some() || options.start.is_some();
-        let shapes_load = options.grouped || !options.segments.is_empty();
-        if version == VERSION && (has_handles || shapes_load || options.count_as.is_some()) {
-            return Err(invalid(
-                "keep, start, count_as, grouped and segments need version 2 of the protocol",
-            ));
-        }
-        if options.segments.len() > if kind == Kind::Load { SEGMENTS_MAX } else { 0 } {
-            return Err(invalid(&format!(
-                "only LOAD takes segments, and at most {SEGMENTS_MAX}"
-            )));
-        }
-        if options.prompt.keep_ms > Some(KEEP_MS_MAX) {
-            return Err(invalid(
-                "a prompt is kept for at most 24 hours after each use",
-            ));
-        }
-        let names_max = match kind {
-            _ if version == VERSION => 0,
-            Kind::Locate => ATTACHMENTS_MAX,
-            Kind::Expect if options.prompt.keep_ms.is_some() => ATTACHMENTS_MAX,
-            Kind::Load | Kind::Store => 1,
-            _ => 0,
-        };
-        let names = &options.attachments;
-        if names.len() > names_max || names.iter().any(|it| it.len() > ATTACHMENT_NAME_BYTES_MAX) {
-            return Err(invalid(&format!(
-                "this request takes at most {names_max} attachments, with names of up to {ATTACHMENT_NAME_BYTES_MAX} bytes"
-            )));
-        }
-        Ok(options)
-    }
-
-    /// The domain and the namespace, a digest of the model and the layout, and the blocks' shape.
-    fn namespace(
-        &self,
-        state: &KvState,
-        caller: &Caller,
-    ) -> Result<(Domain, Namespace, u64, Option<Shape>), Problem> {
-        let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
-        let shape = self.layout.map(|it| it.shape().ok_or_else(unsized_layout));
-        let (shape, salt) = (shape.transpose()?, self.salt.as_deref());
-        let domain = match shape.as_ref().map(|shape| shape.stored.kind) {
-            None | Some(BlockKind::Opaque) => state.cluster.domain(&caller.service, salt)?,
-            Some(BlockKind::Kv | BlockKind::Latent) => {
-                state.cluster.numbers_domain(&caller.service, salt)?
-            }
-        };
-        let encoded = shape.as_ref().map_or(&[][..], |shape| &shape.encoded);
-        let user = self.user.as_ref();
-        let user = user.and_then(|user| state.cluster.prompts().user_keys(&caller.service, user));
-        let namespace = Namespace::new(&domain, &self.model, encoded).for_user(user);
-        Ok((
-            domain,
-            namespace,
-            hash_parts(&[self.model.as_bytes(), encoded]),
-            shape,
-        ))
-    }
-}
-
-#[derive(Clone, Copy, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Layout {
-    dtype: Element,
-    layers: u16,
-    heads: u16,
-    head_size: u16,
-    tokens: u32,
-    #[serde(default)]
-    kind: Tensor,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Element {
-    Float32,
-    Float16,
-    Bfloat16,
-    Float8E4m3,
-    Float8E5m2,
-}
-
-#[derive(Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Tensor {
-    #[default]
-    Kv,
-    Latent,
-}
-
-/// The storage layout, block size and key encoding that follow from the tensor layout that a client declares.
-struct Shape {
-    /// The layout in which the cache stores the client's blocks.
-    stored: BlockLayout,
-    block_bytes: u64,
-    /// The layout's encoding in keys. The format must never change.
-    encoded: Vec<u8>,
-}
-
-impl Layout {
-    fn shape(self) -> Option<Shape> {
-        // An 8-bit element is sized as half of a 16-bit one, and stored as opaque bytes: its scales stay in the engine, so the
-        // error of quantizing it again could not be bounded.
-        let (dtype, fp8_format) = match self.dtype {
-            Element::Float32 => (Dtype::F32, 0),
-            Element::Float16 => (Dtype::F16, 0),
-            Element::Bfloat16 => (Dtype::Bf16, 0),
-            Element::Float8E4m3 => (Dtype::F16, 1),
-            Element::Float8E5m2 => (Dtype::F16, 2),
-        };
-        let layout = BlockLayout {
-            kind: match self.kind {
-                Tensor::Kv => BlockKind::Kv,
-                Tensor::Latent => BlockKind::Latent,
-            },
-            dtype,
-            layers: self.layers,
-            kv_heads: self.heads,
-            head_size: self.head_size,
-        };
-        let bytes = layout
-            .payload_bytes(self.tokens)
-            .filter(|bytes| *bytes > 0)?;
-        let (stored, block_bytes) = match fp8_format {
-            0 => (layout, bytes),
-            _ => (BlockLayout::OPAQUE, bytes / 2),
-        };
-        let parts: [&[u8]; 3] = [
-            &[LAYOUT_VERSION, fp8_format],
-            &layout.encode(),
-            &self.tokens.to_le_bytes(),
-        ];
-        Some(Shape {
-            stored,
-            block_bytes,
-            encoded: parts.concat(),
-        })
-    }
-}
 
 /// An admitted request about a chain.
 pub(super) struct Request {
     pub(super) domain: Domain,
-    /// The resolved block addresses, possibly shared with a handle; the request's chain is the first `length` of them.
+    /// The resolved block addresses, possibly shared with a handle; the request's chain is the first `length` blocks of them.
     resolved: Arc<Resolved>,
     length: usize,
     has_handle: bool,
-    /// `LOCATE`: the first position in the chain to look up.
+    /// The parts of each block, and the one that a `LOAD` or `STORE` moves.
+    pub(super) parts: usize,
+    pub(super) part: usize,
+    join: Option<u64>,
+    /// `LOCATE`: the first block to look up.
     pub(super) start: usize,
     pub(super) keep: bool,
+    /// Their indices are positions.
     pub(super) items: Vec<Item>,
     /// `LOAD`: the parts of each item in a region; empty if it is contiguous.
     pub(super) segments: Vec<Segment>,
@@ -261,7 +78,9 @@ impl Request {
         chain: Chain<'a>,
         admitted: Admitted,
     ) -> Result<(Self, Vec<&'a [u8]>), Problem> {
-        let (state, options) = (&shared.state, Options::parse(chain.options, version, kind)?);
+        let state = &shared.state;
+        let options = Options::parse(chain.options, version, kind)?;
+        let parts = usize::from(options.parts());
         let start = options.start.unwrap_or(0);
         if start >= prefix.kept + chain.keys.len() {
             return Err(invalid("start must be less than the chain's length"));
@@ -271,10 +90,7 @@ impl Request {
         let (domain, namespace, space, shape) = options.namespace(state, caller)?;
         // A layout describes the chain's own blocks.
         let shape = shape.filter(|_| options.attachments.is_empty());
-        let tokens = options
-            .layout
-            .map(|layout| layout.tokens)
-            .or(options.tokens);
+        let tokens = options.tokens();
         let timeout = options
             .timeout_ms
             .map_or(Duration::MAX, Duration::from_millis);
@@ -282,14 +98,19 @@ impl Request {
         let mut request = Self {
             domain,
             resolved: match has_handle {
-                true => shared.handles.get(prefix.handle, &namespace, prefix.kept)?,
+                true => shared
+                    .handles
+                    .get(prefix.handle, &namespace, prefix.kept * parts)?,
                 false => Arc::new(Resolved::new(namespace, Vec::new(), Vec::new())),
             },
             length: prefix.kept,
             has_handle,
+            parts,
+            part: options.part.into(),
+            join: options.join,
             start,
             keep: options.keep.unwrap_or(false),
-            items: chain.items,
+            items: positioned(chain.items, &options, kind)?,
             segments: options.segments,
             is_grouped: options.grouped,
             attachments: options.attachments,
@@ -323,7 +144,7 @@ impl Request {
 
     /// Appends keys to the chain, and returns those that a lookup may not need.
     fn resolve_first<'a>(&mut self, mut keys: Vec<&'a [u8]>, is_lookup: bool) -> Vec<&'a [u8]> {
-        let first = match is_lookup && !self.keep && !self.prefetch {
+        let first = match is_lookup && !self.keep && !self.prefetch && self.join.is_none() {
             true => keys.len().min(self.start + LOOKUP_KEYS_FIRST),
             false => keys.len(),
         };
@@ -335,18 +156,44 @@ impl Request {
     /// Appends keys to the chain.
     pub(super) fn extend(&mut self, keys: &[&[u8]]) {
         if !keys.is_empty() {
-            let (namespace, mut addresses) =
-                (self.resolved.namespace.clone(), self.addresses().to_vec());
-            namespace.extend(&mut addresses, keys.iter().copied());
+            let namespace = self.resolved.namespace.clone();
+            let mut addresses = Vec::with_capacity((self.length + keys.len()) * self.parts);
+            addresses.extend(self.addresses());
+            namespace.extend(&mut addresses, parts::names(keys, self.parts));
             let hashes = self.hashes_with(keys);
-            (self.length, self.has_handle) = (addresses.len(), false);
+            self.length += keys.len();
+            self.has_handle = false;
             self.resolved = Arc::new(Resolved::new(namespace, addresses, hashes));
         }
     }
 
-    /// Returns the address of every key of the chain.
+    /// The number of blocks in the chain.
+    pub(super) const fn blocks(&self) -> usize {
+        self.length
+    }
+
+    /// The client's index of an item's block.
+    pub(super) fn block_index(&self, item: &Item) -> u32 {
+        item.index / u32::try_from(self.parts).unwrap_or(u32::MAX)
+    }
+
+    /// Whether a `STORE` must wait for the writers of the other parts.
+    pub(super) const fn is_joined(&self) -> bool {
+        self.parts > 1 && self.attachments.is_empty()
+    }
+
+    /// What this request has in common with those of the other parts' writers, if it joins them at this block.
+    pub(super) fn join_key(&self, block: usize) -> Option<JoinKey> {
+        Some(JoinKey {
+            id: self.join?,
+            block: self.addresses().get(block * self.parts)?.key,
+            start: self.start,
+        })
+    }
+
+    /// Returns the address of every part of every block of the chain.
     pub(super) fn addresses(&self) -> &[BlockAddress] {
-        self.resolved.addresses.split_at(self.length).0
+        self.resolved.addresses.split_at(self.length * self.parts).0
     }
 
     /// The hash of every prefix of the chain.
@@ -361,9 +208,15 @@ impl Request {
         hashes
     }
 
-    /// The address of an attachment of the last block of `chain`.
-    pub(super) fn attached(&self, chain: &[BlockAddress], name: &str) -> Option<BlockAddress> {
-        self.resolved.namespace.attached(chain, name)
+    /// The address of one part of an attachment of the last block of `chain`.
+    pub(super) fn attached(
+        &self,
+        chain: &[BlockAddress],
+        name: &str,
+        part: usize,
+    ) -> Option<BlockAddress> {
+        let name = parts::attachment(name, part, self.parts);
+        self.resolved.namespace.attached(chain, &name)
     }
 
     /// Returns the request's chain of addresses, to be stored under a new handle.
@@ -378,23 +231,22 @@ impl Request {
         }
     }
 
-    /// For a load by a handle, the blocks that it counts as used: the rest of the handle's chain if it begins a transfer, and else
-    /// none. Eviction thus sees one request, however many loads the transfer takes.
+    /// For a load by a handle or of a part, the addresses that it counts as used: the rest of the chain if it begins a transfer, and
+    /// else none. Eviction thus sees one request, however many loads and ranks the transfer takes.
     pub(super) fn used_by_transfer(&self) -> Option<&[BlockAddress]> {
-        let is_of_chain = self.has_handle && self.attachments.is_empty();
+        let is_of_chain = (self.has_handle || self.parts > 1) && self.attachments.is_empty();
         let first = self.items.first().filter(|_| is_of_chain)?.position();
-        let rest = self.resolved.addresses.get(first..);
-        Some(
-            rest.filter(|_| self.resolved.begins_transfer(first))
-                .unwrap_or_default(),
-        )
+        match self.part == 0 && self.resolved.begins_transfer(first) {
+            true => self.resolved.addresses.get(first..),
+            false => Some(&[]),
+        }
     }
 
     /// The address of the block that a request's item names, and the chain before that block.
     pub(super) fn block_of(&self, item: &Item) -> Option<(BlockAddress, &[BlockAddress])> {
         let chain = self.addresses().get(..=item.position())?;
         match self.attachments.first() {
-            Some(name) => Some((self.attached(chain, name)?, chain)),
+            Some(name) => Some((self.attached(chain, name, self.part)?, chain)),
             None => chain.split_last().map(|(last, before)| (*last, before)),
         }
     }
@@ -402,7 +254,7 @@ impl Request {
     /// The length of the chain up to the last of these items.
     pub(super) fn depth_after(&self, items: &[Item]) -> usize {
         let last = items.iter().map(Item::position).max();
-        last.map_or(0, |last| self.length.min(last + 1))
+        last.map_or(0, |last| self.addresses().len().min(last + 1))
     }
 
     /// The addresses of the blocks that the request's items name.
@@ -429,7 +281,20 @@ impl Request {
     }
 }
 
-fn invalid(detail: &str) -> Problem {
-    Problem::bad_request("options_invalid", detail)
-        .hint("see docs/binary-protocol.md for the options of a chain")
+/// Replaces each item's block by the position of its part. An attachment follows its block's last part.
+fn positioned(mut items: Vec<Item>, options: &Options, kind: Kind) -> Result<Vec<Item>, Problem> {
+    let is_attachment = !options.attachments.is_empty();
+    let is_joined = kind == Kind::Store && options.parts() > 1 && !is_attachment;
+    if is_joined && !items.is_sorted_by(|a, b| a.index + 1 == b.index) {
+        return Err(invalid("a STORE of a part takes consecutive blocks"));
+    }
+    let part = if is_attachment {
+        options.parts() - 1
+    } else {
+        options.part
+    };
+    for item in &mut items {
+        item.index = item.index * u32::from(options.parts()) + u32::from(part);
+    }
+    Ok(items)
 }

@@ -5,17 +5,16 @@ use serde_json::json;
 use ultrakv_actors::RetainedPrompt;
 use ultrakv_cache::TTL_ADMITTED;
 use ultrakv_cache::placement::Affinity;
-use ultrakv_cluster::block::ChainLocation;
 use ultrakv_cluster::prompt::{PromptLookup, PromptStore, Ticket, hash_parts};
 use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, KEYS_MAX, Kind};
 
-use super::locate::last_attachments;
+use super::locate::Placement;
 use super::namespace::Request;
 use super::session::to_json;
-use super::store::NOT_STORED;
+use super::store::{NOT_STORED, STORED};
 use crate::KvState;
 
 /// The characters of a model's name that are kept with a retained prompt.
@@ -81,13 +80,13 @@ impl Request {
         &self,
         cluster: &ClusterHandle,
         unresolved: &[&[u8]],
-        found: &ChainLocation,
+        found: &Placement,
         usable: usize,
     ) {
         let Some((service, model)) = &self.count_as else {
             return;
         };
-        let wanted = self.addresses().len() + unresolved.len() - self.start;
+        let wanted = self.blocks() + unresolved.len() - self.start;
         let hit = if self.prompt.too_slow { 0 } else { usable };
         cluster.count_lookup(
             service,
@@ -98,15 +97,18 @@ impl Request {
             return;
         }
         let mut lookup = PromptLookup::default();
-        (lookup.model, lookup.space, lookup.block_tokens) =
-            (model.clone(), self.space, self.tokens);
-        (lookup.cached, lookup.usable) = (self.start + found.holders.len(), self.start + usable);
-        (lookup.hashes, lookup.is_too_slow) = (self.hashes_with(unresolved), self.prompt.too_slow);
+        lookup.model.clone_from(model);
+        lookup.space = self.space;
+        lookup.block_tokens = self.tokens;
+        lookup.cached = self.start + found.cached();
+        lookup.usable = self.start + usable;
+        lookup.hashes = self.hashes_with(unresolved);
+        lookup.is_too_slow = self.prompt.too_slow;
         lookup.silent.clone_from(&found.silent);
         let mut end = self.start;
-        for part in found.holders.chunk_by(NodeId::eq) {
-            end += part.len();
-            lookup.holders.extend(part.first().map(|node| (end, *node)));
+        for (node, blocks) in &found.holders {
+            end += blocks;
+            lookup.holders.push((end, *node));
         }
         cluster
             .prompts()
@@ -121,22 +123,31 @@ impl Request {
         items: &[Item],
         outcomes: &[u8],
     ) {
+        if !cluster.prompts().explains_misses() {
+            return;
+        }
+        // A block is reported with its last part. Each part of an attachment is reported by itself.
+        let ends_block = |item: &Item| (item.position() + 1).is_multiple_of(self.parts);
+        let parts = if self.is_joined() { self.parts } else { 1 };
+        let new = items.iter().zip(outcomes);
+        let new = new.map(|(item, outcome)| u64::from(ends_block(item) && *outcome == STORED));
+        let new_blocks = new.sum();
         let stored = outcomes.iter().take_while(|it| **it != NOT_STORED).count();
         let (stored, declined) = items.split_at(stored.min(items.len()));
         for (items, node) in [(stored, node), (declined, None)] {
-            let Some(first) = items
-                .first()
-                .filter(|_| cluster.prompts().explains_misses())
-            else {
+            let Some(first) = items.iter().find(|item| ends_block(item)) else {
                 continue;
             };
+            let blocks = items.iter().filter(|item| ends_block(item)).count();
             let mut store = PromptStore::default();
-            (store.space, store.first, store.node) = (self.space, first.position(), node);
-            (store.block_tokens, store.block_bytes) = (self.tokens, first.length);
+            store.space = self.space;
+            store.first = first.position() / self.parts;
+            store.node = node;
+            store.block_tokens = self.tokens;
+            store.block_bytes = std::iter::repeat_n(first.length, parts).sum();
             store.ttl_ms = self.ttl_ms.filter(|ms| *ms != TTL_ADMITTED);
-            store.new_blocks =
-                node.map_or(0, |_| outcomes.iter().map(|it| u64::from(*it == 0)).sum());
-            let hashes = self.hashes().get(store.first..store.first + items.len());
+            store.new_blocks = node.map_or(0, |_| new_blocks);
+            let hashes = self.hashes().get(store.first..store.first + blocks);
             store.hashes = hashes
                 .filter(|_| self.attachments.is_empty())
                 .unwrap_or_default()
@@ -166,12 +177,11 @@ impl Request {
             return Ok(response);
         };
         let mut prompt = RetainedPrompt::default();
-        (
-            prompt.id,
-            prompt.service,
-            prompt.ttl_ms,
-            prompt.block_tokens,
-        ) = (id, service.to_owned(), ttl_ms, self.tokens);
+        prompt.id = id;
+        service.clone_into(&mut prompt.service);
+        prompt.ttl_ms = ttl_ms;
+        // The list of kept prompts multiplies this by the number of addresses.
+        prompt.block_tokens = self.tokens.div_ceil(u32::try_from(self.parts).unwrap_or(1));
         prompt.model = model
             .chars()
             .filter(|it| !it.is_control())
@@ -181,7 +191,8 @@ impl Request {
         for name in &self.attachments {
             let (addresses, found) = self.find_attachments(cluster, chain, name).await?;
             attachments.extend(
-                last_attachments(&addresses, &found).take(KEYS_MAX / 2 / self.attachments.len()),
+                self.last_attachments(&addresses, &found)
+                    .take(KEYS_MAX / 2 / self.attachments.len()),
             );
         }
         let found = cluster
@@ -201,7 +212,7 @@ impl Request {
         if let Some(ticket) = ticket.filter(|_| outcome.is_err() || !self.prompt.partial) {
             cluster
                 .prompts()
-                .report_retention(&ticket, outcome.map(|()| self.tokens_of(chain.len())));
+                .report_retention(&ticket, outcome.map(|()| self.tokens_of(self.blocks())));
         }
         Ok(outcome.map(|()| response)?)
     }

@@ -17,6 +17,7 @@ use ultrakv_wire::client::{Chain, GpuPages, Kind, VERSION, VERSION_MAX, parse_he
 use super::gpu::{self, GpuRegion};
 use super::handles::OwnHandles;
 use super::namespace::Request;
+use super::options::PARTS_MAX;
 use super::region::Regions;
 use super::socket::Socket;
 use super::{NodesResponse, Shared};
@@ -233,6 +234,7 @@ impl Session {
         Ok(to_json(&NodesResponse {
             codecs: domain.map(|domain| !is_plain(domain.encoding())),
             prompts: (self.version > VERSION).then_some(true),
+            parts_max: (self.version > VERSION).then_some(PARTS_MAX),
             ..NodesResponse::of(state, self.version)
         }))
     }
