@@ -17,7 +17,7 @@ from transformers import (  # type: ignore[import-not-found, unused-ignore]
 )
 
 from ._checkpoint import WAIT_SECONDS, digest_of, without_origin
-from ._hooks import tensor_digest
+from ._tensors import tensor_digest
 from .client import Client, Namespace
 from .errors import RequestError, UnavailableError
 from .keys import Keys

@@ -44,8 +44,16 @@ def synchronize(*_):
 
 
 def new_stream(index):
-    streams.append(Object(device=Object(index=index), wait_event=synchronize, synchronize=synchronize))
+    streams.append(Object(device=Object(index=index), synchronize=enter))
     return streams[-1]
+
+
+class Event:
+    def __init__(self, blocking=False):
+        assert blocking, "CUDA would busy-wait for this event"
+
+    def record(self, stream):
+        self.synchronize = stream.synchronize
 
 
 def register(address, length, flags):
@@ -69,11 +77,23 @@ class Bytes:
     def set_(self, storage, offset, shape, strides):
         return Bytes(storage.data_ptr() + offset, shape, strides)
 
-    def view(self, shape):
-        return Bytes(self.address, shape, [math.prod(shape[axis + 1 :]) for axis in range(len(shape))], self.is_host)
+    def view(self, dtype):
+        return self
+
+    def reshape(self, _, *rest):
+        """To ``(-1, *rest)``. A matrix keeps its rows."""
+        inner = [math.prod(rest[axis + 1 :]) for axis in range(len(rest))]
+        row = self.strides[0] if len(self.shape) > 1 else math.prod(rest)
+        return Bytes(self.address, (math.prod(self.shape) // math.prod(rest), *rest), [row, *inner], self.is_host)
 
     def __getitem__(self, at):
-        return self if at is ... else Bytes(self.address + at * self.strides[0], self.shape[1:], self.strides[1:], self.is_host)
+        if at is ...:
+            return self
+        if isinstance(at, int):
+            return Bytes(self.address + at * self.strides[0], self.shape[1:], self.strides[1:], self.is_host)
+        axis, span = (1, at[1]) if isinstance(at, tuple) else (0, at)
+        shape = (*self.shape[:axis], span.stop - span.start, *self.shape[axis + 1 :])
+        return Bytes(self.address + span.start * self.strides[axis], shape, self.strides, self.is_host)
 
     def copy_(self, source, non_blocking):
         if len(self.shape) > 1:
@@ -87,14 +107,15 @@ class Bytes:
 vars(sys.modules["torch"]).update(
     dict.fromkeys(["uint8", "int16", "int32"]),
     empty=lambda *_, **__: Bytes(),
-    frombuffer=lambda buffer, dtype: Bytes(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), is_host=True),
+    frombuffer=lambda buffer, dtype: Bytes(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), [len(buffer)], [1], is_host=True),
     inference_mode=contextlib.nullcontext,
     cuda=Object(
         set_device=set_device,
         device=on,
         stream=lambda stream: on(stream.device),
         Stream=new_stream,
-        current_stream=lambda _: Object(record_event=lambda: Object(synchronize=synchronize)),
+        current_stream=lambda _: Object(synchronize=synchronize),
+        Event=Event,
         cudart=lambda: Object(cudaHostRegister=register, cudaHostUnregister=unregister),
         check_error=lambda _: None,
         get_device_capability=lambda _: (9, 0),

@@ -60,6 +60,20 @@ def test_engines_with_and_without_ipc_share_blocks(node, caplog):
     assert FALLBACK not in caplog.text and not fake_torch.pinned
 
 
+def test_a_load_in_slices_sends_no_keys_unless_its_handle_has_ended(node):
+    with start(node) as engine:
+        keys, blocks = save(engine)
+        for pages, has_ended in (([9, 7, 8], False), ([4, 5, 6], True)):
+            begin_load(engine, keys, pages)
+            if has_ended:
+                (by_node,) = engine.scheduler._scheduler._step.keys[0].handles.values()
+                by_node.update({name: handle._replace(number=1) for name, handle in by_node.items()})
+            before = node.metrics()["ultrakv_binary_keys_total"]
+            assert not engine.step()
+            assert list(map(engine.memories[0].read, pages)) == blocks
+            assert (node.metrics()["ultrakv_binary_keys_total"] > before) == has_ended
+
+
 @pytest.mark.simulated
 @pytest.mark.parametrize("gpu_ipc", [True, False])
 def test_a_rank_uses_its_own_gpu_and_one_stream(binary, gpu_ipc):

@@ -27,12 +27,26 @@ class Complete(type):
             raise AttributeError(name)
 
 
+class Scheduler:
+    """Binds its connector, as vLLM does."""
+
+    def __init__(self, engine):
+        self.connector = engine.scheduler
+        self.kv_cache_manager = engine.manager
+        self.kv_event_publisher = None
+        self.connector.bind_kv_cache_manager(engine.manager)
+
+    def update_from_output(self, scheduler_output, output):
+        self.connector.update_connector_output(output)
+        return {0: Object(outputs=[Object(request_id=name, finished=True) for name in output.answered])}
+
+
 class EngineCore(metaclass=Complete):
-    """Binds the scheduler's connector, as vLLM does."""
+    output_queue = None
 
     def __init__(self, engine):
         self.workers = engine.runners
-        engine.scheduler.bind_kv_cache_manager(engine.manager)
+        self.scheduler = Scheduler(engine)
 
     def set_weight_version(self, weight_version):
         pass
@@ -133,6 +147,7 @@ CHECKED = {
     "vllm.v1.core.kv_cache_utils": "KVCacheBlock",
     "vllm.v1.core.sched.output": "CachedRequestData KVConnectorBlockState SchedulerOutput",
     "vllm.v1.core.single_type_kv_cache_manager": "SingleTypeKVCacheManager",
+    "vllm.v1.engine": "EngineCoreOutput EngineCoreOutputs",
     "vllm.v1.outputs": "KVConnectorOutput",
     "vllm.v1.request": "Request",
 }
@@ -149,11 +164,9 @@ class Memory:
         self.bytes = np.frombuffer(allocate(geometry["storage_bytes"]), np.uint8)
         self.tensors = {name: self.tensor(offset) for name, offset in geometry["offsets"].items()}
 
-    def tensor(self, offset, heads=None):
-        shape = self.geometry["shape"]
+    def tensor(self, offset):
         return Object(
-            shape=[shape[0], heads or shape[1], *shape[2:]],
-            narrow=lambda _, first, count: self.tensor(offset + 4 * first * self.geometry["strides"][1], count),
+            shape=self.geometry["shape"],
             dtype="float32",
             device=Object(type="cpu"),
             stride=lambda: self.geometry["strides"],
@@ -206,7 +219,7 @@ class Pool:
 
 
 def config(url, ranks, options):
-    extra = {"url": url, "timeout": 120, "lookup_timeout": 120} | options
+    extra = {"url": url, "timeout": 120, "lookup_timeout": 120, "load_margin": 3600} | options
     return Object(
         backend="CPU_ATTN",
         instance_id=str(time.time_ns()),
@@ -266,21 +279,26 @@ class Engine:
         )
         self.scheduler = UltraKVConnector(self.config, "scheduler", cache_config)
         self.core = EngineCore(self)
+        # The requests whose responses have left the engine.
+        self.responses = []
 
-    def step(self, scheduled=None, call=vllm_calls.settled, **options):
-        """Runs a step, and returns the pages and the requests that failed to load."""
-        metadata = self.scheduler.build_connector_meta(scheduler_output(scheduled or {}, **options))
+    def step(self, scheduled=None, call=vllm_calls.settled, answered=(), **options):
+        """Runs a step in which the model finishes `answered`, and returns the pages and the requests that failed to load."""
+        output = scheduler_output(scheduled or {}, **options)
+        self.metadata = self.scheduler.build_connector_meta(output)
         failed, finished, report = set(), set(), None
         for worker in self.workers:
-            worker.bind_connector_metadata(metadata)
+            worker.bind_connector_metadata(self.metadata)
             worker.start_load_kv(None)
             worker.wait_for_save()
+        for worker in self.workers:
             results = call(worker, "get_transfer_results", set())
             finished |= results.finished_recving
             failed |= worker.get_block_ids_with_load_errors() | results.failed_recving
             own = worker.build_connector_worker_meta()
             report = report.aggregate(own) if report else own
-        self.scheduler.update_connector_output(Object(kv_connector_worker_meta=report, finished_recving=finished))
+        result = Object(kv_connector_worker_meta=report, finished_recving=finished, answered=answered)
+        self.responses += [it.request_id for it in self.core.scheduler.update_from_output(output, result)[0].outputs]
         return failed
 
     def __enter__(self):

@@ -13,7 +13,7 @@ from harness import testbed
 from harness.testbed import chain
 from ultrakv import RequestError
 from ultrakv._connection import Connection
-from ultrakv.vllm import _copier
+from ultrakv.vllm import _copier, _staging
 from ultrakv.vllm._pages import Pages
 from vllm_calls import plain, settled
 
@@ -26,7 +26,7 @@ UNEVEN = BY_LAYER | {"offsets": {"a": 0, "b": 4096, "c": 9000}, "storage_bytes":
 
 def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, monkeypatch):
     geometry = fake_vllm.RECORDED
-    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(_staging, "_CHUNK_BYTES", 1)
     requests, seen = {}, set()
 
     def request(name, changes):
@@ -134,7 +134,7 @@ def load(engine, keys, pages, before=lambda: None):
 @pytest.mark.parametrize(("ranks", "replicas"), [(2, 1), (4, 2), (4, 4)])
 def test_each_shard_is_stored_once_and_loaded_by_its_ranks(node, monkeypatch, geometry, ranks, replicas):
     keys, pages, saves, save = chain(7), [15, 3, 9, 1, 8, 0, 12], [], _copier.Copier._store
-    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 2 * 768)
+    monkeypatch.setattr(_staging, "_CHUNK_BYTES", 2 * 768)
     monkeypatch.setattr(_copier.Copier, "_store", lambda *arguments: saves.append(1) or save(*arguments))
     with Engine(testbed.url(node), geometry, ranks, replicas) as engine:
         compute(engine, keys, replicas)
@@ -148,14 +148,14 @@ def test_each_shard_is_stored_once_and_loaded_by_its_ranks(node, monkeypatch, ge
 
 def test_a_transfer_of_many_chunks_locates_once_and_sends_each_key_once(node, monkeypatch):
     keys, located, locate = chain(12), [], Connection.locate
-    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(_staging, "_CHUNK_BYTES", 1)
     monkeypatch.setattr(Connection, "locate", lambda *arguments: located.append(1) or locate(*arguments))
     with Engine(testbed.url(node), BY_LAYER) as engine:
         before = testbed.metric(node, "ultrakv_binary_keys_total")
         compute(engine, keys)
         assert not load(engine, keys, list(range(12)))[1]
-    # The save, the scheduler's lookup and the load.
-    assert (len(located), testbed.metric(node, "ultrakv_binary_keys_total") - before) == (3, 3 * 12)
+    # The save, the scheduler's lookup and the load, which uses that lookup's handle.
+    assert (len(located), testbed.metric(node, "ultrakv_binary_keys_total") - before) == (3, 2 * 12)
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_a_transfer_of_many_chunks_locates_once_and_sends_each_key_once(node, mo
     ],
 )
 def test_a_different_engine_shares_no_blocks(node, monkeypatch, section, field, value):
-    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
+    monkeypatch.setattr(_staging, "_CHUNK_BYTES", 1)
     keys, url = chain(2), testbed.url(node)
     with Engine(url, BY_LAYER) as engine, Engine(url, BY_LAYER, change=lambda c: setattr(vars(c).get(section, c), field, value)) as other:
         compute(engine, keys)
@@ -365,10 +365,66 @@ def test_a_request_waits_for_a_load_of_its_prefix(node):
         assert results == [(None, False)] and matched(engine, second, 8) == 4
 
 
-def test_a_hand_over_is_stored_when_its_step_ends(node):
+def begin_turn(engine, keys, local):
+    """Computes a prompt of which vLLM's own cache has `local` blocks."""
+    request = new_request(list(keys))
+    pages = list(range(1, 16))
+    assert matched(engine, request, 4 * local) == 0
+    engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 0)
+    request.num_computed_tokens = 4 * local
+    engine.step({request.request_id: (request.num_tokens - 4 * local, pages)})
+    return request, pages
+
+
+def finish_turn(engine, request, pages, key):
+    """Generates one more block."""
+    request.block_hashes.append(key)
+    request.num_computed_tokens = request.num_tokens
+    engine.step({request.request_id: (4, pages)})
+    request.num_computed_tokens += 4
+    engine.scheduler.request_finished(request, pages)
+    engine.step()
+
+
+def named(engine):
+    """The keys and the pages that the last step sent to the workers."""
+    (save,) = engine.metadata.saves.values()
+    return [key for new in engine.metadata.keys for key in new.keys], save.runs[0].pages
+
+
+def test_a_turn_sends_each_key_once_and_names_only_new_pages(own_node):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        compute(engine, (keys := chain(11))[:8])
+        before = testbed.metric(own_node, "ultrakv_binary_keys_total")
+        request, pages = begin_turn(engine, keys[:10], local=8)
+        assert named(engine) == (keys[:10], [9, 10])
+        finish_turn(engine, request, pages, keys[10])
+        assert named(engine) == (keys[10:], [11])
+        assert testbed.metric(own_node, "ultrakv_binary_keys_total") - before == 11
+        assert matched(engine, new_request(keys)) == 44
+        engine.step()
+        assert not engine.workers[0]._worker._prompts
+
+
+def test_a_prefix_that_the_cluster_has_lost_is_saved_again_by_the_next_turn(own_node):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        request, pages = begin_turn(engine, (keys := chain(6))[:4], local=0)
+        assert own_node.post("/api/v1/kv-cache/clear", {})[0] == 200
+        engine.workers[0].get_kv_connector_stats()
+        finish_turn(engine, request, pages, keys[4])
+        assert engine.workers[0].get_kv_connector_stats().data["save_bytes"] == 0
+        begin_turn(engine, keys, local=5)
+        assert matched(engine, new_request(keys)) == 24
+
+
+def test_keys_that_streamed_input_replaces_are_not_sent_by_their_old_handle(node):
     with Engine(testbed.url(node), BY_LAYER) as engine:
-        compute(engine, keys := chain(3), call=unsettled, kv_transfer_params={"do_remote_decode": True})
-        assert not engine.pool.held() and matched(engine, new_request(keys)) == 12
+        request = new_request(list(keys := chain(3)))
+        assert matched(engine, request) == 0
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3, 4]), 0)
+        request.block_hashes[2:] = chain(1)
+        engine.step({request.request_id: (13, [1, 2, 3, 4])})
+        assert [matched(engine, new_request(it)) for it in (keys, request.block_hashes)] == [8, 12]
 
 
 def test_a_request_can_opt_out_or_set_a_ttl(node):
@@ -404,6 +460,7 @@ def speculate_in_a_pipeline(config):
         ("model_unsupported", {"geometry": BY_LAYER, "specs": [fake_vllm.Spec]}),
         ("model_unsupported", {"geometry": BY_LAYER, "specs": [fake_vllm.CircularBufferSpec]}),
         ("option_invalid", {"geometry": BY_LAYER, "head_ranges": 0}),
+        ("option_invalid", {"geometry": BY_LAYER, "load_margin": "1s"}),
         ("model_unsupported", {"geometry": BY_LAYER, "change": speculate_in_a_pipeline}),
         ("model_unsupported", {"geometry": BY_LAYER, "specs": [type("RSWASpec", (FullAttentionSpec,), {"rswa_window": 8})]}),
         ("model_unsupported", {"geometry": BY_LAYER | {"strides": [32, 512, 8, 1]}}),

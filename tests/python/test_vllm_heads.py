@@ -7,14 +7,15 @@ from fake_vllm import Engine, FullAttentionSpec, MambaSpec, SlidingWindowSpec
 from harness import testbed
 from harness.testbed import chain
 from test_vllm_connector import BY_LAYER, compute, load, matched, new_request
-from ultrakv.vllm import _copier
+from ultrakv._connection import Connection
+from ultrakv.vllm import _catalog, _staging
 
 HEADS, TOKENS, NUMBERS, PAGES, LAYERS = 4, 4, 8, 8, "ab"
 
 
 @pytest.fixture(autouse=True)
 def chunks_of_two_whole_pages(monkeypatch):
-    monkeypatch.setattr(_copier, "_CHUNK_BYTES", 2 * len(LAYERS) * HEADS * TOKENS * NUMBERS * 4)
+    monkeypatch.setattr(_staging, "_CHUNK_BYTES", 2 * len(LAYERS) * HEADS * TOKENS * NUMBERS * 4)
 
 
 def geometry(heads, order):
@@ -51,7 +52,7 @@ def save(engine, keys, *tables):
     return whole, sum(stats.data.get("save_bytes", 0) for worker in engine.workers if (stats := worker.get_kv_connector_stats()))
 
 
-@pytest.mark.parametrize(("order", "options"), [("by head", {}), ("split", {}), ("by token", {"head_ranges": 4})])
+@pytest.mark.parametrize(("order", "options"), [("by head", {}), ("split", {}), ("by token", {}), ("by token", {"head_ranges": 4})])
 @pytest.mark.parametrize(("writers", "readers"), [(1, 2), (2, 1), (4, 8), (8, 1)])
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_each_rank_gets_its_heads_from_an_engine_of_another_size(node, connect, order, options, writers, readers, is_shared):
@@ -62,6 +63,66 @@ def test_each_rank_gets_its_heads_from_an_engine_of_another_size(node, connect, 
         assert not load(reader, keys, [7, 4, 5])[1]
         for layer, contents in views(reader, whole):
             assert np.array_equal(layer[[7, 4, 5]], contents[1:4]) and not layer[[0, 1, 2, 3, 6]].any()
+
+
+def assert_loads(reader, keys, whole):
+    assert not load(reader, keys, [7, 4, 5])[1]
+    assert all(np.array_equal(layer[[7, 4, 5]], contents[1:4]) for layer, contents in views(reader, whole))
+
+
+def chains(engine):
+    """The parts of each chain in which the engine stores a prompt."""
+    matched(engine, new_request(chain(1)))
+    return [name.parts for name in engine.scheduler._scheduler._catalog.chains(0)]
+
+
+@pytest.mark.parametrize(
+    ("ranks", "options", "expected"),
+    [(1, {}, [1]), (4, {}, [4]), (8, {}, [4]), (2, {"head_ranges": 1}, [1, 1]), (1, {"head_ranges": 8}, [1] * 4)],
+)
+def test_a_prompt_is_one_chain_unless_the_ranges_are_set(node, ranks, options, expected):
+    with start(node, ranks, **options) as engine:
+        assert chains(engine) == expected
+
+
+@pytest.mark.parametrize(("writers", "readers"), [(1, 4), (4, 2)])
+def test_blocks_with_a_layout_are_shared_between_sizes(node, writers, readers):
+    with start(node, writers, declare_layout=True) as writer, start(node, readers, declare_layout=True) as reader:
+        whole, _ = save(writer, keys := chain(3), [1, 2, 3, 4])
+        assert_loads(reader, keys, whole)
+
+
+def test_a_default_engine_reads_a_chain_for_each_head(node):
+    with start(node, 1, head_ranges=8) as writer, start(node, 2) as reader:
+        whole, _ = save(writer, keys := chain(3), [1, 2, 3, 4])
+        assert_loads(reader, keys, whole)
+
+
+def test_with_nodes_without_parts_each_rank_has_a_chain_and_sizes_still_share(node, monkeypatch):
+    monkeypatch.setattr(Connection, "parts_max", property(lambda _: 1, lambda *_: None), raising=False)
+    with start(node, 2) as writer, start(node, 4) as reader:
+        whole, _ = save(writer, keys := chain(3), [1, 2, 3, 4])
+        assert chains(writer) == [1, 1]
+        assert_loads(reader, keys, whole)
+
+
+def test_the_ranks_of_each_machine_have_their_own_chain(node):
+    with start(node, 4) as engine:
+        for worker in engine.workers[2:]:
+            worker._client._cluster._transport = "tcp"
+        assert chains(engine) == [2, 2]
+        whole, _ = save(engine, keys := chain(3), [1, 2, 3, 4])
+        assert_loads(engine, keys, whole)
+
+
+def test_other_sizes_are_searched_by_few_lookups_unless_they_have_had_a_hit(node, monkeypatch):
+    monkeypatch.setattr(_catalog, "monotonic", lambda: 0.0)
+    with start(node, 2) as writer, start(node, 1) as reader:
+        whole, _ = save(writer, keys := chain(3), [1, 2, 3, 4])
+        assert_loads(reader, keys, whole)
+        searched = [reader.scheduler._scheduler._catalog.divisions_to_search() for _ in range(10)]
+        assert len(searched[0]) == 3 and searched[-1] == [(2, 2)]
+        assert_loads(reader, keys, whole)
 
 
 def test_windows_are_shared_between_sizes_too(node):
@@ -78,7 +139,6 @@ def test_windows_are_shared_between_sizes_too(node):
 @pytest.mark.parametrize(
     "options",
     [
-        {"order": "by token"},
         {"head_ranges": 1},
         {"change": lambda config: setattr(config, "backend", "UNKNOWN")},
         {"specs": [type("Quantized", (FullAttentionSpec,), {"kv_quant_mode": 2})]},
@@ -92,7 +152,7 @@ def test_pages_that_are_not_divided_are_shared_only_with_equal_engines(node, opt
 
 def test_ranks_with_equal_heads_each_store_their_own_states(node):
     with start(node, 8, specs=[FullAttentionSpec, MambaSpec]) as engine:
-        assert all(worker._worker._is_writer for worker in engine.workers)
+        assert all(worker._worker._shard.is_writer for worker in engine.workers)
 
 
 def test_with_decode_context_parallelism_a_block_spans_the_ranks(node):

@@ -21,7 +21,7 @@ from ultrakv.vllm import _events
         ({"ultrakv_keep": "1h"}, "refused; reason=retention_invalid", []),
     ],
 )
-def test_the_chains_of_all_ranks_are_kept_as_one_prompt(own_node, parameters, outcome, tokens):
+def test_the_parts_of_all_ranks_are_kept_as_one_prompt(own_node, parameters, outcome, tokens):
     with Engine(testbed.url(own_node), BY_LAYER, ranks=2) as engine:
         request, pages = new_request(chain(6), kv_transfer_params=parameters), list(range(1, 8))
         assert matched(engine, request) == 0

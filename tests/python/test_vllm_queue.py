@@ -84,7 +84,7 @@ def test_lookups_stay_near_the_head_of_the_queue_which_keeps_its_order(own_node)
             # Without pages for the next one, vLLM stops.
             assert ask(engine, requests[8], unsettled) == 0 and engine.manager.allocate_slots(requests[8]) is None
             states = map(engine.scheduler._scheduler.state, requests)
-            assert [at for at, state in enumerate(states) if state.lookup] == [0, *range(2, 8)]
+            assert [at for at, state in enumerate(states) if state.waiting.lookup] == [0, *range(2, 8)]
         engine.step()
         assert all(matched(engine, request) == 0 and engine.manager.allocate_slots(request) == [] for request in requests)
 
@@ -163,19 +163,6 @@ def test_a_load_that_is_given_up_keeps_the_blocks_that_arrived(node, monkeypatch
         assert engine.memories[0].holds(8, keys[0] + b"\0")
 
 
-def test_a_step_stops_waiting_for_a_hand_over_that_stalls(own_node, monkeypatch):
-    with Engine(testbed.url(own_node), BY_LAYER, lookup_timeout=4, timeout=600) as engine:
-        compute(engine, chain(1))
-        monkeypatch.setattr(health(engine), "time_limit", lambda _: 600)
-        request = new_request(chain(2), kv_transfer_params={"do_remote_decode": True})
-        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3]), 0)
-        with contextlib.ExitStack() as stack:
-            stack.callback((is_released := threading.Event()).set)
-            monkeypatch.setattr(Connection, "store", lambda *_: is_released.wait())
-            engine.step({request.request_id: (9, [1, 2, 3])}, unsettled)
-            assert engine.workers[0]._worker.pending() and counts(engine.workers[0])["handovers_skipped"] == 1
-
-
 def test_after_a_late_load_requests_are_computed_until_the_link_is_quick_again(node, caplog):
     large = BY_LAYER | {"page_bytes": 1 << 16, "storage_bytes": 16 << 16, "shape": [16, 1 << 14], "strides": [1 << 14, 1]}
     large["offsets"] = {"a": 0}
@@ -191,20 +178,6 @@ def test_after_a_late_load_requests_are_computed_until_the_link_is_quick_again(n
         wait_until(lambda: not health(engine).slow.is_open(), "the probe")
         assert not load(engine, keys, list(range(1, 9)))[1]
     assert "a load of 32 tokens ran out of time" in caplog.text
-
-
-@pytest.mark.parametrize(("prefill_seconds", "load_seconds", "is_slow"), [(2.0, 1.9, False), (0.5, 0.9, True), (0.01, 0.1, False)])
-def test_loads_stop_when_they_keep_taking_longer_than_the_measured_prefill(node, skip_seconds, prefill_seconds, load_seconds, is_slow):
-    with Engine(testbed.url(node), BY_LAYER, lookup_timeout=1) as engine:
-        judged = health(engine)
-        judged.begin_step(0, 1000, 0)
-        skip_seconds(prefill_seconds)
-        # A pause of this process would count as time of the prefill.
-        judged._steps[0] = (0, _health.monotonic() - prefill_seconds, 1000)
-        judged.end_step(fake_vllm.Object(step=0, handovers=[]))
-        for _ in range(20):
-            judged.loaded(1000, load_seconds, lambda: False)
-        assert judged.slow.is_open() == is_slow
 
 
 def test_a_save_is_given_up_when_the_engine_has_waited_for_its_pages(own_node, skip_seconds):
@@ -227,24 +200,6 @@ def test_a_save_is_given_up_when_the_engine_has_waited_for_its_pages(own_node, s
                 engine.memories[0].write(page, b"another request")
         compute(engine, later := chain(1), first_page=5)
         assert (matched(engine, new_request(keys)), matched(engine, new_request(later))) == (0, 4)
-
-
-def test_after_a_late_hand_over_steps_wait_again_once_a_save_is_in_time(node):
-    def hand_over():
-        """Whether the step waited."""
-        request = new_request(chain(2), kv_transfer_params={"do_remote_decode": True})
-        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3]), 0)
-        engine.step({request.request_id: (9, [1, 2, 3])}, unsettled)
-        return bool(reports[-1].handovers)
-
-    with Link(node) as link, Engine(link.url, BY_LAYER, transport="tcp", lookup_timeout=4) as engine:
-        reports, update = [], engine.scheduler.update_connector_output
-        engine.scheduler.update_connector_output = lambda output: reports.append(output.kv_connector_worker_meta) or update(output)
-        compute(engine, chain(1))
-        link.delay = 1.5
-        assert [hand_over(), hand_over()] == [True, False] and counts(engine.workers[0])["handovers_skipped"] == 2
-        link.delay = 0
-        wait_until(lambda: engine.step() or hand_over(), "a step that waits")
 
 
 def test_saves_run_side_by_side_unless_they_add_the_same_blocks(own_node):

@@ -7,9 +7,9 @@ import sys
 import fake_vllm
 import pytest
 from harness import common, testbed
-from test_vllm_connector import BY_LAYER
+from test_vllm_connector import BY_LAYER, compute, matched, new_request
 from ultrakv import RequestError
-from ultrakv.vllm import UltraKVConnector, _release
+from ultrakv.vllm import UltraKVConnector, _hooks, _release
 
 
 def import_again(monkeypatch, version):
@@ -30,6 +30,37 @@ def test_so_is_one_that_lacks_a_module_or_a_setting(node, monkeypatch):
     monkeypatch.setitem(sys.modules, "vllm.v1.request", None)
     with pytest.raises(RequestError, match=r"supports vLLM .*vllm\.v1\.request"):
         import_again(monkeypatch, "0.11.2")
+
+
+WORKER_HOOKS = sorted({*_hooks.HOOKS["worker"], *_hooks.HOOKS["worker's memory"]})
+
+
+def built_in_worker(monkeypatch, methods):
+    monkeypatch.setattr(fake_vllm.Worker, "__module__", "vllm.v1.worker.gpu_worker")
+    for name in methods:
+        monkeypatch.setattr(fake_vllm.Worker, name, lambda _: None, raising=False)
+
+
+@pytest.mark.parametrize("method", WORKER_HOOKS)
+def test_a_release_whose_worker_lacks_a_wrapped_method_is_refused(node, monkeypatch, method):
+    built_in_worker(monkeypatch, set(WORKER_HOOKS) - {method})
+    with pytest.raises(RequestError, match=rf"it has no Worker\.{method}"):
+        fake_vllm.Engine(testbed.url(node), BY_LAYER)
+
+
+@pytest.mark.parametrize("method", ["update_weights", "start_weight_update", "start_draft_weight_update", "reset_weights", "load_model"])
+def test_nothing_is_saved_after_the_weights_are_replaced(node, monkeypatch, method):
+    built_in_worker(monkeypatch, WORKER_HOOKS)
+    with fake_vllm.Engine(testbed.url(node), BY_LAYER) as engine, fake_vllm.Engine(testbed.url(node), BY_LAYER) as reader:
+        compute(engine, before := testbed.chain(2))
+        getattr(engine.runners[0], method)()
+        compute(engine, after := testbed.chain(2))
+        assert [matched(reader, new_request(keys)) for keys in (before, after)] == [8, 0]
+
+
+def test_the_book_lists_every_wrapped_method():
+    page = (common.ROOT / "docs/vllm.md").read_text()
+    assert [name for methods in _hooks.HOOKS.values() for name in methods if f"`{name}`" not in page] == []
 
 
 @pytest.mark.parametrize(("version", "warns"), [("0.36.1rc1+cpu", False), ("9.1.0", True)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import platform
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any
 
 import torch
@@ -30,26 +31,47 @@ class Options(EngineOptions):
     declare_layout: bool | None = None
     handover: bool = True
     head_ranges: int | None = None
+    load_margin: float | None = None
 
     def __post_init__(self) -> None:
-        if not all(isinstance(flag, bool | None) for flag in (self.share_pages, self.declare_layout, self.handover)):
-            raise RequestError("option_invalid", "share_pages, declare_layout and handover are true or false")
-        if self.head_ranges is not None and (type(self.head_ranges) is not int or self.head_ranges < 1):
+        if not all(
+            isinstance(flag, bool | None)
+            for flag in (self.share_pages, self.declare_layout, self.handover)
+        ):
+            raise RequestError(
+                "option_invalid", "share_pages, declare_layout and handover are true or false"
+            )
+        if self.head_ranges is not None and (
+            type(self.head_ranges) is not int or self.head_ranges < 1
+        ):
             raise RequestError("option_invalid", "head_ranges is a positive integer")
+        if not (type(self.load_margin or 0) in (int, float) and (self.load_margin or 0) >= 0):
+            raise RequestError("option_invalid", "load_margin is a number of seconds, 0 or more")
+
+    @property
+    def margin(self) -> float:
+        """The seconds by which a load may be slower than the prefill that it replaces."""
+        return self.lookup_timeout / 1000 if self.load_margin is None else self.load_margin
 
     @property
     def patience(self) -> float:
-        """The seconds for which a fault of the cache may delay the engine: as long as a lookup waits for one node."""
+        """The seconds for which a fault of the cache may delay the engine: as long as a lookup
+        waits for one node.
+        """
         return self.lookup_timeout / 2
 
 
 def preferred_layout(config: Any) -> str | None:
-    """On a GPU, a layout in which each head of a page is one piece. vLLM ignores it if a backend does not support it."""
-    model, cache = config.model_config, config.cache_config
+    """On a GPU, a layout in which a page is one piece.
+
+    vLLM ignores it if a backend does not support it.
+    """
+    model = config.model_config
+    cache = config.cache_config
     if config.device_config.device_type != "cuda" or model.is_hybrid:
         return None
-    # With all layers of a page together, vLLM refuses to start if a kernel splits pages. Every kernel takes these sizes whole,
-    # but workers enlarge pages to fit unequal layers.
+    # With all layers of a page together, vLLM refuses to start if a kernel splits pages. Every
+    # kernel takes these sizes whole, but workers enlarge pages to fit unequal layers.
     may_split = cache.kv_cache_dtype_skip_layers or cache.block_size not in (16, 32, 64)
     return (None if model.use_mla else "LBHNC") if may_split else "BLHNC"
 
@@ -57,7 +79,9 @@ def preferred_layout(config: Any) -> str | None:
 def hashes_cover_media(config: Any) -> bool:
     """With both of its caches off, vLLM names media by a counter that restarts with it."""
     media = config.model_config.multimodal_config
-    return not media or bool(media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching)
+    return not media or bool(
+        media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching
+    )
 
 
 def _backends(config: Any, layers: list[str] | None = None) -> list[str]:
@@ -65,47 +89,73 @@ def _backends(config: Any, layers: list[str] | None = None) -> list[str]:
 
 
 def has_plain_heads(config: Any, specs: dict[str, Any]) -> bool:
-    """Whether each head of these layers has its keys and values, and nothing else, in its own part of a page."""
+    """Whether each head of these layers has its keys and values, and nothing else, in its own
+    part of a page.
+    """
     # The other modes of quantization have scales within the page.
-    is_plain = all(spec.kv_quant_mode <= 1 and spec.state_content_bytes is spec.num_head_slots is None for spec in specs.values())
+    is_plain = all(
+        spec.kv_quant_mode <= 1 and spec.state_content_bytes is spec.num_head_slots is None
+        for spec in specs.values()
+    )
     return is_plain and (_PLAIN_BACKENDS | {"CPU_ATTN"}).issuperset(_backends(config, list(specs)))
 
 
 def with_layout(config: Any, pages: Pages, group: Group) -> Pages:
     """The pages with a declared layout, if it is known how their kernel packs them."""
     specs = group.specs
-    if group.kind != "full" or any(spec.head_size != spec.head_size_v for spec in specs.values()) or not has_plain_heads(config, specs):
+    if (
+        group.kind != "full"
+        or any(spec.head_size != spec.head_size_v for spec in specs.values())
+        or not has_plain_heads(config, specs)
+    ):
         return pages
     if _backends(config, list(specs)) != ["CPU_ATTN"]:
         return pages.declared(has_transposed_keys=False)
     # The kernels for AMX and for other processors pack tiles.
-    is_tiled = torch.cpu._is_amx_tile_supported() and any(spec.dtype == torch.bfloat16 for spec in specs.values())
-    return pages.declared(has_transposed_keys=True) if platform.machine() == "x86_64" and not is_tiled else pages
+    is_tiled = torch.cpu._is_amx_tile_supported() and any(
+        spec.dtype == torch.bfloat16 for spec in specs.values()
+    )
+    return (
+        pages.declared(has_transposed_keys=True)
+        if platform.machine() == "x86_64" and not is_tiled
+        else pages
+    )
 
 
 def _model_attributes(model: Any) -> list[Any]:
-    media, hf_config = model.multimodal_config, model.hf_config.to_json_string()
+    media = model.multimodal_config
+    hf_config = model.hf_config.to_json_string()
     return [
         without_origin(hf_config),
         # LongRoPE chooses its frequencies by the engine's context length.
         "longrope" in hf_config and model.max_model_len,
         # A media hash covers the request's processing options, but not the engine's.
-        media and (media.mm_processor_kwargs, media.video_pruning_rate, getattr(media, "video_pruning_method", None)),
+        media
+        and (
+            media.mm_processor_kwargs,
+            media.video_pruning_rate,
+            getattr(media, "video_pruning_method", None),
+        ),
         model.dtype,
         model.quantization,
         getattr(model, "quantization_config", None),
     ]
 
 
-def page_attributes(config: Any, groups: dict[int, Pages]) -> list[Any]:
-    """Everything but the weights and the tokens that determines a page's bytes."""
-    cache, draft = config.cache_config, draft_config(config)
+def page_attributes(config: Any, groups: dict[int, Pages], share: Fraction) -> list[Any]:
+    """Everything but the weights and the tokens that determines the bytes of a range of heads."""
+    cache = config.cache_config
+    draft = draft_config(config)
     return [
         vllm.__version__,
         _model_attributes(config.model_config),
-        draft and (config.speculative_config.method, _model_attributes(draft), lookahead_tokens(config)),
+        draft
+        and (config.speculative_config.method, _model_attributes(draft), lookahead_tokens(config)),
         cache.cache_dtype,
         cache.kv_cache_layout,
         _backends(config),
-        [(number, pages.description, pages.kernel_family()) for number, pages in groups.items()],
+        [
+            (number, pages.description(share), pages.kernel_family())
+            for number, pages in groups.items()
+        ],
     ]

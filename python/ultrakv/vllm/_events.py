@@ -1,6 +1,7 @@
 """Describes stored and removed blocks as vLLM's KV events, for routers.
 
-Nodes do not tell engines what they evict, so the announced blocks are looked up again, in turn and at a limited rate.
+Nodes do not tell engines what they evict, so the announced blocks are looked up again, in turn and
+at a limited rate.
 """
 
 # mypy: disable-error-code="import-not-found"
@@ -13,22 +14,28 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from vllm.distributed import kv_events
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash, to_event_extra_keys
+from vllm.v1.core.kv_cache_utils import (
+    generate_block_hash_extra_keys,
+    maybe_convert_block_hash,
+    to_event_extra_keys,
+)
 
 from ..client import Namespace
 from ..errors import UltraKVError
-from ._messages import Chains, Name
-from ._parts import Parts
+from ._components import Components
 
-# The most keys of announced chains. Older announcements are withdrawn, since their removal would go unnoticed.
+# The most keys of announced chains. Older announcements are withdrawn, since their removal would go
+# unnoticed.
 _KEYS_MAX = 1 << 21
 # The keys that are looked up each second, and the keys that a lookup's fixed cost is worth.
-_KEYS_PER_SECOND, _LOOKUP_KEYS = 100_000, 256
+_KEYS_PER_SECOND = 100_000
+_LOOKUP_KEYS = 256
 
 
 class _Announced(NamedTuple):
-    # The present names. After a change of the weights, the blocks are gone for this engine.
-    ranges: Callable[[], Chains]
+    # The chains under their present names. After a change of the weights, the blocks are gone for
+    # this engine.
+    chains: Callable[[], list[Namespace]]
     keys: list[bytes]
     start: int
     # For each group, the pages of a block, and the hashes of those from `start` on.
@@ -36,27 +43,41 @@ class _Announced(NamedTuple):
 
 
 class Events:
-    def __init__(self, parts: Parts, manager: Any, open_cache: Callable[[Name], Namespace], timeout: float) -> None:
-        self._parts, self._manager, self._open, self._timeout = parts, manager, open_cache, timeout
+    def __init__(self, components: Components, manager: Any, timeout: float) -> None:
+        self._components = components
+        self._manager = manager
+        self._timeout = timeout
         self.publisher: Any = None
         self._events: deque[Any] = deque()
         # Oldest first, by a number.
         self._announced: dict[int, _Announced] = {}
-        self._count = self._keys = 0
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._count = 0
+        self._keys = 0
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._checker = threading.Thread(target=self._check, name="ultrakv-events", daemon=True)
 
     def take(self) -> list[Any]:
         return [self._events.popleft() for _ in range(len(self._events))]
 
-    def stored(self, request: Any, ranges: Callable[[], Chains], keys: list[bytes], start: int) -> None:
-        if not (events := list(_stored_events(self._parts, self._manager, request, start, len(keys)))):
+    def stored(
+        self, request: Any, chains: Callable[[], list[Namespace]], keys: list[bytes], start: int
+    ) -> None:
+        if not (
+            events := list(
+                _stored_events(self._components, self._manager, request, start, len(keys))
+            )
+        ):
             return
         self._events += events
-        hashes = {event.group_idx: (self._parts.block_tokens // event.block_size, event.block_hashes) for event in events}
+        hashes = {
+            event.group_idx: (self._components.block_tokens // event.block_size, event.block_hashes)
+            for event in events
+        }
         with self._lock:
-            self._announced[self._count] = _Announced(ranges, keys, start, hashes)
-            self._count, self._keys = self._count + 1, self._keys + len(keys) + _LOOKUP_KEYS
+            self._announced[self._count] = _Announced(chains, keys, start, hashes)
+            self._count += 1
+            self._keys += len(keys) + _LOOKUP_KEYS
         while self._keys > _KEYS_MAX:
             with self._lock:
                 oldest = next(iter(self._announced), 0)
@@ -69,26 +90,37 @@ class Events:
         with self._lock:
             if (announced := self._announced.get(number)) is None or cached >= len(announced.keys):
                 return []
-            ranges, keys, start, hashes = announced
+            chains, keys, start, hashes = announced
             if (left := max(cached - start, 0)) == 0:
                 self._keys -= len(self._announced.pop(number).keys) + _LOOKUP_KEYS
             else:
-                rest = {group: (each, pages[: left * each]) for group, (each, pages) in hashes.items()}
-                self._announced[number], self._keys = _Announced(ranges, keys[:cached], start, rest), self._keys - len(keys) + cached
+                rest = {
+                    group: (each, pages[: left * each]) for group, (each, pages) in hashes.items()
+                }
+                self._announced[number] = _Announced(chains, keys[:cached], start, rest)
+                self._keys -= len(keys) - cached
         removed = ((group, pages[left * each :][::-1]) for group, (each, pages) in hashes.items())
-        return [kv_events.BlockRemoved(block_hashes=pages, medium=kv_events.MEDIUM_STORAGE, group_idx=group) for group, pages in removed]
+        return [
+            kv_events.BlockRemoved(
+                block_hashes=pages, medium=kv_events.MEDIUM_STORAGE, group_idx=group
+            )
+            for group, pages in removed
+        ]
 
     def _check(self) -> None:
         while not self._closed.wait(1):
             with self._lock:
                 announced = list(self._announced.items())
-            for number, (ranges, keys, _, _) in announced:
-                if not (caches := [self._open(name) for chains in ranges() for name in chains]):
+            for number, (chains, keys, _, _) in announced:
+                if not (caches := chains()):
                     continue
                 if self._closed.wait(len(caches) * (len(keys) + _LOOKUP_KEYS) / _KEYS_PER_SECOND):
                     return
                 try:
-                    events = self._withdraw(number, min(cache.match(keys, timeout=self._timeout).blocks for cache in caches))
+                    events = self._withdraw(
+                        number,
+                        min(cache.match(keys, timeout=self._timeout).blocks for cache in caches),
+                    )
                 except UltraKVError:
                     break
                 if events and self.publisher and not self._closed.is_set():
@@ -100,17 +132,31 @@ class Events:
         self._closed.set()
 
 
-def _stored_events(parts: Parts, manager: Any, request: Any, start: int, end: int) -> Iterator[Any]:
+def _stored_events(
+    components: Components, manager: Any, request: Any, start: int, end: int
+) -> Iterator[Any]:
     """An event for each group of full attention, about the blocks `start` to `end`."""
-    adapter, ahead = request.lora_request, parts.lookahead
-    for part in parts.chains:
-        if part.group is None or part.offset or start >= end:
+    adapter = request.lora_request
+    ahead = components.lookahead
+    for component in components.chains:
+        if component.group is None or component.offset or start >= end:
             continue
-        size, first, last = parts.block_tokens // part.stride, start * part.stride, end * part.stride
-        parent, *hashes = [None, *map(maybe_convert_block_hash, parts.keys(request, last, size))][first:]
+        size = components.block_tokens // component.stride
+        first = start * component.stride
+        last = end * component.stride
+        parent, *hashes = [
+            None,
+            *map(maybe_convert_block_hash, components.keys(request, last, size)),
+        ][first:]
         ends = range((first + 1) * size, last * size + 1, size)
-        extra_keys = [generate_block_hash_extra_keys(request, at - size, at + ahead, 0)[0] for at in ends]
-        lookahead = {"lookahead_token_ids": [request.all_token_ids[at : at + ahead] for at in ends]} if ahead else {}
+        extra_keys = [
+            generate_block_hash_extra_keys(request, at - size, at + ahead, 0)[0] for at in ends
+        ]
+        lookahead = (
+            {"lookahead_token_ids": [request.all_token_ids[at : at + ahead] for at in ends]}
+            if ahead
+            else {}
+        )
         yield kv_events.BlockStored(
             block_hashes=hashes,
             parent_block_hash=parent,
@@ -120,7 +166,7 @@ def _stored_events(parts: Parts, manager: Any, request: Any, start: int, end: in
             lora_name=adapter and adapter.lora_name,
             medium=kv_events.MEDIUM_STORAGE,
             extra_keys=to_event_extra_keys(extra_keys),
-            group_idx=part.group,
-            kv_cache_spec_kind=manager.kv_cache_event_metadata[part.group][0],
+            group_idx=component.group,
+            kv_cache_spec_kind=manager.kv_cache_event_metadata[component.group][0],
             **lookahead,
         )

@@ -1,71 +1,117 @@
-"""Divides a worker's pages into fixed ranges of K/V heads, so that engines of different tensor-parallel sizes share blocks."""
+"""Finds out which of the model's K/V heads a worker has, and how blocks can divide them."""
 
 from __future__ import annotations
 
 import math
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 from ._config import has_plain_heads
 from ._release import Group
 
-# The default number of ranges at most: the GPUs of one machine.
-_RANGES = 8
+# Blocks of engines with more distinct ranks than this are not looked for.
+_RANGES_MAX = 16
 
 
 class Rank(NamedTuple):
-    """A tensor-parallel rank. `replicas` consecutive ranks have equal pages according to vLLM, which knows that only for MLA."""
+    """A tensor-parallel rank."""
 
     number: int
     ranks: int
+    # So many consecutive ranks have equal pages according to vLLM, which knows that only for MLA.
     replicas: int
 
 
 class Heads(NamedTuple):
-    """A rank has the ranges `owned` of `total`. Unless they are `is_portable`, its one range is a page that only an equal rank can use."""
+    """A rank has page number `position` of the `distinct` different pages of a block."""
 
-    owned: range
-    total: int
-    is_portable: bool
-    # Of the ranks that have equal pages, only the first saves.
-    is_writer: bool
+    position: int
+    distinct: int
+    # The largest number of equal ranges into which the model's heads can be cut.
+    units: int
+    # Otherwise only an equal rank can use the page.
+    is_portable: bool = False
+    # The number of ranges that follows from `head_ranges`, if that is set.
+    fixed: int | None = None
 
-    def parts(self) -> list[tuple[int, int] | None]:
-        """The argument of `Pages` for each range."""
-        return [(at, len(self.owned)) for at in range(len(self.owned))] if self.is_portable else [None]
+    @property
+    def written(self) -> int:
+        """The number of ranges in which this engine stores a block."""
+        return self.fixed or self.distinct
+
+    def readable(self) -> list[int]:
+        """The numbers of ranges from which this rank can put its page together."""
+        if self.fixed or not self.is_portable:
+            return [self.written]
+        divisors = {count for count in range(1, _RANGES_MAX + 1) if self.units % count == 0}
+        return sorted(divisors | {self.written})
+
+    def share(self, ranges: int) -> Fraction:
+        """The size of one of so many ranges, in this rank's pages."""
+        return Fraction(self.distinct, ranges)
+
+    def span(self, number: int, ranges: int) -> range:
+        """The units of one of so many ranges."""
+        size = self.units // ranges
+        return range(number * size, (number + 1) * size)
+
+    def needed(self, ranges: int) -> range:
+        """Those of so many ranges that have some of this rank's heads."""
+        first = self.position * ranges // self.distinct
+        return range(first, math.ceil((self.position + 1) * ranges / self.distinct))
 
     def __str__(self) -> str:
-        return f"{len(self.owned)} of {self.total} ranges of heads" if self.is_portable else "whole pages"
+        if not self.is_portable:
+            return "whole pages"
+        return f"{len(self.needed(self.written))} of {self.written} ranges of heads"
 
 
 def _layer_heads(models: list[Any], ranks: int) -> dict[str, int]:
-    """The K/V heads over all ranks, of each layer whose projection gives every rank consecutive ones."""
+    """The K/V heads over all ranks, of each layer that gives every rank consecutive ones."""
     totals: dict[str, int] = {}
     for module in (module for model in models for module in model.modules()):
         children = [getattr(child, "base_layer", child) for child in module.children()]
-        projections = [child for child in children if hasattr(child, "num_kv_head_replicas") and hasattr(child, "total_num_kv_heads")]
+        projections = [
+            child
+            for child in children
+            if hasattr(child, "num_kv_head_replicas") and hasattr(child, "total_num_kv_heads")
+        ]
         if len(projections) == 1 and getattr(projections[0], "tp_size", None) == ranks:
-            totals |= {child.layer_name: projections[0].total_num_kv_heads for child in children if hasattr(child, "layer_name")}
+            names = (child.layer_name for child in children if hasattr(child, "layer_name"))
+            totals |= dict.fromkeys(names, projections[0].total_num_kv_heads)
     return totals
 
 
-def divide(config: Any, groups: list[Group], tensors: dict[str, Any], models: list[Any], rank: Rank, wanted: int | None) -> Heads:
-    """`wanted` is the user's number of ranges."""
-    (number, ranks, replicas), totals = rank, _layer_heads(models, rank.ranks)
+def divide(
+    config: Any,
+    groups: list[Group],
+    tensors: dict[str, Any],
+    models: list[Any],
+    rank: Rank,
+    wanted: int | None,
+) -> Heads:
+    """`wanted` is the option `head_ranges`."""
+    totals = _layer_heads(models, rank.ranks)
     specs = {name: spec for group in groups for name, spec in group.specs.items()}
-    # With decode context parallelism, ranks with equal heads have different tokens.
-    is_known = config.parallel_config.decode_context_parallel_size == 1 and all(group.kind != "state" for group in groups)
-    is_known = is_known and all(name in totals and spec.num_kv_heads == max(1, totals[name] // ranks) for name, spec in specs.items())
+    is_known = (
+        # With decode context parallelism, ranks with equal heads have different tokens.
+        config.parallel_config.decode_context_parallel_size == 1
+        and all(group.kind != "state" for group in groups)
+        and totals.keys() >= specs.keys()
+        and all(it.num_kv_heads == max(1, totals[name] // rank.ranks) for name, it in specs.items())
+    )
+    replicas = rank.replicas
     if is_known:
-        replicas = math.gcd(*(max(1, ranks // totals[name]) for name in specs))
-    position, distinct, is_writer = number // replicas, ranks // replicas, number % replicas == 0
-    whole = Heads(range(position, position + 1), distinct, False, is_writer)
+        replicas = math.gcd(*(max(1, rank.ranks // totals[name]) for name in specs))
+    distinct = rank.ranks // replicas
+    whole = Heads(rank.number // replicas, distinct, distinct, fixed=distinct if wanted else None)
     if not is_known or not has_plain_heads(config, specs):
         return whole
-    common, layers = math.gcd(*(totals[name] for name in specs)), [tensors[name] for name in specs]
-    if common % distinct or any(tuple(tensors[name].shape[1:-2]) != (spec.num_kv_heads,) for name, spec in specs.items()):
+    units = math.gcd(*(totals[name] for name in specs))
+    has_head_axis = all(
+        tuple(tensors[name].shape[1:-2]) == (spec.num_kv_heads,) for name, spec in specs.items()
+    )
+    if units % distinct or not has_head_axis:
         return whole
-    if wanted is None:
-        # Where a token's heads lie together, a range is too many pieces for CUDA IPC.
-        wanted = 1 if any(layer.stride()[1] < layer.stride()[2] for layer in layers) else min(common, _RANGES)
-    total = math.lcm(distinct, math.gcd(common, wanted))
-    return Heads(range(position * total // distinct, (position + 1) * total // distinct), total, True, is_writer)
+    fixed = math.lcm(distinct, math.gcd(units, wanted)) if wanted else None
+    return whole._replace(units=units, is_portable=True, fixed=fixed)

@@ -1,136 +1,219 @@
-"""The scheduler's lookups, under the names that the workers report. A stale name costs only a miss: workers load under their own."""
+"""The scheduler's lookups, which run on background threads."""
 
 from __future__ import annotations
 
+import contextlib
+import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass, field
+from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
+from typing import NamedTuple
 
 from ..client import Namespace
 from ..errors import UltraKVError
 from ..keys import Keys, Match
+from ._catalog import Catalog
+from ._components import Components
+from ._costs import Costs
 from ._health import OUTAGES, Health
-from ._messages import Chains, Name, Names, Scope, scoped
-from ._parts import Parts
+from ._names import Division, Name, Scope
 from ._stats import Counters
 
-# As many as the client keeps idle connections to a node.
-_THREADS, _BACKGROUND_THREADS = 12, 4
-_ADAPTERS_MAX = 4096
+# Together, as many as the client keeps idle connections to a node.
+_THREADS = 12
+_BACKGROUND_THREADS = 4
 _PROBE_BYTES = 16 << 20
 _PING = Name("vllm/ping", None, 1)
 
+OpenCache = Callable[[Name, Scope], Namespace]
 
-@dataclass
+
+class Query(NamedTuple):
+    keys: Keys
+    adapter: int
+    scope: Scope
+    division: Division | None
+    # The divisions to search if that one lacks blocks.
+    others: tuple[Division, ...] = ()
+    # The model under which the nodes count the result.
+    count_as: str | None = None
+    prefetch: bool = False
+
+
+class Hit(NamedTuple):
+    # Every window and state is complete at this block.
+    end: int
+    # The blocks that all chains have.
+    cached: int
+    division: Division | None
+
+
 class Lookup:
-    """One request for each chain of each range of heads. A result of `None` is a failure."""
+    """The requests of one query, which are usually just one."""
 
-    began: float
-    deadline: float
-    futures: list[Future[Match | None]] = field(default_factory=list)
-    ended: float = 0.0
+    def __init__(self, query: Query, timeout: float) -> None:
+        self.query = query
+        self.began = monotonic()
+        self.ended = self.began
+        self.deadline = self.began + timeout
+        # A result for each chain of each division. `None` is a failure, or has not arrived.
+        self.matches: dict[Division | None, list[Match | None]] = {}
+        self._running = 0
+        self._idle = threading.Condition()
 
-    def matches(self, seconds: float = 0.0) -> list[Match] | None:
-        """`None` if it is still running after `seconds`, and an empty list if it has failed."""
-        if wait(self.futures, seconds).not_done:
-            return None if monotonic() < self.deadline else []
-        matches = [match for future in self.futures if (match := future.result())]
-        return matches if len(matches) == len(self.futures) else []
+    def add_requests(self, count: int) -> None:
+        with self._idle:
+            self._running += count
+
+    def end_request(self) -> None:
+        with self._idle:
+            self._running -= 1
+            self.ended = monotonic()
+            self._idle.notify_all()
+
+    def is_done(self, wait_seconds: float = 0.0) -> bool:
+        if self._running and wait_seconds > 0:
+            with self._idle:
+                self._idle.wait_for(lambda: not self._running, wait_seconds)
+        return not self._running or monotonic() >= self.deadline
+
+    def complete(self, division: Division | None) -> list[Match]:
+        """The results of all chains of a division, or none if one is lacking."""
+        matches = self.matches.get(division, [])
+        return [match for match in matches if match] if all(matches) else []
+
+    def cached(self, division: Division | None) -> int:
+        return min((match.blocks for match in self.complete(division)), default=0)
 
 
 class Lookups:
     def __init__(
-        self, parts: Parts, open_cache: Callable[[Name], Namespace], workers: int, timeout: float, health: Health, counters: Counters
+        self,
+        components: Components,
+        catalog: Catalog,
+        open_cache: OpenCache,
+        timeout: float,
+        costs: Costs,
+        health: Health,
+        counters: Counters,
     ) -> None:
-        self._parts, self._open, self._workers, self._timeout = parts, open_cache, workers, timeout
-        self._health, self._counters = health, counters
+        self._components = components
+        self._catalog = catalog
+        self._open = open_cache
+        self._timeout = timeout
+        self._costs = costs
+        self._health = health
+        self._counters = counters
         self._pool = ThreadPoolExecutor(_THREADS, "ultrakv-lookup")
         # For the lookups that no request waits for.
         self._background = ThreadPoolExecutor(_BACKGROUND_THREADS, "ultrakv-prefetch")
-        # By adapter and rank.
-        self._names: dict[int, dict[int, Names]] = {}
 
-    def learn(self, names: Names) -> None:
-        self._names[names.adapter] = self._names.pop(names.adapter, {}) | {names.rank: names}
-        if len(self._names) > _ADAPTERS_MAX:
-            del self._names[next(iter(self._names))]
-
-    def forget(self) -> None:
-        self._names.clear()
-
-    def has_names(self, adapter: int, step: int) -> bool:
-        """Whether all workers have reported the names requested in `step`, or earlier ones."""
-        return sum(bool(names.chains) or names.step >= step for names in self._names.get(adapter, {}).values()) >= self._workers
-
-    def ranges(self, adapter: int, scope: Scope) -> Chains:
-        """The chains of each distinct range of heads, or none if a worker cannot cache."""
-        reports = [names.chains for names in self._names.get(adapter, {}).values()]
-        return scoped(dict.fromkeys(chains for ranges in reports for chains in ranges), scope) if all(reports) else ()
-
-    def _new(self) -> Lookup:
-        return Lookup(now := monotonic(), now + self._timeout, ended=now)
-
-    def start(self, keys: list[bytes], adapter: int, scope: Scope, count_as: str | None = None, *, prefetch: bool = False) -> Lookup:
-        lookup, pool = self._new(), self._background if prefetch else self._pool
-        for chains in self.ranges(adapter, scope):
-            for name in chains:
-                attachments = list(self._parts.attachments) if name is chains[0] else []
-                lookup.futures.append(pool.submit(self._match, lookup, name, keys, attachments, count_as, prefetch))
-                count_as = None
+    def start(self, query: Query, *, is_awaited: bool) -> Lookup:
+        lookup = Lookup(query, self._timeout)
+        chains = self._catalog.chains(query.adapter, query.division)
+        lookup.matches[query.division] = [None] * len(chains)
+        lookup.add_requests(len(chains))
+        pool = self._pool if is_awaited else self._background
+        for at, name in enumerate(chains):
+            pool.submit(self._match_chain, lookup, at, name)
         return lookup
 
-    def count(self, keys: list[bytes], adapter: int, scope: Scope, count_as: str) -> None:
-        """Adds a prompt to the nodes' statistics."""
-        for chains in self.ranges(adapter, scope)[:1]:
-            self._background.submit(self._match, self._new(), chains[0], keys, [], count_as, False)
-
-    def _match(
-        self, lookup: Lookup, name: Name, keys: list[bytes], attachments: list[str], count_as: str | None, prefetch: bool
-    ) -> Match | None:
-        began, match = monotonic(), None
+    def _match_chain(self, lookup: Lookup, at: int, name: Name) -> None:
+        query = lookup.query
+        began = monotonic()
+        match = None
         try:
             # With less time, a healthy node could time out.
-            if (left := lookup.deadline - began) > self._timeout / 2 and not self._health.down.is_open():
-                match = self._open(name).match(keys, attachments, prefetch=prefetch, count_as=count_as, timeout=left)
-                self._health.looked_up(monotonic() - began)
+            if lookup.deadline - began > self._timeout / 2 and not self._health.down.is_open():
+                match = self._match(lookup, name, None if at else query.count_as)
+                self._costs.looked_up(monotonic() - began)
+                lookup.matches[query.division][at] = match
+            if at == 0 and match and not _is_whole(match, len(query.keys)):
+                lookup.add_requests(len(query.others))
+                for division in query.others:
+                    self._pool.submit(self._search, lookup, division)
         except UltraKVError as error:
             self._counters.warn("A lookup in UltraKV failed: %s", error)
             if error.code in OUTAGES:
                 self.note_outage(str(error))
-        lookup.ended = monotonic()
-        self._counters.add(lookups=1, lookup_seconds=lookup.ended - began, lookup_failures=match is None)
-        return match
+        finally:
+            seconds = monotonic() - began
+            self._counters.add(lookups=1, lookup_seconds=seconds, lookup_failures=match is None)
+            lookup.end_request()
+
+    def _match(self, lookup: Lookup, name: Name, count_as: str | None = None) -> Match:
+        query = lookup.query
+        return self._open(name, query.scope).match(
+            query.keys,
+            self._components.attachments if name.has_attachments else (),
+            prefetch=query.prefetch,
+            count_as=count_as,
+            timeout=max(lookup.deadline - monotonic(), self._timeout / 2),
+        )
+
+    def _search(self, lookup: Lookup, division: Division) -> None:
+        """Looks in another division. Its first block shows whether the other keys are needed."""
+        query = lookup.query
+        try:
+            chains = self._catalog.chains(query.adapter, division)
+            if not chains or monotonic() > lookup.deadline:
+                return
+            first = self._open(chains[0], Scope(query.scope.cache_salt))
+            # The lookup in the own division reports faults.
+            with contextlib.suppress(UltraKVError):
+                if first.match([query.keys[0]], timeout=self._timeout).blocks:
+                    lookup.matches[division] = [self._match(lookup, name) for name in chains]
+        finally:
+            lookup.end_request()
+
+    def longest_hit(self, lookup: Lookup, local: int, last: int) -> Hit:
+        """The hit that ends latest, from block `local` to `last`. The own division wins a tie."""
+        hits = (self._hit(lookup, division, local, last) for division in list(lookup.matches))
+        return max(hits, key=lambda hit: hit.end)
+
+    def _hit(self, lookup: Lookup, division: Division | None, local: int, last: int) -> Hit:
+        components = self._components
+        cached = min(lookup.cached(division) - components.dropped, last)
+        attached = [pair for match in lookup.complete(division) for pair in match.attached.items()]
+
+        def is_complete(name: str, flags: bytes, end: int) -> bool:
+            first = components.first_needed(components.attachments[name], end)
+            return flags.find(0, max(local, first), end) < 0
+
+        for end in range(cached, local, -1):
+            if all(is_complete(name, flags, end) for name, flags in attached):
+                return Hit(end, cached, division)
+        return Hit(local, cached, division)
 
     def note_outage(self, cause: str) -> None:
-        self._health.down.trip(cause, lambda: bool(self._open(_PING).match([b"ping"], timeout=self._timeout)))
+        ping = self._open(_PING, Scope())
+        self._health.down.trip(cause, lambda: bool(ping.match([b"ping"], timeout=self._timeout)))
 
-    def load_probe(self, keys: list[bytes], adapter: int, scope: Scope, tokens: int) -> Callable[[], bool]:
-        """A test of whether a load of `tokens` would be quick enough now. It reads the last blocks of one of its chains."""
-        ranges = next((names.chains for names in self._names.get(adapter, {}).values()), ())
+    def note_late_load(self, query: Query, start: int) -> None:
+        """Pauses loads until the last blocks of this one can be read as quickly as computed."""
+        chains = self._catalog.chains(query.adapter, query.division)
+        blocks = len(query.keys) - start
 
         def probe() -> bool:
-            if not ranges:
+            if not chains:
                 return True
-            name, chain = ranges[0][0]._replace(scope=Scope(scope.cache_salt)), Keys(keys)
-            cache = self._open(name)
-            end = cache.match(chain, timeout=self._timeout).blocks
-            count = min(end, max(1, _PROBE_BYTES // name.block_bytes), tokens // self._parts.block_tokens)
-            share = count * self._parts.block_tokens / tokens / (len(ranges) * len(ranges[0]))
-            seconds = self._health.round_trips() + max(share * self._health.fair_seconds(tokens), self._timeout / 20)
-            return cache.load(chain, [bytearray(name.block_bytes) for _ in range(count)], end - count, timeout=seconds) == count
+            size = chains[0].part_bytes
+            cache = self._open(chains[0], Scope(query.scope.cache_salt))
+            end = cache.match(query.keys, timeout=self._timeout).blocks
+            count = min(end, blocks, max(1, _PROBE_BYTES // size))
+            share = count * size / self._components.hit_bytes(start, start + blocks)
+            prefill = share * self._costs.prefill_seconds(start, start + blocks)
+            seconds = self._costs.round_trips() + max(prefill, self._timeout / 20)
+            buffers = [bytearray(size) for _ in range(count)]
+            return cache.load(query.keys, buffers, end - count, timeout=seconds) == count
 
-        return probe
-
-    def longest_hit(self, matches: list[Match], local: int, cached: int) -> int:
-        """The most blocks, from `local` to `cached`, at whose end every window and state is complete."""
-        parts = self._parts
-        flags = [(parts.attachments[name], found) for match in matches for name, found in match.attached.items()]
-        for end in range(cached, local, -1):
-            if all(found.find(0, max(local, parts.first_needed(part, end)), end) < 0 for part, found in flags):
-                return end
-        return local
+        tokens = blocks * self._components.block_tokens
+        self._health.slow.trip(f"a load of {tokens} tokens ran out of time", probe)
 
     def close(self) -> None:
-        for pool in (self._pool, self._background):
-            pool.shutdown(cancel_futures=True)
+        self._background.shutdown(cancel_futures=True)
+        self._pool.shutdown(cancel_futures=True)
+
+
+def _is_whole(match: Match, blocks: int) -> bool:
+    return match.blocks == blocks and all(flags[-1] for flags in match.attached.values())

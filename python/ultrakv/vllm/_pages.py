@@ -1,8 +1,8 @@
 """Copies pages between vLLM's K/V tensors and staging memory.
 
-A stored block is one page, or one range of its heads, of every layer of a cache group, in the order of their addresses. It has the pages'
-own bytes, which a kernel may pack in any way. Only for the node's codecs, and where the packing is known, are the numbers rearranged into
-a `Layout`.
+A block is one page of every layer of a cache group, in the order of their addresses. It has the
+pages' own bytes, which a kernel may pack in any way. Only for the node's codecs, and where the
+packing is known, are the numbers rearranged into a `Layout`.
 """
 
 # mypy: disable-error-code="import-not-found"
@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import copy
 import functools
-from dataclasses import dataclass
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from fractions import Fraction
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -27,16 +30,37 @@ _REGISTER_PORTABLE = 1
 
 
 class _Piece(NamedTuple):
-    """`view[page]` has the block's bytes at `span`, if those are given this shape and then this index."""
+    """`view[page]` has the block's bytes at `span`, once those have this shape."""
 
     view: Any
     span: slice
     shape: tuple[int, ...]
-    part: Any = ...
+    # The index of the view among them, after an axis for the blocks.
+    side: Any = ...
+
+
+class Section(NamedTuple):
+    """Consecutive rows of a block. Each has an equal share for every head, in order."""
+
+    rows: int
+    row_bytes: int
+
+
+class _Layer(NamedTuple):
+    """What a layer adds to the names of blocks."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    page_bytes: int
+    state: str
 
 
 class _Geometry(NamedTuple):
-    """Where a block's part of one layer lies: in rows at a constant distance. All sizes are in bytes."""
+    """Where a block's part of one layer lies: in rows at a constant distance.
+
+    All sizes are in bytes.
+    """
 
     page_stride: int
     row_bytes: int
@@ -72,7 +96,10 @@ def _storage(tensor: Any) -> int:
 
 def _span(tensor: Any, rows: int) -> int:
     """The bytes from the start of the tensor to the end of its first `rows` rows."""
-    last = sum((size - 1) * step for size, step in zip((rows, *tensor.shape[1:]), tensor.stride(), strict=True))
+    last = sum(
+        (size - 1) * step
+        for size, step in zip((rows, *tensor.shape[1:]), tensor.stride(), strict=True)
+    )
     return int((last + 1) * tensor.element_size())
 
 
@@ -87,109 +114,190 @@ def _whole_page(tensor: Any, page_bytes: int, page_count: int) -> _Geometry:
     return _Geometry(stride, page_bytes)
 
 
-def _some_heads(tensor: Any, page_count: int) -> _Geometry:
-    """For a ``[rows][heads][tokens][numbers]`` slice of a tensor whose pages are whole."""
-    (rows, heads, tokens, numbers), size = tensor.shape, tensor.element_size()
-    rows, (row, _, token, _) = rows // page_count, tensor.stride()
+def _heads_only(tensor: Any, page_count: int) -> _Geometry:
+    """A page of a ``[rows][heads][tokens][numbers]`` tensor, without its padding."""
+    rows, heads, tokens, numbers = tensor.shape
+    rows //= page_count
+    size = tensor.element_size()
+    row, _, token, _ = tensor.stride()
     if _span(tensor, 1) == heads * tokens * numbers * size:
         return _Geometry(rows * row * size, _span(tensor, 1), rows, row * size)
     if rows > 1 and row != tokens * token:
-        raise RequestError("model_unsupported", "the K/V cache layout has gaps within a page", "set the option head_ranges to 1")
+        raise RequestError("model_unsupported", "the K/V cache layout has gaps within a page")
     return _Geometry(rows * row * size, heads * numbers * size, rows * tokens, token * size)
+
+
+def _section(tensor: Any, page_count: int) -> Section:
+    rows, heads, tokens, numbers = tensor.shape
+    _, head, token, _ = tensor.stride()
+    token_bytes = heads * numbers * tensor.element_size()
+    # The strides are equal if a token-major page has one head.
+    if head <= token:
+        return Section(rows // page_count * tokens, token_bytes)
+    return Section(rows // page_count, tokens * token_bytes)
 
 
 class Pages:
     """Pages in host memory. NumPy copies them without the GIL or torch's threads.
 
-    With `heads`, a block has only one range of each page's heads: the first number counts it, among as many as the second says.
+    With `has_heads`, each head has its own bytes, so a block can be cut into ranges of heads.
     """
 
     layout: Layout | None = None
 
-    def __init__(self, tensors: dict[str, Any], specs: dict[str, Any], page_count: int, heads: tuple[int, int] | None = None) -> None:
+    def __init__(
+        self,
+        tensors: dict[str, Any],
+        specs: dict[str, Any],
+        page_count: int,
+        *,
+        has_heads: bool = False,
+    ) -> None:
         # Layers that share another layer's cache have its address.
         names = {tensors[name].data_ptr(): name for name in reversed(specs)}
-        runs: list[_Run] = []
-        self.description: list[Any] = []
         self._page_count = page_count
+        self._runs: list[_Run] = []
+        self._layers: list[_Layer] = []
+        sections = []
         for _, name in sorted(names.items()):
             tensor = tensors[name]
-            geometry, order = _whole_page(tensor, specs[name].page_size_bytes, page_count), tensor.stride()[1:]
-            if heads:
-                count = tensor.shape[1] // heads[1]
-                tensor = tensor.narrow(1, heads[0] * count, count)
-                # The strides depend on the rank's other heads, and the name of vLLM's layout gives the order.
-                geometry, order = _some_heads(tensor, page_count), ()
+            geometry = _whole_page(tensor, specs[name].page_size_bytes, page_count)
+            shape = (*tensor.shape[1:], *tensor.stride()[1:])
+            if has_heads:
+                geometry = _heads_only(tensor, page_count)
+                # The strides depend on the number of heads. vLLM's layout names their order.
+                shape = tuple(tensor.shape[1:])
+                sections.append(_section(tensor, page_count))
             layer = _Run(tensor, geometry)
-            if not runs or not runs[-1].extend(layer):
-                runs.append(layer)
+            if not self._runs or not self._runs[-1].extend(layer):
+                self._runs.append(layer)
             # A state's tensor is raw bytes, which only its spec describes.
-            state = str([getattr(specs[name], field, None) for field in ("block_size", "shapes", "dtypes")])
-            self.description.append((name, str(tensor.dtype), (*tensor.shape[1:], *order), geometry.rows * geometry.row_bytes, state))
-        self.device = runs[0].first.device
-        self._runs, self._pieces = runs, []
+            state = [getattr(specs[name], it, None) for it in ("block_size", "shapes", "dtypes")]
+            page_bytes = geometry.rows * geometry.row_bytes
+            self._layers.append(_Layer(name, str(tensor.dtype), shape, page_bytes, str(state)))
+        self.sections = [
+            Section(it.rows * len(list(equal)), it.row_bytes)
+            for it, equal in itertools.groupby(sections)
+        ]
+        self.device = self._runs[0].first.device
+        self.block_bytes = 0
+        self._pieces: list[_Piece] = []
         # The rows of all layers, in the order of a block.
         self._rows: list[GpuTensor] = []
-        self.block_bytes = 0
-        for run in runs:
-            page_stride, row_bytes, rows, row_stride = run.geometry
-            shape = (page_count, run.layers, rows, row_bytes)
-            view = self._view(run.first, shape, (page_stride, run.layer_stride, row_stride, 1))
-            start = self.block_bytes
-            self.block_bytes += run.layers * rows * row_bytes
-            self._pieces.append(_Piece(view, slice(start, self.block_bytes), shape[1:]))
-            offsets = [layer * run.layer_stride + row * row_stride for layer in range(run.layers) for row in range(rows)]
-            self._rows += [GpuTensor(run.first.data_ptr() + offset, row_bytes, page_stride) for offset in offsets]
+        for run in self._runs:
+            self._add_piece(run)
+
+    def _add_piece(self, run: _Run) -> None:
+        page_stride, row_bytes, rows, row_stride = run.geometry
+        shape = (self._page_count, run.layers, rows, row_bytes)
+        view = self._view(run.first, shape, (page_stride, run.layer_stride, row_stride, 1))
+        start = self.block_bytes
+        self.block_bytes += run.layers * rows * row_bytes
+        self._pieces.append(_Piece(view, slice(start, self.block_bytes), shape[1:]))
+        for layer, row in itertools.product(range(run.layers), range(rows)):
+            address = run.first.data_ptr() + layer * run.layer_stride + row * row_stride
+            self._rows.append(GpuTensor(address, row_bytes, page_stride))
+
+    def description(self, share: Fraction) -> list[Any]:
+        """Describes the layers of a range that has `share` times these pages' heads."""
+        return [
+            (name, dtype, (int(shape[0] * share), *shape[1:]), int(page_bytes * share), state)
+            for name, dtype, shape, page_bytes, state in self._layers
+        ]
+
+    def shape(self, share: Fraction) -> tuple[Layout | None, int]:
+        """The layout and the bytes of such a range."""
+        layout = replace(self.layout, heads=int(self.layout.heads * share)) if self.layout else None
+        return layout, int(self.block_bytes * share)
 
     def _view(self, tensor: Any, shape: Any, strides: Any, offset: int = 0, size: int = 1) -> Any:
         """Elements of `size` bytes. The strides and the offset are in bytes."""
-        interface = {"version": 3, "typestr": f"|u{size}", "data": (tensor.data_ptr() + offset, False), "shape": shape, "strides": strides}
+        interface = {
+            "version": 3,
+            "typestr": f"|u{size}",
+            "data": (tensor.data_ptr() + offset, False),
+            "shape": shape,
+            "strides": strides,
+        }
         return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
 
     def declared(self, *, has_transposed_keys: bool) -> Pages:
         """The same pages with blocks in a `Layout`, or `self` if they fit none.
 
-        A tensor is ``[pages][heads][tokens][K, V][head_size]``. With `has_transposed_keys`, a head's bytes are instead
-        ``[head_size][tokens]`` of keys and then ``[tokens][head_size]`` of values.
+        A tensor is ``[pages][heads][tokens][K, V][head_size]``. With `has_transposed_keys`, a
+        head's bytes are instead ``[head_size][tokens]`` of keys and then ``[tokens][head_size]`` of
+        values.
         """
         first = self._runs[0].first
-        dtype, size = str(first.dtype).removeprefix("torch."), first.element_size()
-        is_uniform = len({layer[1:] for layer in self.description}) == 1 and len(first.shape) == 4
-        if not is_uniform or dtype not in ("float32", "float16", "bfloat16") or first.shape[0] != self._page_count:
+        dtype = str(first.dtype).removeprefix("torch.")
+        size = first.element_size()
+        is_uniform = len({layer[1:] for layer in self._layers}) == 1 and len(first.shape) == 4
+        if (
+            not is_uniform
+            or dtype not in ("float32", "float16", "bfloat16")
+            or first.shape[0] != self._page_count
+        ):
             return self
-        (_, heads, tokens, both), (_, head, token, number) = first.shape, (size * stride for stride in first.stride())
+        _, heads, tokens, both = first.shape
+        _, head, token, number = (size * stride for stride in first.stride())
         width = both // 2
         sides = [(0, token, number), (width * number, token, number)]
         if has_transposed_keys:
             sides = [(0, size, tokens * size), (tokens * width * size, width * size, size)]
         pages = copy.copy(self)
-        pages.layout, pages._pieces, pages.block_bytes = Layout(dtype, len(self.description), heads, width, tokens), [], 0
+        pages.layout = Layout(dtype, len(self._layers), heads, width, tokens)
+        pages.sections = [Section(2 * len(self._layers), heads * tokens * width * size)]
+        pages._pieces = []
+        pages.block_bytes = 0
         for run in self._runs:
-            span = slice(pages.block_bytes, pages.block_bytes + run.layers * heads * tokens * both * size)
-            pages.block_bytes, shape = span.stop, (self._page_count, run.layers, heads, tokens, width)
+            span = slice(
+                pages.block_bytes, pages.block_bytes + run.layers * heads * tokens * both * size
+            )
+            pages.block_bytes = span.stop
+            shape = (self._page_count, run.layers, heads, tokens, width)
             for side, (offset, *strides) in enumerate(sides):
-                view = self._view(run.first, shape, (run.geometry.page_stride, run.layer_stride, head, *strides), offset, size)
-                pages._pieces.append(_Piece(view, span, (run.layers, 2, *shape[2:]), (slice(None), side)))
+                view = self._view(
+                    run.first,
+                    shape,
+                    (run.geometry.page_stride, run.layer_stride, head, *strides),
+                    offset,
+                    size,
+                )
+                pages._pieces.append(
+                    _Piece(view, span, (run.layers, 2, *shape[2:]), np.s_[:, :, side])
+                )
         return pages
 
     def shared(self, pages: list[int]) -> tuple[list[memoryview], list[tuple[int, int]]] | None:
-        """Buffers and segments with which a node fills these pages itself, if they lie in shared memory."""
+        """Buffers and segments with which a node fills these pages itself, if they lie in
+        shared memory.
+        """
         first = self._rows[0]
         span = max(row.address + row.page_bytes for row in self._rows) - first.address
         region = region_at(first.address, span + (self._page_count - 1) * first.page_stride)
-        if region is None or self.layout or len(self._rows) > TENSORS_MAX or {row.page_stride for row in self._rows} != {first.page_stride}:
+        if (
+            region is None
+            or self.layout
+            or len(self._rows) > TENSORS_MAX
+            or {row.page_stride for row in self._rows} != {first.page_stride}
+        ):
             return None
         memory = memoryview(region)[first.address - region.start :]
         segments = [(row.address - first.address, row.page_bytes) for row in self._rows]
         return [memory[page * first.page_stride :][:span] for page in pages], segments
 
     def kernel_family(self) -> str:
-        """The hardware capabilities that determine, with the backend, how the kernel packs a page."""
+        """The hardware capabilities that determine, with the backend, how the kernel packs a
+        page.
+        """
         amx = torch.cpu._is_amx_tile_supported()
         return f"cpu/{torch.backends.cpu.get_cpu_capability()}/{amx}"
 
     def export(self, client: Client) -> GpuPages | None:
-        """The pages for CUDA IPC, if they are on a GPU. Its blocks have the same bytes as those of `copy`."""
+        """The pages for CUDA IPC, if they are on a GPU.
+
+        Its blocks have the same bytes as those of `copy`.
+        """
         return None
 
     def select_device(self) -> None:
@@ -202,15 +310,52 @@ class Pages:
         """Reverses `pin`."""
 
     def fence(self) -> Any:
-        """Marks the work that the model has started; `copy` waits for it."""
+        """An event behind the work that the model has started, if that may still run."""
         return None
 
-    def copy(self, pages: list[int], blocks: list[memoryview], fence: Any, *, load: bool) -> None:
-        """Copies the blocks into the pages if `load` is set, or else the reverse."""
-        for page, block in zip(pages, blocks, strict=True):
-            for view, span, shape, part in self._pieces:
-                staged = np.frombuffer(block[span], view.dtype).reshape(shape)[part]
-                np.copyto(*((view[page], staged) if load else (staged, view[page])))
+    def copy(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> Any:
+        """Copies blocks into pages if `load` is set, or else the reverse.
+
+        `slots` has the index in `staged` for each page. Returns an event behind the copies, if
+        they may still run.
+        """
+        for target, source in self._pairs(slots, np.frombuffer(staged, np.uint8), load=load):
+            np.copyto(target, source)
+
+    def _pairs(
+        self, slots: dict[int, int], staged: Any, *, load: bool
+    ) -> Iterator[tuple[Any, Any]]:
+        """The target and the source of each copy. Neighbouring pages share one."""
+        blocks = staged.reshape(-1, self.block_bytes)
+        # Torch would first pack a source with gaps into pageable memory.
+        runs = (
+            _neighbours(slots) if len(self._pieces) == 1 else [(*pair, 1) for pair in slots.items()]
+        )
+        for view, span, shape, side in self._pieces:
+            piece = blocks[:, span].view(view.dtype).reshape(-1, *shape)[side]
+            for page, slot, count in runs:
+                in_pages = view[page : page + count]
+                in_blocks = piece[slot : slot + count]
+                yield (in_pages, in_blocks) if load else (in_blocks, in_pages)
+
+
+def _neighbours(slots: dict[int, int]) -> list[tuple[int, int, int]]:
+    """The first page, the first slot and the length of each run in which both count up."""
+    runs: list[tuple[int, int, int]] = []
+    for page, slot in slots.items():
+        if runs and page - runs[-1][0] == slot - runs[-1][1] == runs[-1][2]:
+            first_page, first_slot, count = runs.pop()
+            runs.append((first_page, first_slot, count + 1))
+        else:
+            runs.append((page, slot, 1))
+    return runs
+
+
+def _event_behind(stream: Any) -> Any:
+    # CUDA busy-waits for an event that is not blocking.
+    event = torch.cuda.Event(blocking=True)
+    event.record(stream)
+    return event
 
 
 @functools.cache
@@ -220,12 +365,19 @@ def _stream(device: int) -> Any:
 
 
 class CudaPages(Pages):
-    """Pages on a GPU. Without CUDA IPC they are copied through pinned staging on a stream of their own."""
+    """Pages on a GPU.
+
+    Without CUDA IPC they are copied through pinned staging on a stream of their own.
+    """
 
     def _view(self, tensor: Any, shape: Any, strides: Any, offset: int = 0, size: int = 1) -> Any:
-        view = torch.empty(0, dtype={1: torch.uint8, 2: torch.int16, 4: torch.int32}[size], device=tensor.device)
+        view = torch.empty(
+            0, dtype={1: torch.uint8, 2: torch.int16, 4: torch.int32}[size], device=tensor.device
+        )
         offset += tensor.data_ptr() - _storage(tensor)
-        return view.set_(tensor.untyped_storage(), offset // size, shape, [stride // size for stride in strides])
+        return view.set_(
+            tensor.untyped_storage(), offset // size, shape, [stride // size for stride in strides]
+        )
 
     def kernel_family(self) -> str:
         return f"cuda/{torch.cuda.get_device_capability(self.device)}"
@@ -247,40 +399,53 @@ class CudaPages(Pages):
             torch.cuda.cudart().cudaHostUnregister(address_of(staging))
 
     def fence(self) -> Any:
-        return torch.cuda.current_stream(self.device).record_event()
+        return _event_behind(torch.cuda.current_stream(self.device))
 
-    def copy(self, pages: list[int], blocks: list[memoryview], fence: Any, *, load: bool) -> None:
+    def copy(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> Any:
         stream = _stream(self.device.index)
-        stream.wait_event(fence)
         try:
             with torch.inference_mode(), torch.cuda.stream(stream):
-                self._enqueue(pages, blocks, load)
-        finally:
+                self._enqueue(slots, staged, load=load)
+        except BaseException:
+            # The caller reuses the staging memory and the pages.
             stream.synchronize()
+            raise
+        return _event_behind(stream)
 
-    def _enqueue(self, pages: list[int], blocks: list[memoryview], load: bool) -> None:
-        for page, block in zip(pages, blocks, strict=True):
-            for view, span, shape, part in self._pieces:
-                staged = torch.frombuffer(block[span], dtype=view.dtype).view(shape)[part]
-                target, source = (view[page], staged) if load else (staged, view[page])
-                target.copy_(source, non_blocking=True)
+    def _enqueue(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> None:
+        blocks = torch.frombuffer(staged, dtype=torch.uint8)
+        for target, source in self._pairs(slots, blocks, load=load):
+            target.copy_(source, non_blocking=True)
 
 
-def pages_of(tensors: dict[str, Any], specs: dict[str, Any], page_count: int, heads: tuple[int, int] | None) -> Pages:
+def pages_of(
+    tensors: dict[str, Any], specs: dict[str, Any], page_count: int, *, has_heads: bool
+) -> Pages:
     devices = {tensors[name].device.type for name in specs}
     if devices not in ({"cpu"}, {"cuda"}):
         detail = f"UltraKVConnector does not support K/V pages on {sorted(devices)}"
         raise RequestError("model_unsupported", detail)
-    return (Pages if devices == {"cpu"} else CudaPages)(tensors, specs, page_count, heads)
+    return (Pages if devices == {"cpu"} else CudaPages)(
+        tensors, specs, page_count, has_heads=has_heads
+    )
 
 
 def shared_allocations(client: Client) -> Any:
-    """A context in which vLLM's K/V buffers, which it creates as zeroed bytes, are allocated in shared memory."""
+    """A context in which vLLM's K/V buffers, which it creates as zeroed bytes, are allocated in
+    shared memory.
+    """
 
     class Shared(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
-        def __torch_function__(self, function: Any, _types: Any, arguments: Any = (), options: Any = None) -> Any:
+        def __torch_function__(
+            self, function: Any, _types: Any, arguments: Any = (), options: Any = None
+        ) -> Any:
             options = options or {}
-            if function is torch.zeros and options.get("dtype") == torch.int8 and len(arguments) == 1 and isinstance(arguments[0], int):
+            if (
+                function is torch.zeros
+                and options.get("dtype") == torch.int8
+                and len(arguments) == 1
+                and isinstance(arguments[0], int)
+            ):
                 return torch.frombuffer(client.buffer(arguments[0]), dtype=torch.int8)
             return function(*arguments, **options)
 

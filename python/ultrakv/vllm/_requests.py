@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import copy
+import enum
+import itertools
 import logging
 import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Any
 
-from ._lookups import Lookup
+from ..keys import Handles, Keys, with_handles
+from ._components import Components
+from ._lookups import Hit, Lookup
 from ._media import Media
-from ._messages import Scope, adapter_id
+from ._messages import NewKeys, adapter_id
+from ._names import Division, Scope
+from ._types import Request
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -20,28 +25,105 @@ _TEXT_MAX = 512
 # The origin of pages that may be wrong under any weights.
 SUSPECT = -1
 
+_prompt_numbers = itertools.count()
 
-def save_options(request: Any) -> tuple[bool, float | None]:
+
+def save_options(request: Request) -> tuple[bool, float | None]:
     """Whether a request may be saved, and for how long."""
     parameters = request.kv_transfer_params or {}
-    may_save, ttl = parameters.get("ultrakv_save", True), parameters.get("ultrakv_ttl")
-    if isinstance(may_save, bool) and (ttl is None or (type(ttl) in (int, float) and 0 < ttl <= _TTL_SECONDS_MAX)):
+    may_save = parameters.get("ultrakv_save", True)
+    ttl = parameters.get("ultrakv_ttl")
+    if isinstance(may_save, bool) and (
+        ttl is None or (type(ttl) in (int, float) and 0 < ttl <= _TTL_SECONDS_MAX)
+    ):
         return may_save, ttl
-    logger.warning("UltraKV does not save %r: ultrakv_save is true or false, and ultrakv_ttl is 0 to 1e9 seconds", request.request_id)
+    logger.warning(
+        "UltraKV does not save %r: "
+        "ultrakv_save is true or false, and ultrakv_ttl is 0 to 1e9 seconds",
+        request.request_id,
+    )
     return False, None
 
 
-def scope_of(request: Any) -> Scope:
-    parameters, headers = request.kv_transfer_params or {}, getattr(request, "trace_headers", None) or {}
-    texts = parameters.get("ultrakv_traceparent") or headers.get("traceparent"), parameters.get("ultrakv_ticket")
-    traceparent, ticket = (text if isinstance(text, str) and text.isascii() and len(text) <= _TEXT_MAX else None for text in texts)
+def scope_of(request: Request) -> Scope:
+    parameters = request.kv_transfer_params or {}
+    headers = getattr(request, "trace_headers", None) or {}
+    texts = (
+        parameters.get("ultrakv_traceparent") or headers.get("traceparent"),
+        parameters.get("ultrakv_ticket"),
+    )
+    traceparent, ticket = (
+        text if isinstance(text, str) and text.isascii() and len(text) <= _TEXT_MAX else None
+        for text in texts
+    )
     salt = getattr(request, "cache_salt", None)
-    return Scope(salt, traceparent, ticket, parameters.get("ultrakv_keep") is not None, time.time() if salt else None)
+    return Scope(
+        salt,
+        traceparent,
+        ticket,
+        parameters.get("ultrakv_keep") is not None,
+        time.time() if salt else None,
+    )
+
+
+class Skip(enum.Enum):
+    """Why a request is computed whatever is cached. The values name the counters."""
+
+    DOWN = "loads_skipped_down"
+    SLOW = "loads_skipped_slow"
+    SHORT = "loads_skipped_short"
+
+
+@dataclass
+class Waiting:
+    """The state of a request until it gets pages."""
+
+    lookup: Lookup | None = None
+    # The last step in which that lookup was seen running.
+    lookup_step: int = 0
+    hit: Hit | None = None
+    skipped: Skip | None = None
+    # When it began to wait for the names, for another request's load, and for a save.
+    since: dict[str, float] = field(default_factory=dict)
+    is_prefetched: bool = False
+    is_counted: bool = False
+
+
+class Prompt:
+    """The keys of a request, which only grow. Nodes and workers get each of them once."""
+
+    def __init__(self) -> None:
+        self.number = next(_prompt_numbers)
+        self.keys: list[bytes] = []
+        # The blocks that the cluster probably has, or will have after the saves in progress.
+        self.stored = 0
+        self._handles: Handles = {}
+        self._lookup_keys: Keys | None = None
+        self._sent_keys = 0
+        self._sent_handles: Handles = {}
+
+    def lookup_keys(self, count: int) -> Keys:
+        if self._lookup_keys is None or len(self._lookup_keys) != count:
+            self._lookup_keys = with_handles(self.keys[:count], self._handles)
+        return self._lookup_keys
+
+    def take_new_keys(self) -> NewKeys:
+        # Copies, because lookups on other threads add to them.
+        handles = {namespace: by_node.copy() for namespace, by_node in self._handles.copy().items()}
+        new = NewKeys(
+            self.number,
+            self.keys[self._sent_keys :],
+            {} if handles == self._sent_handles else handles,
+        )
+        self._sent_keys = len(self.keys)
+        self._sent_handles = handles
+        return new
 
 
 @dataclass
 class RequestState:
-    request: Any
+    request: Request
+    components: Components
     media: Media
     may_load: bool
     may_save: bool
@@ -54,34 +136,37 @@ class RequestState:
     retention: Future[str] | None = None
     # The step that requested the workers' names.
     names_step: int = 0
+    waiting: Waiting = field(default_factory=Waiting)
+    # Its last lookup before it got pages, until a save has used the result.
     lookup: Lookup | None = None
-    # The last step in which that lookup was seen running.
-    lookup_step: int = 0
-    # When it began to wait for the names, for another request's load, and for a save.
-    waiting_since: dict[str, float] = field(default_factory=dict)
-    is_prefetched: bool = False
-    is_counted: bool = False
-    # The counter of the reason for which it is computed without a lookup.
-    skipped: str | None = None
+    # The engine is busy, so a few new blocks of its prompt can be saved with the generated ones.
+    may_defer_save: bool = False
+    # The number of the prompt whose keys the workers have.
+    sent_prompt: int | None = None
 
-    # Blocks that vLLM's own prefix cache and the cluster had at the last lookup, and the end of a load that is not counted yet.
-    local: int = 0
-    cached: int = 0
+    # The end of a load that is not counted yet.
     loaded: int = 0
+    # Blocks that vLLM's own prefix cache had at the last lookup.
+    local: int = 0
     # Blocks from that cache and from this connector's load together.
     restored: int = 0
-    # `num_preemptions` when pages were last allocated, and the number of that allocation among those of all requests.
+    # `num_preemptions` when pages were last allocated, and the number of that allocation among
+    # those of all requests.
     admitted: int = -1
     order: int = 0
     is_running: bool = False
     since: int = SUSPECT
-    # Whole blocks that are computed, those that were loaded or handed to a save, and those whose save was skipped.
+    # Whole blocks that are computed, those that were loaded or handed to a save, and those whose
+    # save was skipped.
     computed: int = 0
     saved: int = 0
     unsaved: int = 0
+    # A save has left blocks out, and none has begun since.
+    has_gap: bool = False
 
+    _prompt: Prompt = field(default_factory=Prompt)
     # A copy of the request with other hashes, and vLLM's last hash when that copy was last hashed.
-    _renamed: Any = None
+    _renamed: Request | None = None
     _last_hash: bytes = b""
     _media_names: list[Future[str]] = field(default_factory=list)
 
@@ -89,18 +174,49 @@ class RequestState:
     def adapter(self) -> int:
         return adapter_id(self.request.lora_request)
 
+    def prompt(self) -> Prompt:
+        """The request's present keys."""
+        hashed = self.hashed()
+        keys = self._prompt.keys
+        # Streamed input can replace the last tokens. A key covers all tokens before it.
+        if keys and keys[-1] != self.components.key(hashed, len(keys) - 1):
+            self._prompt = Prompt()
+            self.lookup = None
+        self._prompt.keys += self.components.keys_from(hashed, len(self._prompt.keys))
+        return self._prompt
+
+    def first_to_store(self, division: Division | None) -> int:
+        """The first block whose page a save must name. The workers skip those that are cached."""
+        if self.lookup is not None:
+            self._prompt.stored = self.lookup.cached(division)
+            self.lookup = None
+        # A prompt that must be kept gets no second try.
+        if self.scope.will_keep and self.retention is None:
+            return 0
+        return min(self._prompt.stored, self.computed)
+
+    def forget_stored(self) -> None:
+        self._prompt.stored = 0
+        self.lookup = None
+
     def name_media(self) -> bool:
         """Starts to name the request's media, and returns whether `hashed` would return at once."""
-        self._media_names += map(self.media.name, (self.request.mm_features or [])[len(self._media_names) :])
+        self._media_names += map(
+            self.media.name, (self.request.mm_features or [])[len(self._media_names) :]
+        )
         return all(name.done() for name in self._media_names)
 
     def has_own_media(self) -> bool:
-        """False if vLLM may have given it the pages or the embeddings of another item with the same identifier."""
+        """False if vLLM may have given it the pages or the embeddings of another item with the
+        same identifier.
+        """
         identifiers = (feature.identifier for feature in self.request.mm_features or ())
         return all(map(self.media.is_current, identifiers, self._media_names))
 
-    def hashed(self) -> Any:
-        """The request, with hashes that cover no path: neither its adapter's, whose contents the namespace covers, nor the model's."""
+    def hashed(self) -> Request:
+        """The request, with hashes that cover no path: neither its adapter's, whose contents
+        the namespace covers, nor the model's.
+        """
         request = self.request
         if not (request.lora_request or request.mm_features) or not request.block_hashes:
             return request
@@ -111,11 +227,14 @@ class RequestState:
             or len(self._renamed.mm_features) != len(request.mm_features or ())
         ):
             self.name_media()
-            self._renamed = renamed = copy.copy(request)
-            renamed.lora_request, renamed.block_hashes = None, []
+            renamed = copy.copy(request)
+            self._renamed = renamed
+            renamed.lora_request = None
+            renamed.block_hashes = []
             renamed.mm_features = [copy.copy(feature) for feature in request.mm_features or ()]
             for feature, name in zip(renamed.mm_features, self._media_names, strict=False):
-                feature.identifier, feature.data = name.result(), None
+                feature.identifier = name.result()
+                feature.data = None
         self._renamed.update_block_hashes()
         self._last_hash = request.block_hashes[-1]
         return self._renamed

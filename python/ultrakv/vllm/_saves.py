@@ -1,4 +1,7 @@
-"""The saves in progress, as the scheduler sees them. A reference keeps their pages from being reused, whatever becomes of the request."""
+"""The saves in progress, as the scheduler sees them.
+
+A reference keeps their pages from being reused, whatever becomes of the request.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from time import monotonic
-from typing import Any
 
-from ._messages import Transfer, adapter_id
+from ._messages import Save, adapter_id
+from ._types import Page, PagePool
 
 _SAVES_MAX = 1024
 # Enough for the saves that end while the result of a lookup is fresh.
@@ -20,19 +23,22 @@ _ENDED_MAX = 64
 
 @dataclass
 class _Save:
-    transfer: Transfer
+    adapter: int
+    keys: list[bytes]
     pages: list[int]
     workers_left: int
-    # The blocks that all workers have stored, as far as they have reported, and the callback that gets the final count.
+    # The blocks that all workers have stored, as far as they have reported, and the callback that
+    # gets the final count.
     blocks: int
-    on_stored: Callable[[int], None] | None
+    on_stored: Callable[[int], None]
     ended: float = math.inf
     is_given_up: bool = False
 
 
 class Saves:
-    def __init__(self, pool: Any, workers: int) -> None:
-        self._pool, self._workers = pool, workers
+    def __init__(self, pool: PagePool, workers: int) -> None:
+        self._pool = pool
+        self._workers = workers
         self._saves: dict[int, _Save] = {}
         self._ended: deque[_Save] = deque(maxlen=_ENDED_MAX)
         self._numbers = itertools.count()
@@ -43,23 +49,30 @@ class Saves:
     def __bool__(self) -> bool:
         return bool(self._saves)
 
-    def _blocks(self, pages: list[int]) -> list[Any]:
+    def _blocks(self, pages: list[int]) -> list[Page]:
         return [self._pool.blocks[page] for page in pages]
+
+    def is_running(self, number: int) -> bool:
+        return number in self._saves
 
     def is_full(self) -> bool:
         return len(self._saves) >= _SAVES_MAX
 
-    def add(self, transfer: Transfer, on_stored: Callable[[int], None] | None) -> int:
+    def add(self, save: Save, keys: list[bytes], on_stored: Callable[[int], None]) -> int:
         """Returns the save's number."""
-        number, pages = next(self._numbers), [page for run in transfer.runs for page in run.pages]
-        self._saves[number] = _Save(transfer, pages, self._workers, len(transfer.keys), on_stored)
+        number = next(self._numbers)
+        pages = [page for run in save.runs for page in run.pages]
+        self._saves[number] = _Save(
+            adapter_id(save.adapter), keys, pages, self._workers, save.blocks, on_stored
+        )
         self._pool.touch(self._blocks(pages))
         self._references.update(pages)
         return number
 
     def finished(self, number: int, blocks: int) -> None:
         save = self._saves[number]
-        save.workers_left, save.blocks = save.workers_left - 1, min(save.blocks, blocks)
+        save.workers_left -= 1
+        save.blocks = min(save.blocks, blocks)
         if save.workers_left:
             return
         save.ended = monotonic()
@@ -69,8 +82,7 @@ class Saves:
             self._references[page] -= 1
             if not self._references[page]:
                 del self._references[page]
-        if save.on_stored:
-            save.on_stored(save.blocks)
+        save.on_stored(save.blocks)
 
     def cancel(self, number: int) -> None:
         """Ends a save that no worker has got."""
@@ -78,17 +90,31 @@ class Saves:
         self.finished(number, 0)
 
     def stored_at(self, adapter: int, block: int, key: bytes | None) -> float:
-        """When a recent save stored this block: infinity if one is in progress, and 0 if there is none."""
-        saves = (save for save in (*self._saves.values(), *self._ended) if block < save.blocks and save.transfer.keys[block] == key)
-        return max((save.ended for save in saves if adapter_id(save.transfer.adapter) == adapter), default=0.0)
+        """When a recent save stored this block: infinity if one is in progress, and 0 if there
+        is none.
+        """
+        saves = (
+            save
+            for save in (*self._saves.values(), *self._ended)
+            if block < save.blocks and save.keys[block] == key
+        )
+        return max((save.ended for save in saves if save.adapter == adapter), default=0.0)
 
     def pinned(self) -> set[int]:
         """The pages that would be free but for the saves."""
-        return {page for page, count in self._references.items() if self._pool.blocks[page].ref_cnt == count}
+        return {
+            page
+            for page, count in self._references.items()
+            if self._pool.blocks[page].ref_cnt == count
+        }
 
     def give_up(self, pages: set[int]) -> list[int]:
         """The numbers of the saves that have any of these pages, each only once."""
-        numbers = [number for number, save in self._saves.items() if not save.is_given_up and not pages.isdisjoint(save.pages)]
+        numbers = [
+            number
+            for number, save in self._saves.items()
+            if not save.is_given_up and not pages.isdisjoint(save.pages)
+        ]
         for number in numbers:
             self._saves[number].is_given_up = True
         return numbers

@@ -1,7 +1,5 @@
-"""The scheduler's half of the connector: follows requests through their steps, and decides what to save.
-
-vLLM's own prefix cache can hold pages that earlier weights computed. So each page and request has the earliest step on whose results
-it depends, and a worker refuses to save what is older than its weights.
+"""The scheduler's half of the connector: follows requests through their steps, and starts their
+loads and saves.
 """
 
 from __future__ import annotations
@@ -9,188 +7,315 @@ from __future__ import annotations
 import functools
 import heapq
 import itertools
-from collections.abc import Callable, Iterable
+import secrets
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from ..client import Namespace
+from ..keys import Keys
+from ._catalog import Catalog
+from ._components import Components, OfferedState
 from ._config import Options, hashes_cover_media
+from ._costs import Costs
 from ._events import Events
+from ._handovers import Handovers
 from ._health import Health
 from ._keeps import Keeps
-from ._lookups import Lookups
+from ._lookups import Lookups, OpenCache, Query
 from ._media import Media
-from ._messages import Name, Run, Scope, Step, Transfer, adapter_id
-from ._parts import Parts
+from ._messages import Load, Report, Save, Step, adapter_id
+from ._names import Division, Scope
+from ._origins import Origins
 from ._queue import Queue
-from ._requests import SUSPECT, RequestState, save_options, scope_of
+from ._requests import SUSPECT, Prompt, RequestState, Skip, save_options, scope_of
 from ._saves import Saves
 from ._stats import Counters
+from ._types import PagePool, Request, SchedulerOutput, Tables
+from ._weights import name_version
 
-# When pages run out, this share of the running requests, and at least this many, are taken to be the next that vLLM preempts.
-_VICTIMS_SHARE, _VICTIMS_MIN = 1 / 16, 2
-# Smaller parts of a prompt are saved with the next, because a save has a fixed cost.
+# When pages run out, this share of the running requests, and at least this many, are taken to be
+# the next that vLLM preempts.
+_VICTIMS_SHARE = 1 / 16
+_VICTIMS_MIN = 2
+# Fewer tokens of a prompt are saved with the next ones, because a save has a fixed cost.
 _SAVE_TOKENS_MIN = 1024
 
 
 class Scheduler:
     def __init__(
-        self, config: Any, options: Options, manager: Any, parts: Parts, open_cache: Callable[[Name], Namespace], counters: Counters
+        self,
+        config: Any,
+        options: Options,
+        core: Any,
+        manager: Any,
+        components: Components,
+        open_cache: OpenCache,
+        counters: Counters,
     ) -> None:
-        self._options, self._manager, self._pool, self._parts, self._counters = options, manager, manager.block_pool, parts, counters
-        self._size, workers, transfer = parts.block_tokens, config.parallel_config.world_size, config.kv_transfer_config
-        self._is_producer, self._is_consumer = transfer.is_kv_producer, transfer.is_kv_consumer
-        self._caches_media, self._speculates = hashes_cover_media(config), bool(config.speculative_config)
-        self._retention, self._has_events = manager.kv_cache_config.prefix_cache_retention_interval, manager.enable_kv_cache_events
-        token_bytes = sum(spec.page_size_bytes / group.page_tokens for group in parts.groups for spec in group.specs.values())
-        self._health, self._media = Health(options, token_bytes, config.device_config.device_type), Media()
-        self._lookups = Lookups(parts, open_cache, workers, options.lookup_timeout, self._health, counters)
+        self._options = options
+        self._core = core
+        self._pool: PagePool = manager.block_pool
+        self._components = components
+        self._counters = counters
+        self._size = components.block_tokens
+        self._is_producer = config.kv_transfer_config.is_kv_producer
+        self._is_consumer = config.kv_transfer_config.is_kv_consumer
+        self._caches_media = hashes_cover_media(config)
+        self._speculates = bool(config.speculative_config)
+        self._retention = manager.kv_cache_config.prefix_cache_retention_interval
+        self._has_events = manager.enable_kv_cache_events
+
+        workers = config.parallel_config.world_size
+        model = config.model_config.served_model_name
+        self._media = Media()
+        self._origins = Origins(components, len(self._pool.blocks))
+        self._catalog = Catalog(workers)
+        self._costs = Costs(config, options, components)
+        self._health = Health(options, self._costs.round_trips)
         self.saves = Saves(self._pool, workers)
-        self._queue = Queue(config, options.timeout, parts, self._lookups, self.saves, self._health, counters)
-        self.events = Events(parts, manager, open_cache, options.timeout)
-        self._keeps = Keeps(parts, self._lookups, self.saves, open_cache, config.model_config.served_model_name)
+        self._lookups = Lookups(
+            components,
+            self._catalog,
+            open_cache,
+            options.lookup_timeout,
+            self._costs,
+            self._health,
+            counters,
+        )
+        self._queue = Queue(
+            config,
+            options.timeout,
+            components,
+            self._catalog,
+            self._lookups,
+            self.saves,
+            self._costs,
+            self._health,
+            counters,
+        )
+        self.events = Events(components, manager, options.timeout)
+        self._keeps = Keeps(components, self._catalog, self.saves, open_cache, model)
+        self.handovers = Handovers(self.saves.is_running, core, counters)
+        self._open = open_cache
+
         self._requests: dict[str, RequestState] = {}
-        # Each load in progress, and its tokens.
-        self._loads: dict[str, tuple[Transfer, int]] = {}
-        # The step that each page depends on, and its adapter.
-        self._origins = [(SUSPECT, 0)] * len(self._pool.blocks)
+        # Each load in progress, with the keys of its prompt.
+        self._loads: dict[str, tuple[Load, list[bytes]]] = {}
         self._step = Step()
-        self._reset_step = 0
         self._allocations = itertools.count()
+        self._joins = itertools.count(secrets.randbits(63))
         self._lacks_pages = False
 
-    def state(self, request: Any) -> RequestState:
-        if (state := self._requests.get(request.request_id)) is None:
-            # Proxies request one token from the prefiller, and some mark the request.
-            is_marked = bool((request.kv_transfer_params or {}).get("do_remote_decode"))
-            is_prefill = is_marked or (not self._is_consumer and request.max_tokens == 1)
-            is_cacheable, (may_save, ttl) = self._caches_media or not request.mm_features, save_options(request)
-            may_load, may_save = is_cacheable and (self._is_consumer or is_prefill), is_cacheable and self._is_producer and may_save
-            state = RequestState(request, self._media, may_load, may_save, ttl, is_prefill, scope_of(request))
-            self._requests[request.request_id] = state
-            if is_cacheable:
-                state.name_media()
-            self._queue.add(state)
-            self._request_names(state)
+    # A request waits.
+
+    def state(self, request: Request) -> RequestState:
+        return self._requests.get(request.request_id) or self._add(request)
+
+    def _add(self, request: Request) -> RequestState:
+        # Proxies request one token from the prefiller, and some mark the request.
+        is_marked = bool((request.kv_transfer_params or {}).get("do_remote_decode"))
+        is_prefill = is_marked or (not self._is_consumer and request.max_tokens == 1)
+        is_cacheable = self._caches_media or not request.mm_features
+        may_save, ttl = save_options(request)
+        state = RequestState(
+            request,
+            self._components,
+            self._media,
+            may_load=is_cacheable and (self._is_consumer or is_prefill),
+            may_save=is_cacheable and self._is_producer and may_save,
+            ttl=ttl,
+            is_prefill=is_prefill,
+            scope=scope_of(request),
+        )
+        self._requests[request.request_id] = state
+        if is_cacheable:
+            state.name_media()
+        self._queue.add(state)
+        self._request_names(state)
         return state
 
     def _request_names(self, state: RequestState) -> None:
-        state.names_step, state.lookup, state.waiting_since = self._step.number, None, {}
+        state.names_step = self._step.number
+        state.waiting.lookup = None
+        state.waiting.since.clear()
         self._step.adapters[state.adapter] = state.request.lora_request
 
-    def matched_tokens(self, request: Any, local_tokens: int) -> int | None:
+    def matched_tokens(self, request: Request, local_tokens: int) -> int | None:
         state = self.state(request)
         self._count_load(state)
         state.local = local_tokens // self._size
         return self._queue.matched_tokens(state)
 
-    def _count_load(self, state: RequestState) -> None:
-        if state.loaded:
-            state.saved = min(state.loaded, state.request.num_computed_tokens // self._size)
-            end = state.restored = max(state.saved, state.local)
-            self._counters.add(hit_tokens=(end - state.local) * self._size, missed_tokens=(state.loaded - end) * self._size)
-            state.loaded = 0
-
-    def allocate(self, allocate_slots: Callable[..., Any], request: Any, *arguments: Any, **options: Any) -> Any:
-        """Also notices when a request must wait for pages, which vLLM tells a connector only about running ones."""
+    def on_allocate(
+        self, allocate: Callable[..., Any], request: Request, *arguments: Any, **options: Any
+    ) -> Any:
+        """Notices when a request must wait for pages, which vLLM tells only about running ones."""
         if request.request_id in self._queue.refused:
             return None
-        blocks = allocate_slots(request, *arguments, **options)
+        blocks = allocate(request, *arguments, **options)
         self._lacks_pages |= blocks is None
         return blocks
 
-    def allocated(self, request: Any, tables: Any, external_tokens: int) -> None:
-        state, parts = self.state(request), self._parts
+    # It has got pages, and may load.
+
+    def allocated(self, request: Request, blocks: Any, external_tokens: int) -> None:
+        state = self.state(request)
         self._count_load(state)
         end = state.local + external_tokens // self._size
-        self._queue.admit(state, end)
-        state.admitted, state.order, state.computed, state.is_running = request.num_preemptions, next(self._allocations), 0, False
+        is_continued_turn = state.local > 0 and self._queue.has_running()
+        waited = self._queue.admit(state, end)
+        state.lookup = waited.lookup or state.lookup
+        state.may_defer_save = is_continued_turn or waited.skipped is Skip.SHORT
+        state.admitted = request.num_preemptions
+        state.order = next(self._allocations)
+        state.computed = 0
+        state.is_running = False
         if not request.num_computed_tokens:
-            state.since, state.restored = self._step.number, state.local
-        if not external_tokens:
+            state.since = self._step.number
+            state.restored = state.local
+        if external_tokens:
+            self._load(
+                state, blocks.get_block_ids(), end, waited.hit.division if waited.hit else None
+            )
+
+    def _load(
+        self, state: RequestState, tables: Tables, end: int, division: Division | None
+    ) -> None:
+        request = state.request
+        self._origins.inherit(state, tables)
+        prompt = self._send_keys(state)
+        runs = self._components.runs_to_load(tables, state.local, end)
+        seconds = self._costs.time_limit(state.local, end)
+        load = Load(prompt.number, end, runs, request.lora_request, state.scope, division, seconds)
+        state.loaded = end
+        self._step.loads[request.request_id] = load
+        self._loads[request.request_id] = (load, prompt.keys)
+        self._queue.loading[request.request_id] = self._components.keys(request, end)
+        self._costs.begin_load(request.request_id, state.local, end)
+
+    def _send_keys(self, state: RequestState) -> Prompt:
+        """Gives the workers those of the request's keys that they do not have yet."""
+        prompt = state.prompt()
+        if state.sent_prompt != prompt.number:
+            self._end_prompt(state)
+            state.sent_prompt = prompt.number
+        self._step.keys.append(prompt.take_new_keys())
+        return prompt
+
+    def _end_prompt(self, state: RequestState) -> None:
+        if state.sent_prompt is not None:
+            self._step.ended.append(state.sent_prompt)
+
+    def _count_load(self, state: RequestState) -> None:
+        if not state.loaded:
             return
-        self._inherit(state, tables)
-        runs = []
-        for number, part in enumerate(parts.all):
-            pages = part.pages(tables, max(state.local, parts.first_needed(part, end)), end)
-            # Page 0 stands for those that a draft's window will not read.
-            pages = list(itertools.dropwhile(lambda page: not page, pages)) if part.attachment else pages
-            runs.append(Run(number, end - len(pages), pages))
-        keys, seconds = parts.keys(state.hashed(), end), self._health.time_limit(external_tokens)
-        state.loaded, self._queue.loading[request.request_id] = end, parts.keys(request, end)
-        load = self._step.loads[request.request_id] = Transfer(keys, runs, request.lora_request, seconds=seconds, scope=state.scope)
-        self._loads[request.request_id] = load, external_tokens
+        state.saved = min(state.loaded, state.request.num_computed_tokens // self._size)
+        state.restored = max(state.saved, state.local)
+        missed = state.loaded - state.restored
+        self._counters.add(
+            hit_tokens=(state.restored - state.local) * self._size,
+            missed_tokens=missed * self._size,
+        )
+        if missed:
+            state.forget_stored()
+        state.loaded = 0
 
-    def _inherit(self, state: RequestState, tables: Any) -> None:
-        """Passes the origin of the pages from vLLM's own cache on to the request, and to its other pages."""
-        cuts = {part.group: state.local * part.stride for part in self._parts.all if part.group is not None}
-        for since, adapter in {self._origins[page] for group, cut in cuts.items() for page in tables[group][:cut] if page}:
-            state.since = min(state.since, since if adapter == state.adapter else SUSPECT)
-        self._mark(state, (tables[group][cut:] for group, cut in cuts.items()))
+    # It runs, and saves.
 
-    def _begin(self, state: RequestState, output: Any) -> list[tuple[int, int, int]]:
-        """Finds the origin of a request in its first step. Returns the states of its hit in vLLM's own cache, which vLLM offers once."""
-        request, tables = state.request, output.kv_connector_block_state.get_block_ids(state.request.request_id)
-        tokens, state.is_running = request.num_computed_tokens, True
-        if (others := tokens - state.restored * self._size) > 0:
-            if output.has_sync_kv_loads or request.lora_request:
-                # Another connector's load may yet fail, and it may take a retrained adapter for the old one.
-                state.since = SUSPECT
-            else:
-                # A hit within a page continues on a copy. More is from another connector, which may have kept it through a reset.
-                state.since = min(state.since, self._reset_step if others < self._size and output.kv_cache_block_copies else 0)
-        self._inherit(state, tables)
-        if not 0 < tokens == state.local * self._size:
-            return []
-        pages = [(part.group or 0, part.pages(tables, state.local - 1, state.local)[0]) for part in self._parts.all if part.is_state]
-        return [(group, page, tokens) for group, page in pages if page]
-
-    def _mark(self, state: RequestState, tables: Iterable[list[int]]) -> None:
-        origin = state.since, state.adapter
-        for page in itertools.chain.from_iterable(tables):
-            self._origins[page] = origin
-
-    def build_step(self, output: Any) -> Step:
-        step, blocks, scheduled = self._step, output.kv_connector_block_state, output.num_scheduled_tokens
-        for request_id, tables in zip(output.scheduled_cached_reqs.req_ids, output.scheduled_cached_reqs.new_block_ids, strict=True):
+    def build_step(self, output: SchedulerOutput) -> Step:
+        scheduled = output.num_scheduled_tokens
+        running = output.scheduled_cached_reqs
+        for request_id, tables in zip(running.req_ids, running.new_block_ids, strict=True):
             if tables and self._requests[request_id].is_running:
-                self._mark(self._requests[request_id], tables)
-        loss, victims, prefill_tokens = self._yield_pages(len(scheduled)), self._victims(scheduled), 0
-        handover_tokens = 0
-        # A request is not scheduled while it loads, and vLLM recomputes what failed
-        # to load. So the pages of a scheduled request are valid after the step.
+                self._origins.mark(self._requests[request_id], tables)
+        idle_share = self._yield_pages(len(scheduled))
+        victims = self._victims(scheduled)
+        offers = output.kv_connector_block_state.boundary_state_offloads if scheduled else {}
+        prefill_work = 0.0
+        decodes = 0
+        # A request is not scheduled while it loads, and vLLM recomputes what failed to load. So
+        # the pages of a scheduled request are valid after the step.
         for request_id, tokens in scheduled.items():
             state = self._requests[request_id]
             request = state.request
-            states, end = [] if state.is_running else self._begin(state, output), request.num_computed_tokens + tokens
-            # Speculative tokens have no hash until they are accepted.
-            state.computed = min(end // self._size, self._parts.hashed_blocks(request))
-            in_prompt = request.num_computed_tokens < request.num_prompt_tokens
-            prefill_tokens += tokens * in_prompt
-            ends_prompt = in_prompt and end >= request.num_prompt_tokens
-            if end >= request.num_prompt_tokens:
-                self._queue.prefilling.pop(request_id, None)
-            if is_handover := ends_prompt and state.is_prefill and self._options.handover:
-                handover_tokens += request.num_prompt_tokens
-            # With speculation, a generated state can be settled after the step that offers it.
-            if in_prompt or not self._speculates:
-                states += blocks.boundary_state_offloads.get(request_id, ())
-            # Generated blocks are saved together when the request finishes, unless it may lose them before that.
-            is_victim, new_tokens = request_id in victims and not in_prompt, (state.computed - state.saved) * self._size
-            is_due = is_victim or ends_prompt or (in_prompt and (new_tokens >= _SAVE_TOKENS_MIN or self._parts.attachments))
-            if states or is_handover or (is_due and new_tokens > 0):
-                ends = self._boundaries(state) | ({state.computed - self._parts.dropped} if is_victim else set())
-                seconds = self._health.time_limit(handover_tokens) if is_handover else 0.0
-                self._save(state, blocks.get_block_ids(request_id), ends, states, seconds)
-            if ends_prompt and state.scope.will_keep and state.retention is None:
-                self._keeps.add(state)
-        total, step.is_idle = sum(scheduled.values()), not scheduled
-        self._health.begin_step(step.number, total if prefill_tokens >= max(self._size, total / 2) else 0, loss)
+            start = request.num_computed_tokens
+            if (blocks := (start + tokens) // self._size) != state.computed:
+                # Speculative tokens have no hash until they are accepted.
+                state.computed = min(blocks, self._components.hashed_blocks(request))
+            if start < request.num_prompt_tokens:
+                prefill_work += self._costs.work(start, start + tokens)
+                self._prefill(
+                    state, output, ends_prompt=start + tokens >= request.num_prompt_tokens
+                )
+            else:
+                decodes += 1
+                if not state.is_running or request_id in victims or request_id in offers:
+                    self._decode(state, output, is_victim=request_id in victims)
+        step = self._step
+        step.is_idle = not scheduled
+        self._costs.begin_step(output, prefill_work, decodes)
+        step.may_wait = not self._costs.is_model_running()
+        self._health.begin_step(idle_share)
         self._queue.end_step(is_idle=step.is_idle)
-        self._step, self._lacks_pages = Step(step.number + 1), False
+        self._step = Step(step.number + 1)
+        self._lacks_pages = False
         return step
 
+    def _prefill(self, state: RequestState, output: SchedulerOutput, *, ends_prompt: bool) -> None:
+        request_id = state.request.request_id
+        tables = output.kv_connector_block_state.get_block_ids(request_id)
+        states = self._begin(state, tables, output)
+        states += output.kv_connector_block_state.boundary_state_offloads.get(request_id, ())
+        is_handover = ends_prompt and state.is_prefill and self._options.handover
+        if states or is_handover or self._is_save_due(state, ends_prompt=ends_prompt):
+            number = self._save(state, tables, self._boundaries(state), states)
+            if is_handover and number is not None:
+                self._hand_over(state, number)
+        if ends_prompt:
+            self._queue.prefilling.pop(request_id, None)
+            if state.scope.will_keep and state.retention is None:
+                self._keeps.add(state)
+
+    def _is_save_due(self, state: RequestState, *, ends_prompt: bool) -> bool:
+        if state.scope.will_keep and ends_prompt:
+            return True
+        if state.computed <= state.saved:
+            return False
+        if self._components.attachments or (ends_prompt and not state.may_defer_save):
+            return True
+        return (state.computed - max(state.saved, state.local)) * self._size >= _SAVE_TOKENS_MIN
+
+    def _decode(self, state: RequestState, output: SchedulerOutput, *, is_victim: bool) -> None:
+        """Generated blocks are saved when the request finishes, unless it may lose them before."""
+        request_id = state.request.request_id
+        tables = output.kv_connector_block_state.get_block_ids(request_id)
+        states = self._begin(state, tables, output)
+        self._queue.prefilling.pop(request_id, None)
+        # With speculation, a generated state can be settled after the step that offers it.
+        if not self._speculates:
+            states += output.kv_connector_block_state.boundary_state_offloads.get(request_id, ())
+        if states or (is_victim and state.computed > state.saved):
+            ends = self._boundaries(state)
+            if is_victim:
+                ends.add(state.computed - self._components.dropped)
+            self._save(state, tables, ends, states)
+
+    def _begin(
+        self, state: RequestState, tables: Tables, output: SchedulerOutput
+    ) -> list[OfferedState]:
+        """In a request's first step, returns the states of its hit in vLLM's own cache."""
+        if state.is_running:
+            return []
+        state.is_running = True
+        self._origins.begin(state, tables, output)
+        if not 0 < state.request.num_computed_tokens == state.local * self._size:
+            return []
+        return self._components.states_at(tables, state.local)
+
     def _yield_pages(self, scheduled: int) -> float:
-        """Gives up the saves that keep pages from the engine, once it has waited enough. Returns the share of it that waits for them."""
+        """Gives up the saves that keep pages from the engine, once it has waited enough.
+
+        Returns the share of the engine that waits for them.
+        """
         if not self._lacks_pages or not (pinned := self.saves.pinned()):
             return 0.0
         if not self._health.may_wait_for_saves() or self._health.down.is_open():
@@ -200,106 +325,190 @@ class Scheduler:
                 else:
                     self.saves.cancel(number)
                     self._counters.skip("saves_given_up")
-        running = sum(state.is_running and state.request.num_computed_tokens > 0 for state in self._requests.values())
+        states = self._requests.values()
+        running = sum(it.is_running and it.request.num_computed_tokens > 0 for it in states)
         return max(len(pinned) / len(self._pool.blocks), 1 - scheduled / max(running, 1))
 
     def _victims(self, scheduled: dict[str, int]) -> set[str]:
-        """The requests that vLLM may soon preempt. It reuses their pages within the same step, so they must be saved ahead."""
-        if self._pool.get_num_free_blocks() >= 2 * len(scheduled) * len(self._parts.groups):
+        """The requests that vLLM may soon preempt. It reuses their pages within the same step."""
+        if self._pool.get_num_free_blocks() >= 2 * len(scheduled) * len(self._components.groups):
             return set()
-        count, states = max(_VICTIMS_MIN, int(_VICTIMS_SHARE * len(scheduled))), map(self._requests.__getitem__, scheduled)
-        return {state.request.request_id for state in heapq.nlargest(count, states, lambda state: (state.request.priority, state.order))}
+        count = max(_VICTIMS_MIN, int(_VICTIMS_SHARE * len(scheduled)))
+        states = map(self._requests.__getitem__, scheduled)
+        last = heapq.nlargest(count, states, lambda state: (state.request.priority, state.order))
+        return {state.request.request_id for state in last}
 
     def _boundaries(self, state: RequestState) -> set[int]:
-        """The new ends at which a hit is likely, as in vLLM's own cache: the prompt's, where prompts diverge, and at a set interval."""
-        ends = {self._parts.last_hit(state.request.num_prompt_tokens), state.local, state.request.shared_prefix_boundary // self._size}
+        """The new ends at which a hit is likely.
+
+        As in vLLM's own cache, they are the prompt's, where prompts diverge, and at an interval.
+        """
+        if not self._components.attachments:
+            return set()
+        request = state.request
+        ends = {
+            self._components.last_hit(request.num_prompt_tokens),
+            state.local,
+            request.shared_prefix_boundary // self._size,
+        }
         if self._retention != 0:
             ends.update(range(0, state.computed + 1, max(1, (self._retention or 0) // self._size)))
         return {end for end in ends if state.saved < end <= state.computed}
 
-    def finished(self, request: Any, tables: Any) -> dict[str, str] | None:
-        """Returns the response's `kv_transfer_params`."""
-        self._queue.remove(request.request_id)
-        state = self._requests.pop(request.request_id, None)
-        if state is not None and request.num_computed_tokens >= state.computed * self._size > state.saved * self._size:
-            self._save(state, tables, {state.computed - self._parts.dropped})
-        # The gateway learns it from the cache.
-        if state is None or not state.scope.will_keep or state.scope.ticket:
-            return None
-        return {"ultrakv_retention": state.retention.result() if state.retention and state.retention.done() else "unconfirmed"}
+    def _save(
+        self,
+        state: RequestState,
+        tables: Tables,
+        ends: set[int],
+        states: Sequence[OfferedState] = (),
+    ) -> int | None:
+        """Saves the chains' new blocks, the windows before `ends`, and the states.
 
-    def _save(self, state: RequestState, tables: Any, ends: set[int], states: Any = (), seconds: float = 0.0) -> None:
-        """Saves the chains from block 0, which also fills holes in the cache, the windows before `ends`, and vLLM's offered states."""
-        if not state.may_save or state.since == SUSPECT or not state.computed or not state.has_own_media():
-            return
+        Returns the save's number, unless it is skipped.
+        """
+        may_save = state.may_save and state.since != SUSPECT and state.has_own_media()
+        if not may_save or not state.computed:
+            return None
         if (is_down := self._health.down.is_open()) or self.saves.is_full():
             if state.unsaved != state.computed:
                 self._counters.skip("saves_skipped_down" if is_down else "saves_skipped_backlog")
             state.unsaved = state.computed
-            return
-        request, parts, runs, start = state.request, self._parts, [], state.saved
-        for number, part in enumerate(parts.all):
-            if part.attachment is None:
-                runs.append(Run(number, 0, part.pages(tables, 0, state.computed)))
-            elif part.is_state:
-                whole = [(page, tokens // self._size) for group, page, tokens in states if group == part.group and not tokens % self._size]
-                runs += [Run(number, end - 1, [page]) for page, end in whole if end <= state.computed]
-            else:
-                covered = 0
-                for end in sorted(ends):
-                    first = max(covered, parts.first_needed(part, end))
-                    # Page 0 stands for those that have left the window. An earlier save may have stored them.
-                    pages = list(itertools.takewhile(bool, reversed(part.pages(tables, first, end))))
-                    if pages and end - len(pages) <= max(first, start):
-                        runs.append(Run(number, end - len(pages), pages[::-1]))
-                    covered = end
+            return None
+        prompt = self._send_keys(state)
+        runs = self._components.chain_runs(
+            tables, state.first_to_store(self._catalog.own), state.computed
+        )
+        runs += self._components.window_runs(tables, ends, state.saved)
+        runs += self._components.state_runs(states, state.computed)
+        save = Save(
+            prompt.number,
+            state.computed,
+            runs,
+            state.request.lora_request,
+            state.scope,
+            self._catalog.own,
+            since=state.since,
+            ttl=state.ttl,
+            join=next(self._joins),
+            via=self._catalog.via,
+        )
+        on_stored = functools.partial(
+            self._on_stored, state, prompt, range(state.saved, state.computed)
+        )
+        number = self.saves.add(save, prompt.keys, on_stored)
+        self._step.saves[number] = save
+        state.saved = state.computed
+        prompt.stored = state.computed
+        state.has_gap = False
+        return number
 
-        def announce(end: int) -> None:
-            ranges = functools.partial(self._lookups.ranges, state.adapter, Scope(state.scope.cache_salt))
-            self.events.stored(request, ranges, keys[:end], start)
+    def _on_stored(self, state: RequestState, prompt: Prompt, new: range, cached: int) -> None:
+        if cached < new.stop:
+            prompt.stored = min(prompt.stored, cached)
+            state.has_gap = True
+        if self._has_events:
+            adapter = state.adapter
+            scope = Scope(state.scope.cache_salt)
+            self.events.stored(
+                state.request,
+                lambda: [self._open(name, scope) for name in self._catalog.chains(adapter)],
+                prompt.keys[:cached],
+                new.start,
+            )
 
-        keys = parts.keys(state.hashed(), state.computed)
-        transfer = Transfer(keys, runs, request.lora_request, state.since, state.ttl, seconds, max(start, state.cached), state.scope)
-        self._step.saves[self.saves.add(transfer, announce if self._has_events else None)], state.saved = transfer, state.computed
+    def _hand_over(self, state: RequestState, save: int) -> None:
+        keys = state.prompt().lookup_keys(state.computed)
+        query = Query(keys, state.adapter, Scope(state.scope.cache_salt), self._catalog.own)
+        last = self._components.last_hit(state.request.num_prompt_tokens)
+
+        def is_stored() -> bool:
+            lookup = self._lookups.start(query, is_awaited=True)
+            lookup.is_done(self._options.lookup_timeout)
+            return self._lookups.longest_hit(lookup, 0, last).end >= last
+
+        seconds = self._costs.time_limit(0, state.computed)
+        self.handovers.add(state.request.request_id, save, seconds, is_stored)
+
+    def finished(self, request: Request, tables: Tables) -> dict[str, str] | None:
+        """Returns the response's `kv_transfer_params`."""
+        self._queue.remove(request.request_id)
+        if (state := self._requests.pop(request.request_id, None)) is None:
+            return None
+        has_pages = request.num_computed_tokens >= state.computed * self._size
+        if has_pages and (state.computed > state.saved or state.has_gap):
+            self._save(state, tables, {state.computed - self._components.dropped})
+        self._end_prompt(state)
+        # The gateway learns it from the cache.
+        if not state.scope.will_keep or state.scope.ticket:
+            return None
+        if state.retention and state.retention.done():
+            return {"ultrakv_retention": state.retention.result()}
+        return {"ultrakv_retention": "unconfirmed"}
+
+    # A step ends.
+
+    def on_step_end(
+        self, update: Callable[..., Any], output: SchedulerOutput, *arguments: Any, **options: Any
+    ) -> Any:
+        self._costs.end_step(output)
+        batches = update(output, *arguments, **options)
+        self.handovers.filter(batches)
+        return batches
 
     def update(self, output: Any) -> None:
         if report := output.kv_connector_worker_meta:
-            self._health.end_step(report)
-            self.saves.hold(report.held, report.released)
-            for number, blocks in report.saves:
-                self.saves.finished(number, blocks)
-            for names in report.names:
-                self._lookups.learn(names)
-            for cause in report.outages:
-                self._lookups.note_outage(cause)
-            # A load takes as long as its slowest worker, whose time replaces the others.
-            for request_id, seconds in dict(sorted(report.loads)).items():
-                load, tokens = self._loads[request_id]
-                self._health.loaded(tokens, seconds, self._lookups.load_probe(load.keys, adapter_id(load.adapter), load.scope, tokens))
+            self._read(report)
         self._keeps.start_saved()
         for request_id in output.finished_recving or ():
             self._loads.pop(request_id, None)
             self._queue.loading.pop(request_id, None)
+            self._costs.end_load(request_id)
 
-    def forget_names(self) -> None:
-        self._lookups.forget()
-        for state in self._requests.values():
-            self._request_names(state)
+    def _read(self, report: Report) -> None:
+        self._costs.learn(report)
+        if report.held or report.released:
+            self.saves.hold(report.held, report.released)
+        for number, blocks in report.saves:
+            self.saves.finished(number, blocks)
+        for names in report.names:
+            self._catalog.learn(names)
+        for cause in report.outages:
+            self._lookups.note_outage(cause)
+        for request_id in report.late_loads[:1]:
+            load, keys = self._loads[request_id]
+            query = Query(
+                Keys(keys[: load.blocks]), adapter_id(load.adapter), load.scope, load.division
+            )
+            self._lookups.note_late_load(query, min(run.start for run in load.runs))
 
-    def reset(self, reset_prefix_cache: Callable[[], bool]) -> bool:
-        """Resets vLLM's own prefix cache. That usually goes with a change of the weights."""
+    # The weights may have changed.
+
+    def on_weight_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
+        set_version(weight_version)
+        name_version(self._core, weight_version)
+        self._forget_names()
+
+    def on_reset(self, reset_prefix_cache: Callable[[], bool]) -> bool:
         # vLLM refuses while any page is in use.
         with self.saves.released():
             is_reset = reset_prefix_cache()
         if is_reset:
-            self._step.is_reset, self._reset_step = True, self._step.number
-            self.forget_names()
+            self._step.is_reset = True
+            self._origins.reset_step = self._step.number
+            self._forget_names()
             for state in self._requests.values():
                 state.saved = 0
         return is_reset
 
+    def _forget_names(self) -> None:
+        self._catalog.forget()
+        for state in self._requests.values():
+            state.forget_stored()
+            self._request_names(state)
+
     def close(self) -> None:
         self._health.close()
+        self.handovers.close()
         self.events.close()
         self._keeps.close()
         self._lookups.close()

@@ -1,96 +1,247 @@
-"""One worker's shard of the K/V cache: its names in the cluster, and the loading and saving of a request's runs. All of it blocks."""
+"""One worker's shard of the K/V cache: its names in the cluster, and the loading and saving of a
+request's runs. Those methods block.
+"""
 
+# mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+import contextlib
+import logging
+import math
+from collections.abc import Iterator
+from time import monotonic
 from typing import Any
 
+from vllm.distributed import get_pp_group, get_tp_group
+
 from .._checkpoint import digest_of
-from ..client import Namespace
-from ._copier import Copier, Job, side_by_side
-from ._messages import Chains, Name, Run
-from ._pages import Pages
-from ._parts import Part, Parts
+from ..client import Client
+from ..errors import UltraKVError
+from ._components import Component, Components
+from ._config import Options, page_attributes, with_layout
+from ._copier import Copier
+from ._heads import Rank, divide
+from ._jobs import Job
+from ._lookups import OpenCache
+from ._messages import Load, Run, Save, Transfer
+from ._names import Division, Format, Naming, Site, chains_by_range, parts_within
+from ._pages import Pages, pages_of
+from ._release import orders_loads
+from ._staging import Range, Stored
 from ._weights import Identity
 
+logger = logging.getLogger("vllm.ultrakv")
 
-@dataclass
+# A worker checks this often whether it still reaches the same nodes.
+_SITE_SECONDS = 1.0
+# What nodes are taken to support until one has responded.
+_PARTS_MAX = 16
+
+
 class Shard:
-    parts: Parts
-    # By group and range of heads, as their own bytes and with a layout where one is known. A pipeline stage may have no layer of a group.
-    groups: dict[int, list[Pages]]
-    declared: dict[int, list[Pages]]
-    # For each range, a digest of what determines its bytes, besides the weights and the tokens.
-    settings: list[str]
-    wants_layout: Callable[[], bool]
-    open: Callable[[Name], Namespace]
-    copier: Copier
+    def __init__(
+        self,
+        config: Any,
+        cache_config: Any,
+        tensors: dict[str, Any],
+        models: list[Any],
+        components: Components,
+        options: Options,
+        client: Client,
+        open_cache: OpenCache,
+        load_threads: int,
+    ) -> None:
+        self._components = components
+        self._options = options
+        self._client = client
+        self._open = open_cache
+        tensor = get_tp_group()
+        rank = Rank(tensor.rank_in_group, tensor.world_size, cache_config.kv_tp_replicas)
+        self.rank: int = get_pp_group().rank_in_group * rank.ranks + rank.number
+        # A pipeline stage may have no layer of a group.
+        cached = {number: it for number, it in enumerate(components.groups) if it.kind and it.specs}
+        heads = divide(config, list(cached.values()), tensors, models, rank, options.head_ranges)
+        self._heads = heads
+        self.is_writer = rank.number % (rank.ranks // heads.distinct) == 0
+        # The pages of each group as their own bytes, and with a layout where one is known.
+        self.groups = {
+            number: pages_of(
+                tensors, group.specs, cache_config.num_blocks, has_heads=heads.is_portable
+            )
+            for number, group in cached.items()
+        }
+        self._declared = {
+            number: with_layout(config, pages, cached[number])
+            for number, pages in self.groups.items()
+        }
+        self._settings = {ranges: self._digests(config, ranges) for ranges in heads.readable()}
+        self._wants_layout = options.declare_layout
+        self._formats: tuple[Format, ...] = ()
+        # vLLM frees the pages of a window or a state while their request runs.
+        self.fences_loads = (
+            not orders_loads() or len(components.groups) > 1 or bool(components.attachments)
+        )
+        self.copier = Copier(
+            client,
+            list(self.groups.values()),
+            load_threads + self.is_writer,
+            options.timeout,
+            use_ipc=options.gpu_ipc,
+        )
+        self.site = Site(None, None, _PARTS_MAX)
+        self.node: str | None = None
+        self._site_until = -math.inf
+        sizes = [it.block_bytes * heads.distinct // heads.written for it in self.groups.values()]
+        settings = self._settings[heads.written][heads.needed(heads.written)[0]]
+        logger.info(
+            "UltraKV stores %s in blocks of %s bytes, with the settings %s",
+            heads,
+            sizes,
+            settings[:16],
+        )
+
+    def _digests(self, config: Any, ranges: int) -> tuple[str, ...]:
+        """The `Format.settings` of so many ranges."""
+        parallel = config.parallel_config
+        pipeline = get_pp_group()
+        stage = [pipeline.rank_in_group, pipeline.world_size, parallel.decode_context_parallel_size]
+        if parallel.decode_context_parallel_size > 1:
+            stage.append(parallel.cp_kv_cache_interleave_size)
+        attributes = page_attributes(config, self.groups, self._heads.share(ranges))
+        revision = self._options.revision
+        return tuple(digest_of([attributes, at, ranges, stage, revision]) for at in range(ranges))
 
     def select_device(self) -> None:
-        next(iter(self.groups.values()))[0].select_device()
+        next(iter(self.groups.values())).select_device()
 
     def fence(self) -> Any:
-        return next(iter(self.groups.values()))[0].fence()
+        return next(iter(self.groups.values())).fence()
 
-    def names(self, weights: Identity) -> Chains:
-        """There are none while the weights are unknown."""
+    def find_site(self) -> None:
+        """Updates `site` and `node`. They stay as they are while no node responds."""
+        if monotonic() < self._site_until:
+            return
+        with contextlib.suppress(UltraKVError):
+            node = self._client.nearest_node(timeout=self._options.lookup_timeout)
+            self.site = Site(
+                node.id if node.is_local else None, self.copier.mapped_by(), node.parts_max
+            )
+            self.node = node.id
+        self._site_until = monotonic() + _SITE_SECONDS
+
+    def naming(self, weights: Identity) -> Naming | None:
+        """`None` while the weights are unknown."""
         if (digest := weights.digest()) is None:
-            return ()
-        shapes = [(ranges[0].layout, ranges[0].block_bytes) if ranges else (None, 1) for ranges in map(self._memory, self.parts.chains)]
-        digests = [digest_of([settings, digest]) for settings in self.settings]
-        return tuple(tuple(Name(f"vllm/{digest}/{number}", *shape) for number, shape in enumerate(shapes)) for digest in digests)
+            return None
+        if not self._formats:
+            self._formats = tuple(map(self._format, self._settings))
+        return Naming(digest, self._heads, self._formats)
 
-    def _memory(self, part: Part) -> list[Pages]:
-        if part.group is None:
-            return []
-        return (self.declared if part.attachment is None and self.wants_layout() else self.groups).get(part.group, [])
+    def _format(self, ranges: int) -> Format:
+        share = self._heads.share(ranges)
+        chains = map(self._pages, self._components.chains)
+        shapes = tuple(pages.shape(share) if pages else (None, 1) for pages in chains)
+        return Format(self._settings[ranges], shapes)
 
-    def _caches(self, names: Chains, number: int) -> list[Namespace]:
-        attachment = self.parts.all[number].attachment
-        return [self.open(chains[0]).attachment(attachment) if attachment else self.open(chains[number]) for chains in names]
-
-    def _move(self, job: Job, names: Chains, run: Run, *, load: bool) -> Iterator[int]:
-        memory = self._memory(self.parts.all[run.part])
-        for count in self.copier.move(job, list(zip(self._caches(names, run.part), memory, strict=True)), run.start, run.pages, load=load):
-            job.moved_bytes += count * len(memory) * memory[0].block_bytes
-            yield count
+    def _pages(self, component: Component) -> Pages | None:
+        if component.group is None:
+            return None
+        if self._wants_layout is None:
+            self._wants_layout = self._client.has_codecs(timeout=self._options.lookup_timeout)
+        is_declared = component.attachment is None and self._wants_layout
+        return (self._declared if is_declared else self.groups).get(component.group)
 
     def own_runs(self, runs: list[Run]) -> list[Run]:
-        return [run for run in runs if self.parts.all[run.part].group in self.groups]
+        return [run for run in runs if self._components.all[run.component].group in self.groups]
 
-    def load(self, job: Job, runs: list[Run], names: Chains) -> Iterator[int]:
-        """Fills the pages in order, up to the first miss. Yields counts as it goes."""
-        for run in runs if names else ():
-            left = len(run.pages)
-            for count in self._move(job, names, run, load=True):
-                left -= count
-                yield count
-            if left:
+    def _division(self, transfer: Transfer) -> Division:
+        """Until the scheduler knows better, all ranks are taken to be on one machine."""
+        if transfer.division:
+            return transfer.division
+        if self._heads.fixed or self._heads.distinct == 1:
+            return Division(None, 1)
+        self.find_site()
+        return Division(None, parts_within(self._heads.distinct, self.site.parts_max))
+
+    def _ranges(self, transfer: Transfer, naming: Naming, component: int) -> list[Range]:
+        """The stored ranges that have this worker's heads."""
+        division = self._division(transfer)
+        attachment = self._components.all[component].attachment
+        ranges = []
+        for number, chains in chains_by_range(naming, division).items():
+            name = chains[0 if attachment else component]
+            cache = self._open(name, transfer.scope)
+            if isinstance(transfer, Save):
+                cache = cache.part(number % name.parts, join=transfer.join, via=transfer.via)
+            else:
+                cache = cache.part(number % name.parts)
+            if attachment:
+                cache = cache.attachment(attachment)
+            ranges.append(
+                Range(cache, self._heads.span(number, division.ranges or self._heads.written))
+            )
+        return ranges
+
+    def _move(self, job: Job, ranges: list[Range], run: Run, *, load: bool) -> Iterator[int]:
+        pages = self._pages(self._components.all[run.component])
+        assert pages is not None
+        own = self._heads.span(self._heads.position, self._heads.distinct)
+        for count in self.copier.move(
+            job, Stored(pages, own, ranges), run.start, run.pages, load=load
+        ):
+            job.moved_bytes += count * pages.block_bytes
+            yield count
+
+    def load(self, job: Job, load: Load, naming: Naming) -> None:
+        """Fills the pages in order, up to the first miss, and counts them in `job.loaded`."""
+        for run in self.own_runs(load.runs):
+            end = job.loaded + len(run.pages)
+            for count in self._move(job, self._ranges(load, naming, run.component), run, load=True):
+                job.loaded += count
+            if job.loaded < end:
                 return
 
-    def save(self, job: Job, runs: list[Run], names: Chains) -> int:
-        """Stores what the cluster lacks, and returns how many blocks of the chain it has now."""
-        blocks, attached = len(job.keys), []
-        for number, start, pages in runs:
-            part, caches = self.parts.all[number], self._caches(names, number)
-            if part.attachment is None:
-                wanted = self.parts.attachments if number == 0 and len(runs) > len(self.parts.chains) else ()
-                matches = [functools.partial(cache.match, job.keys, wanted, timeout=job.time_left()) for cache in caches]
-                found = side_by_side(self.copier.storing, matches)
-                attached += [match.attached for match in found if wanted]
-                first, end = min(match.blocks for match in found), blocks
-            else:
-                first = min(flags[part.attachment].ljust(len(job.keys) + 1, b"\0").index(0, start) for flags in attached)
-                end = min(start + len(pages), blocks)
-            if first >= end:
-                continue
-            if self._memory(part):
-                stored = sum(self._move(job, names, Run(number, first, pages[first - start : end - start]), load=False))
-            else:
-                placeholders = [b"\0"] * (end - first)
-                stored = min(cache.store(job.keys[:end], placeholders, first, ttl=job.ttl, timeout=job.time_left()) for cache in caches)
-            if part.attachment is None:
-                blocks = first + stored
+    def save(self, job: Job, save: Save, naming: Naming) -> int:
+        """Stores what the cluster lacks. Returns how many blocks of the chains it has now.
+
+        That is 0 if the blocks before the save's own are gone.
+        """
+        chains = save.runs[: len(self._components.chains)]
+        attachments = save.runs[len(chains) :]
+        # The block before the first shows whether the chain still reaches that far.
+        checked = max(min(run.start for run in save.runs) - 1, 0)
+        blocks = save.blocks
+        attached: list[dict[str, bytes]] = []
+        for run in chains:
+            ranges = self._ranges(save, naming, run.component)
+            names = self._components.attachments if attachments and run is chains[0] else ()
+            found = [
+                it.cache.match(job.keys, names, start=checked, timeout=job.time_left())
+                for it in ranges
+            ]
+            attached += [match.attached for match in found if names]
+            first = min(match.blocks for match in found)
+            if first < run.start:
+                return 0
+            if first < blocks:
+                blocks = first + self._store(job, ranges, run, range(first, blocks))
+        for run in attachments:
+            name = self._components.all[run.component].attachment or ""
+            first = min(
+                it[name].ljust(save.blocks + 1, b"\0").index(0, run.start) for it in attached
+            )
+            if missing := range(first, min(run.start + len(run.pages), blocks)):
+                self._store(job, self._ranges(save, naming, run.component), run, missing)
         return blocks
+
+    def _store(self, job: Job, ranges: list[Range], run: Run, blocks: range) -> int:
+        """Stores some blocks of a run, and returns how many of them can be read now."""
+        if self._components.all[run.component].group in self.groups:
+            pages = run.pages[blocks.start - run.start : blocks.stop - run.start]
+            return sum(self._move(job, ranges, Run(run.component, blocks.start, pages), load=False))
+        keys = job.keys[: blocks.stop]
+        placeholders = [b"\0"] * len(blocks)
+        return min(
+            it.cache.store(keys, placeholders, blocks.start, ttl=job.ttl, timeout=job.time_left())
+            for it in ranges
+        )

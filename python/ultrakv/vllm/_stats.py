@@ -8,18 +8,21 @@ import threading
 from time import monotonic
 from typing import Any
 
-from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
+from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
+    KVConnectorPromMetrics,
+    KVConnectorStats,
+)
 
 logger = logging.getLogger("vllm.ultrakv")
 
 _WARNING_INTERVAL_SECONDS = 30.0
 _SKIPS = {
-    "loads_skipped_down": "Requests that were computed without a lookup, because no node responds.",
-    "loads_skipped_slow": "Requests that were computed without a lookup, because that is quicker than loading.",
+    "loads_skipped_down": "Requests that were computed, because no node responds.",
+    "loads_skipped_slow": "Requests that were computed, because the link is too slow to load.",
     "saves_skipped_down": "Saves that were skipped, because no node responds.",
     "saves_skipped_backlog": "Saves that were skipped, because earlier ones had not ended.",
     "saves_given_up": "Saves that were given up, because the engine needed their pages.",
-    "handovers_skipped": "Steps that ended before their prompts were stored for a decoder, because saves take too long.",
+    "handovers_skipped": "Prefills that were answered before their prompts were stored.",
 }
 _COUNTERS = {
     "hit_tokens": "Prompt tokens that were loaded from UltraKV.",
@@ -35,6 +38,7 @@ _COUNTERS = {
     "save_bytes": "Bytes that those saves stored.",
     "save_seconds": "Time of those saves.",
     "save_failures": "Saves that ended with an error.",
+    "loads_skipped_short": "Requests that were computed, because a load would miss a long step.",
     **_SKIPS,
 }
 
@@ -46,10 +50,17 @@ class Stats(KVConnectorStats):
         self.data = {}
 
     def aggregate(self, other: Stats) -> Stats:
-        return Stats({name: self.data.get(name, 0) + other.data.get(name, 0) for name in self.data.keys() | other.data.keys()})
+        return Stats(
+            {
+                name: self.data.get(name, 0) + other.data.get(name, 0)
+                for name in self.data.keys() | other.data.keys()
+            }
+        )
 
     def reduce(self) -> dict[str, float]:
-        return {f"ultrakv_{name}": round(self.data[name], 3) for name in _COUNTERS if name in self.data}
+        return {
+            f"ultrakv_{name}": round(self.data[name], 3) for name in _COUNTERS if name in self.data
+        }
 
     def is_empty(self) -> bool:
         return not self.data
@@ -69,18 +80,22 @@ class Counters:
                 self._counts[name] = self._counts.get(name, 0) + count
 
     def warn(self, message: str, *arguments: Any) -> None:
-        """Logs each message at most once in an interval, since a fault repeats with every request."""
+        """Logs each message at most once in an interval, since a fault repeats with every
+        request.
+        """
         if monotonic() >= self._quiet_until.get(message, 0):
             self._quiet_until[message] = monotonic() + _WARNING_INTERVAL_SECONDS
             logger.warning(message, *arguments)
 
     def skip(self, name: str) -> None:
         self.add(**{name: 1})
-        self.warn(f"UltraKV counts in vllm:ultrakv_{name}: {_SKIPS[name]}")
+        if name in _SKIPS:
+            self.warn(f"UltraKV counts in vllm:ultrakv_{name}: {_SKIPS[name]}")
 
     def take(self) -> Stats | None:
         with self._lock:
-            counts, self._counts = self._counts, {}
+            counts = self._counts
+            self._counts = {}
         return Stats(counts) if counts else None
 
 
@@ -89,7 +104,9 @@ class Metrics(KVConnectorPromMetrics):
         super().__init__(*arguments, **options)
         self._counters = {}
         for name, text in _COUNTERS.items():
-            counter = self._counter_cls(name=f"vllm:ultrakv_{name}", documentation=text, labelnames=self._labelnames)
+            counter = self._counter_cls(
+                name=f"vllm:ultrakv_{name}", documentation=text, labelnames=self._labelnames
+            )
             for engine, labels in self.per_engine_labelvalues.items():
                 self._counters[name, engine] = counter.labels(*labels)
 

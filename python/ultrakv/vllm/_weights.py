@@ -1,4 +1,7 @@
-"""Tracks a vLLM worker's weights. vLLM does not notify a connector when they change, so this wraps the methods that change them."""
+"""Tracks a vLLM worker's weights.
+
+vLLM does not notify a connector when they change, so this wraps the methods that change them.
+"""
 
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
@@ -12,8 +15,8 @@ import torch
 from vllm.lora.utils import get_adapter_absolute_path
 
 from .._checkpoint import Checkpoint, digest_of
-from .._hooks import tensor_digest, wrap
-from ..errors import RequestError
+from .._tensors import tensor_digest
+from . import _hooks
 from ._messages import adapter_id
 from ._release import draft_config
 
@@ -24,7 +27,9 @@ _ADAPTERS_MAX = 4096
 
 
 class Identity(NamedTuple):
-    """The files of the weights or a trainer's name for them, neither if they are unknown, and the first step that ran with them."""
+    """The files of the weights or a trainer's name for them, neither if they are unknown, and
+    the first step that ran with them.
+    """
 
     checkpoints: tuple[Checkpoint, ...]
     since: int
@@ -36,14 +41,28 @@ class Identity(NamedTuple):
 
     def digest(self) -> str | None:
         digests = [checkpoint.digest() for checkpoint in self.checkpoints]
-        return digest_of([digests, self.settings, self.version]) if self.is_known() and all(digests) else None
+        return (
+            digest_of([digests, self.settings, self.version])
+            if self.is_known() and all(digests)
+            else None
+        )
+
+
+UNKNOWN = Identity((), 0)
 
 
 def name_version(core: Any, version: str) -> None:
-    """Names the weights of an engine's workers. Two runs may use the same versions, so the name also covers a sample of each rank."""
+    """Names the weights of an engine's workers.
+
+    Two runs may use the same versions, so the name also covers a sample of each rank.
+    """
     samples = core.collective_rpc("ultrakv_sample_weights")
-    if all(sample for sample, _ in samples) and not all(is_from_files for _, is_from_files in samples):
-        core.collective_rpc("ultrakv_name_weights", args=(digest_of([version, [sample for sample, _ in samples]]),))
+    if all(sample for sample, _ in samples) and not all(
+        is_from_files for _, is_from_files in samples
+    ):
+        core.collective_rpc(
+            "ultrakv_name_weights", args=(digest_of([version, [sample for sample, _ in samples]]),)
+        )
 
 
 def _adapter_files(adapter: Any) -> Checkpoint:
@@ -54,50 +73,71 @@ class Weights:
     """Only the worker's main thread uses it."""
 
     def __init__(self, worker: Any, revision: str | None) -> None:
-        self._worker, runner, config = worker, worker.model_runner, worker.vllm_config
+        self._worker = worker
+        runner = worker.model_runner
+        config = worker.vllm_config
         # The step that runs now or next.
         self.step = 0
         # vLLM's instance id is the time at which it created its configuration.
         started_ns = int(str(config.instance_id).partition("_")[0])
-        self._draft = tuple(self._checkpoint(draft, started_ns, revision) for draft in [draft_config(config)] if draft)
-        self._base = Identity((self._checkpoint(config.model_config, started_ns, revision), *self._draft), 0)
+        self._draft = tuple(
+            self._checkpoint(draft, started_ns, revision)
+            for draft in [draft_config(config)]
+            if draft
+        )
+        self._base = Identity(
+            (self._checkpoint(config.model_config, started_ns, revision), *self._draft), 0
+        )
         self._sample = self._sampled()
         self.may_have_changed = False
-        # The last result of the model's `load_weights`: the names of the parameters that it set, if it returns them.
+        # The last result of the model's `load_weights`: the names of the parameters that it set, if
+        # it returns them.
         self._loaded: Any = None
         self._adapters: dict[int, Identity] = {}
         self._forgotten_at = 0
         # Weights that sleep has unmapped cannot be read.
         self._is_mapped = True
         self._manager: Any = getattr(runner, "lora_manager", None)
-        if not hasattr(runner, "reload_weights") or (self._manager and not hasattr(self._manager, "_load_adapter")):
-            raise RequestError("model_unsupported", "with this version of vLLM, UltraKVConnector would miss changes of the weights")
-        wrap(self._manager, "_load_adapter", self._load_adapter)
-        wrap(runner, "reload_weights", self._reload)
-        wrap(worker, "apply_model", self._apply)
-        wrap(worker, "sleep", self._sleep)
+        _hooks.install("worker", worker, self)
+        _hooks.install("model runner", runner, self)
+        if self._manager:
+            _hooks.install("adapter manager", self._manager, self)
         for model in self.models():
-            wrap(model, "load_weights", self._update)
-        for name in ("start_weight_update", "start_draft_weight_update", "update_weights", "reset_weights", "load_model"):
-            wrap(worker, name, self._update)
-        wrap(worker, "wake_up", self._wake_up)
-        worker.ultrakv_sample_weights, worker.ultrakv_name_weights = self._sample_for_name, self._name
+            _hooks.install("model", model, self)
+        worker.ultrakv_sample_weights = self._sample_for_name
+        worker.ultrakv_name_weights = self._name
 
     def identity(self, adapter: Any) -> Identity:
         if adapter is None or not self._base.is_known():
             return self._base
-        # vLLM reads an adapter's files only if it does not have the adapter's id, or with `load_inplace`.
+        # vLLM reads an adapter's files only if it does not have the adapter's id, or with
+        # `load_inplace`.
         is_loaded = adapter_id(adapter) in self._manager.list_adapters()
-        own = self._adapters.get(adapter_id(adapter)) if is_loaded else self._record_adapter(adapter)
-        if own is None or not own.checkpoints or (adapter.load_inplace and own.checkpoints[0].files != _adapter_files(adapter).files):
-            return Identity((), 0)
+        own = (
+            self._adapters.get(adapter_id(adapter)) if is_loaded else self._record_adapter(adapter)
+        )
+        if (
+            own is None
+            or not own.checkpoints
+            or (adapter.load_inplace and own.checkpoints[0].files != _adapter_files(adapter).files)
+        ):
+            return UNKNOWN
         lora = self._worker.vllm_config.lora_config
-        settings = [getattr(lora, name, None) for name in ("lora_dtype", "target_modules", "enable_tower_connector_lora")]
-        return Identity(self._base.checkpoints + own.checkpoints, max(self._base.since, own.since), settings, self._base.version)
+        settings = [
+            getattr(lora, name, None)
+            for name in ("lora_dtype", "target_modules", "enable_tower_connector_lora")
+        ]
+        return Identity(
+            self._base.checkpoints + own.checkpoints,
+            max(self._base.since, own.since),
+            settings,
+            self._base.version,
+        )
 
     def verify(self) -> None:
         """Notices parameters that were written to directly, if they `may_have_changed`."""
-        is_due, self.may_have_changed = self.may_have_changed, False
+        is_due = self.may_have_changed
+        self.may_have_changed = False
         if is_due and self._base.is_known() and self._sampled() != self._sample:
             self._lose("parameters were changed in place")
 
@@ -108,7 +148,10 @@ class Weights:
     def _sampled(self) -> str:
         parameters = (parameter for model in self.models() for parameter in model.parameters())
         # Subclasses for packed weights may not support slicing.
-        return tensor_digest((p for p in parameters if type(p.data) is torch.Tensor and not p.is_meta), is_sampled=True)
+        return tensor_digest(
+            (p for p in parameters if type(p.data) is torch.Tensor and not p.is_meta),
+            is_sampled=True,
+        )
 
     def _sample_for_name(self) -> tuple[str | None, bool]:
         """A sample of the weights, and whether files identify them."""
@@ -116,11 +159,14 @@ class Weights:
             logger.warning("UltraKV ignores a version that is set while the weights sleep")
             return None, False
         sample = self._sampled()
-        return sample, bool(self._base.checkpoints) and sample == self._sample and self._base.digest() is not None
+        return sample, bool(
+            self._base.checkpoints
+        ) and sample == self._sample and self._base.digest() is not None
 
     def _name(self, version: str) -> None:
         if version != self._base.version:
-            self._base, self._sample = Identity((), self.step, version=version), self._sampled()
+            self._base = Identity((), self.step, version=version)
+            self._sample = self._sampled()
             logger.info("UltraKV identifies the weights by their version, as %s", version[:16])
 
     def _checkpoint(self, model: Any, loaded_ns: int, fallback: str | None) -> Checkpoint:
@@ -129,7 +175,9 @@ class Weights:
         return Checkpoint(
             model.model_weights or model.model,
             logger,
-            load_format=f"{load.load_format} with secondary weights" if has_others else load.load_format,
+            load_format=f"{load.load_format} with secondary weights"
+            if has_others
+            else load.load_format,
             revision=getattr(model.revision, "resolved", model.revision),
             cache_dir=load.download_dir,
             loaded_ns=loaded_ns,
@@ -138,74 +186,109 @@ class Weights:
 
     def _lose(self, cause: str) -> None:
         if self._base.is_known():
-            logger.warning("UltraKV caches nothing until the weights get a version or are reloaded from files: %s", cause)
+            logger.warning(
+                "UltraKV caches nothing until the weights get a version "
+                "or are reloaded from files: %s",
+                cause,
+            )
         self._base = Identity((), self.step)
 
-    def _update(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def on_update(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         self._lose(f"{method.__name__} replaced them with weights of unknown origin")
         self._loaded = method(*arguments, **options)
         return self._loaded
 
-    def _apply(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def on_apply(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         self.may_have_changed = True
         return method(*arguments, **options)
 
-    def _sleep(self, method: Callable[..., Any], level: int = 1) -> Any:
+    def on_sleep(self, method: Callable[..., Any], level: int = 1) -> Any:
         if level > 1:
             self._lose("sleep at level 2 discarded them")
         # On a CPU, sleep does nothing.
         self._is_mapped = self._worker.vllm_config.device_config.device_type == "cpu"
         return method(level)
 
-    def _wake_up(self, method: Callable[..., Any], tags: list[str] | None = None) -> Any:
+    def on_wake_up(self, method: Callable[..., Any], tags: list[str] | None = None) -> Any:
         result = method(tags)
         self._is_mapped |= tags is None or "weights" in tags
         return result
 
-    def _reload(self, method: Callable[..., Any], weights_iterator: Any = None, *arguments: Any, **options: Any) -> Any:
+    def on_reload(
+        self,
+        method: Callable[..., Any],
+        weights_iterator: Any = None,
+        *arguments: Any,
+        **options: Any,
+    ) -> Any:
         if weights_iterator is not None:
-            return self._update(method, weights_iterator, *arguments, **options)
+            return self.on_update(method, weights_iterator, *arguments, **options)
         was_known = bool(self._base.checkpoints)
-        self._base, self._loaded, began_ns = Identity((), self.step), None, time.time_ns()
+        self._base = Identity((), self.step)
+        self._loaded = None
+        began_ns = time.time_ns()
         result = method(None, *arguments, **options)
         model = self._worker.vllm_config.model_config
-        self._base, self._sample = Identity((self._checkpoint(model, began_ns, None), *self._draft), self.step), self._sampled()
+        self._base = Identity((self._checkpoint(model, began_ns, None), *self._draft), self.step)
+        self._sample = self._sampled()
         if not self._is_complete(is_quantized=model.quantization is not None):
             self._lose(f"{model.model} may have only some of them")
         elif self._draft and not was_known:
-            self._lose("those of the draft model may have changed too, and only a restart reloads them")
+            self._lose(
+                "those of the draft model may have changed too, and only a restart reloads them"
+            )
         return result
 
     def _is_complete(self, *, is_quantized: bool) -> bool:
-        """Whether the last load set every parameter. Quantization adds and renames some, so then whole layers are compared."""
+        """Whether the last load set every parameter.
+
+        Quantization adds and renames some, so then whole layers are compared.
+        """
 
         def unit(name: str) -> str:
             name = name.replace(".base_layer.", ".")
             return name.rpartition(".")[0] if is_quantized else name
 
-        wanted = {unit(name) for name, tensor in self._worker.get_model().named_parameters() if not is_quantized or tensor.numel() > 1}
+        wanted = {
+            unit(name)
+            for name, tensor in self._worker.get_model().named_parameters()
+            if not is_quantized or tensor.numel() > 1
+        }
         return wanted <= set(map(unit, self._loaded or ()))
 
     def _record_adapter(self, adapter: Any) -> Identity:
         """Records the adapter's files as they are now."""
-        now, known = _adapter_files(adapter), self._adapters.get(adapter_id(adapter))
+        now = _adapter_files(adapter)
+        known = self._adapters.get(adapter_id(adapter))
         if known is None and len(self._adapters) >= _ADAPTERS_MAX:
-            self._adapters = {number: self._adapters[number] for number in self._manager.list_adapters() & self._adapters.keys()}
+            self._adapters = {
+                number: self._adapters[number]
+                for number in self._manager.list_adapters() & self._adapters.keys()
+            }
             self._forgotten_at = self.step
         if known is None or [checkpoint.files for checkpoint in known.checkpoints] != [now.files]:
             # An adapter without files has computed nothing: it is not downloaded yet.
-            is_new = known is None or (known.since == 0 and [checkpoint.files for checkpoint in known.checkpoints] == [{}])
-            known = self._adapters[adapter_id(adapter)] = Identity((now.start(),), self._forgotten_at if is_new else self.step)
+            is_new = known is None or (
+                known.since == 0 and [checkpoint.files for checkpoint in known.checkpoints] == [{}]
+            )
+            known = self._adapters[adapter_id(adapter)] = Identity(
+                (now.start(),), self._forgotten_at if is_new else self.step
+            )
         return known
 
-    def _load_adapter(self, method: Callable[[Any], Any], adapter: Any) -> Any:
+    def on_load_adapter(self, method: Callable[[Any], Any], adapter: Any) -> Any:
         get_adapter_absolute_path(adapter.lora_path)  # Downloads it, if it is on a hub.
-        before, is_known = self._record_adapter(adapter), False
+        before = self._record_adapter(adapter)
+        is_known = False
         try:
             loaded = method(adapter)
             is_known = self._record_adapter(adapter) is before
             return loaded
         finally:
             if not is_known:
-                logger.warning("UltraKV caches nothing for %s: it failed to load, or its files changed meanwhile", adapter.lora_name)
+                logger.warning(
+                    "UltraKV caches nothing for %s: "
+                    "it failed to load, or its files changed meanwhile",
+                    adapter.lora_name,
+                )
                 self._adapters[adapter_id(adapter)] = Identity((), self.step)

@@ -67,11 +67,11 @@ def test_the_gpu_paths_views_copy_the_same_bytes_as_the_cpu_paths():
     tensors = {str(layer): memory[layer].transpose(1, 2) for layer in range(3)}
     specs = dict.fromkeys(tensors, SimpleNamespace(page_size_bytes=256))
     on_cpu, on_gpu = memoryview(bytearray(768)), memoryview(bytearray(768))
-    Pages(tensors, specs, 4).copy([1], [on_cpu], None, load=False)
+    Pages(tensors, specs, 4).copy({1: 0}, on_cpu, load=False)
     pages = CudaPages(tensors, specs, 4)
-    pages._enqueue([1], [on_gpu], load=False)
+    pages._enqueue({1: 0}, on_gpu, load=False)
     assert on_gpu == on_cpu == memory[:, 2:4].numpy().tobytes()
-    pages._enqueue([3], [on_gpu], load=True)
+    pages._enqueue({3: 0}, on_gpu, load=True)
     assert torch.equal(memory[:, 6:8], memory[:, 2:4])
 
 
@@ -86,9 +86,9 @@ def test_declared_blocks_have_the_keys_and_values_that_the_kernels_were_given(dt
         _custom_ops.cpu_attn_reshape_and_cache(keys, values, *layer.view(2, 2, 64, 64).chunk(2, dim=2), torch.arange(32, 64), "vec")
     specs = dict.fromkeys("abc", SimpleNamespace(page_size_bytes=memory[0, 0].nbytes))
     on_cpu, on_gpu = memoryview(bytearray(numbers.nbytes)), memoryview(bytearray(numbers.nbytes))
-    Pages(dict(zip("abc", memory, strict=True)), specs, 2).declared(has_transposed_keys=True).copy([1], [on_cpu], None, load=False)
+    Pages(dict(zip("abc", memory, strict=True)), specs, 2).declared(has_transposed_keys=True).copy({1: 0}, on_cpu, load=False)
     token_major = torch.cat(numbers.unbind(1), dim=-1)[:, None].transpose(2, 3)
-    CudaPages(dict(zip("abc", token_major, strict=True)), specs, 1).declared(has_transposed_keys=False)._enqueue([0], [on_gpu], load=False)
+    CudaPages(dict(zip("abc", token_major, strict=True)), specs, 1).declared(has_transposed_keys=False)._enqueue({0: 0}, on_gpu, load=False)
     assert on_cpu == on_gpu == numbers.transpose(2, 3).contiguous().view(torch.uint8).numpy().tobytes()
 
 

@@ -59,7 +59,7 @@ def test_the_same_tokens_with_preemption_after_a_restart_and_with_a_paused_node(
 def has_shared_pages(_):
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-    return get_kv_transfer_group()._worker._shard.groups[0][0].shared([1]) is not None
+    return get_kv_transfer_group()._worker._shard.groups[0].shared([1]) is not None
 
 
 def counters(llm):
@@ -203,4 +203,4 @@ def test_a_service_that_compresses_gets_declared_blocks_and_the_same_tokens(bina
         served.reset()
         result = served.generate(PROMPTS)
         assert (result.tokens, result.cached) == (expected.tokens, [288])
-        assert served.run(lambda llm: scheduler(llm).connector._scheduler._lookups._names[0][0].chains[0][0].layout.heads) == 1
+        assert served.run(lambda llm: scheduler(llm).connector._scheduler._catalog.chains(0)[0].layout.heads) == 2

@@ -1,29 +1,13 @@
-"""Hooks that detect events that engines do not report to a cache, such as a change of their weights."""
+"""Digests of tensors, which show a change of the weights that an engine does not report."""
 
 from __future__ import annotations
 
-import functools
-import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 from xxhash import xxh3_128  # type: ignore[import-not-found, unused-ignore]
 
 _SAMPLES = 256
-
-
-def callers(kind: type) -> Iterator[Any]:
-    """The objects of a class whose methods are on this thread's stack."""
-    frame = inspect.currentframe()
-    while frame := frame and frame.f_back:
-        if isinstance(owner := frame.f_locals.get("self"), kind):
-            yield owner
-
-
-def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Routes calls of an object's method, if it has it, through ``wrapper(method, *arguments, **options)``."""
-    if method := getattr(owner, name, None):
-        setattr(owner, name, functools.update_wrapper(functools.partial(wrapper, method), method))
 
 
 def tensor_digest(tensors: Iterable[Any], *, is_sampled: bool = False) -> str:

@@ -1,0 +1,209 @@
+"""The rule that chooses between loading a hit and computing it, and the timings that it rests
+on.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import deque
+from time import monotonic
+from typing import Any, NamedTuple
+
+from ._components import Components
+from ._config import Options
+from ._messages import Report, Sample
+from ._release import polls_transfers
+
+_STEP_SAMPLES = 32
+_LINK_SAMPLES = 3
+# Until a prefill has been timed, it is taken to fill a worker's pages this quickly.
+_CPU_BYTES_PER_SECOND = 16e6
+_GPU_BYTES_PER_SECOND = 2e9
+# Attention doubles the cost of a token at a depth of about this many times the model's width.
+_ATTENTION_WIDTHS = 7
+# A smaller transfer shows the latency of a link, and its rate only if it is very slow.
+_SAMPLE_BYTES_MIN = 16 << 20
+# Until the link has been timed, no load starts while this much is on its way.
+_UNTIMED_BYTES_MAX = 128 << 20
+# A transfer takes this many round trips besides its bytes: to connect, to locate and to move.
+_ROUND_TRIPS = 3
+# After this many steps in which the link was too slow for a hit, one load times it again.
+_DECLINES_MAX = 32
+
+
+class _Step(NamedTuple):
+    """A step that the model runs. Its `work` is in tokens at depth 0."""
+
+    output: object
+    began: float
+    work: float
+    is_prefill: bool
+
+
+class Situation(NamedTuple):
+    """What else the engine has to do."""
+
+    is_running: bool
+    # The tokens of other waiting requests that do not fit the next step.
+    backlog: int
+
+
+class Costs:
+    def __init__(self, config: Any, options: Options, components: Components) -> None:
+        self._options = options
+        self._components = components
+        model = getattr(config.model_config, "hf_text_config", None)
+        self._doubling_depth = _ATTENTION_WIDTHS * getattr(model, "hidden_size", math.inf)
+        # Without polling, vLLM learns of a finished load one step later.
+        self._report_steps = 0 if polls_transfers(config) else 1
+        is_cpu = config.device_config.device_type == "cpu"
+        token_bytes = components.hit_bytes(0, 1) / components.block_tokens
+        # The seconds of a step whatever its tokens, and those of a token at depth 0.
+        self._step_seconds = 0.0
+        self._token_seconds = token_bytes / (
+            _CPU_BYTES_PER_SECOND if is_cpu else _GPU_BYTES_PER_SECOND
+        )
+        self._running: deque[_Step] = deque(maxlen=_STEP_SAMPLES)
+        self._ended_at = -math.inf
+        self._recent_work: deque[float] = deque([0.0], maxlen=2)
+        self._decodes: deque[float] = deque(maxlen=_STEP_SAMPLES)
+        # The seconds and the work of recent prefill steps.
+        self._prefills: deque[tuple[float, float]] = deque(maxlen=_STEP_SAMPLES)
+        self._lookups: deque[float] = deque(maxlen=_STEP_SAMPLES)
+        # Recent seconds of a byte. Saves stand in for loads until one has been timed.
+        self._loads: deque[float] = deque(maxlen=_LINK_SAMPLES)
+        self._saves: deque[float] = deque(maxlen=_LINK_SAMPLES)
+        # The bytes of each load in progress, and when the last is expected to end.
+        self._loading: dict[str, int] = {}
+        self._link_free_at = -math.inf
+        self._declines = 0
+        self._has_declined = False
+
+    # The rule.
+
+    def pays(self, start: int, end: int, seconds: float, situation: Situation) -> bool:
+        """Whether waiting so long for the blocks `start` to `end` is better than computing them.
+
+        A request that waits misses whole steps. But the engine works off its backlog meanwhile,
+        which would otherwise wait for this prefill.
+        """
+        step = self._step_seconds + min(self._recent_work) * self._token_seconds
+        if situation.is_running and step:
+            seconds = (seconds // step + 1 + self._report_steps) * step
+        gained = self.prefill_seconds(start, end) + situation.backlog * self._token_seconds
+        return seconds <= gained + self._options.margin
+
+    def should_load(self, start: int, end: int, situation: Situation) -> bool:
+        """Whether a load pays, with its wait for the loads before it."""
+        if self._declines >= _DECLINES_MAX and not self._loading:
+            return True
+        queued = max(self._link_free_at - monotonic(), 0.0)
+        seconds = queued + self._load_seconds(start, end)
+        return seconds < self._options.timeout and self.pays(start, end, seconds, situation)
+
+    def must_time_link(self) -> bool:
+        """Whether further loads must wait until the first have shown the link's rate."""
+        is_timed = self._loads or self._saves
+        return not is_timed and sum(self._loading.values()) >= _UNTIMED_BYTES_MAX
+
+    # Estimates.
+
+    def work(self, start: int, end: int) -> float:
+        """The cost of the tokens `start` to `end`, in tokens at depth 0."""
+        return (end - start) * (1 + (start + end) / 2 / self._doubling_depth)
+
+    def prefill_seconds(self, start: int, end: int) -> float:
+        size = self._components.block_tokens
+        return self.work(start * size, end * size) * self._token_seconds
+
+    def _load_seconds(self, start: int, end: int) -> float:
+        byte_seconds = min(self._loads or self._saves, default=0.0)
+        return self._components.hit_bytes(start, end) * byte_seconds
+
+    def round_trip(self) -> float:
+        return min(self._lookups.copy(), default=0.0)
+
+    def round_trips(self) -> float:
+        """The seconds that a transfer is allowed whatever its size."""
+        return min(_ROUND_TRIPS * self.round_trip(), self._options.lookup_timeout / 5)
+
+    def time_limit(self, start: int, end: int) -> float:
+        """The seconds after which the engine stops waiting for a transfer of these blocks."""
+        # Two loads can share the link.
+        expected = max(self.prefill_seconds(start, end), 2 * self._load_seconds(start, end))
+        return min(self._options.patience + self.round_trips() + expected, self._options.timeout)
+
+    def is_model_running(self) -> bool:
+        return bool(self._running)
+
+    # Measurements.
+
+    def begin_step(self, output: object, prefill_work: float, decodes: int) -> None:
+        self._recent_work.append(prefill_work)
+        self._declines += self._has_declined
+        self._has_declined = False
+        if prefill_work or decodes:
+            is_prefill = prefill_work >= max(2 * self._components.block_tokens, decodes)
+            self._running.append(_Step(output, monotonic(), prefill_work, is_prefill))
+
+    def end_step(self, output: object) -> None:
+        if not any(step.output is output for step in self._running):
+            return
+        step = self._running.popleft()
+        while step.output is not output:
+            step = self._running.popleft()
+        now = monotonic()
+        # With asynchronous scheduling, a step waits for the one before it.
+        seconds = now - max(step.began, self._ended_at)
+        self._ended_at = now
+        if step.is_prefill:
+            self._prefills.append((seconds, step.work))
+            self._token_seconds = self._median_token_seconds()
+        else:
+            self._decodes.append(seconds)
+            self._step_seconds = sorted(self._decodes)[len(self._decodes) // 4]
+
+    def _median_token_seconds(self) -> float:
+        """Weighted by work, since small steps mostly show the fixed time of a step."""
+        samples = sorted(
+            (max(seconds - self._step_seconds, seconds / 2) / work, work)
+            for seconds, work in self._prefills
+        )
+        totals = list(itertools.accumulate(work for _, work in samples))
+        middle = next(at for at, total in enumerate(totals) if 2 * total >= totals[-1])
+        return samples[middle][0]
+
+    def looked_up(self, seconds: float) -> None:
+        self._lookups.append(seconds)
+
+    def declined_load(self) -> None:
+        self._has_declined = True
+
+    def begin_load(self, request_id: str, start: int, end: int) -> None:
+        self._loading[request_id] = self._components.hit_bytes(start, end)
+        self._link_free_at = max(self._link_free_at, monotonic()) + self._load_seconds(start, end)
+        self._declines = 0
+
+    def end_load(self, request_id: str) -> None:
+        self._loading.pop(request_id, None)
+        byte_seconds = min(self._loads or self._saves, default=0.0)
+        self._link_free_at = monotonic() + sum(self._loading.values()) * byte_seconds
+
+    def learn(self, report: Report) -> None:
+        # A transfer takes as long as its slowest worker.
+        if loads := [it.seconds / it.bytes for it in report.load_samples if self._shows_rate(it)]:
+            self._loads.append(max(loads))
+        if saves := [
+            it.seconds / it.bytes for it in report.save_samples if it.bytes >= _SAMPLE_BYTES_MIN
+        ]:
+            self._saves.append(max(saves))
+        if report.late_loads:
+            # The circuit breaker takes over, and closes only once the link has changed.
+            self._loads.clear()
+            self._saves.clear()
+
+    def _shows_rate(self, load: Sample) -> bool:
+        is_quicker = load.seconds < load.bytes * min(self._loads or self._saves, default=0.0)
+        is_very_slow = load.seconds > self._options.lookup_timeout / 10 + self.round_trips()
+        return load.bytes >= _SAMPLE_BYTES_MIN or is_quicker or is_very_slow

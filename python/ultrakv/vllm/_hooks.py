@@ -1,0 +1,60 @@
+"""The methods of vLLM that the connector wraps, because no connector is told of their calls."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Iterator
+from typing import Any
+
+# For each of vLLM's objects, its methods and the methods of the connector that wrap them.
+# A wrapper is called as ``wrapper(method, *arguments, **options)``.
+HOOKS = {
+    # To `Weights`. Without one of these, pages could be cached under the wrong weights.
+    "worker": {
+        "apply_model": "on_apply",
+        "load_model": "on_update",
+        "reset_weights": "on_update",
+        "start_draft_weight_update": "on_update",
+        "start_weight_update": "on_update",
+        "update_weights": "on_update",
+        "sleep": "on_sleep",
+        "wake_up": "on_wake_up",
+    },
+    "model runner": {"reload_weights": "on_reload"},
+    "model": {"load_weights": "on_update"},
+    "adapter manager": {"_load_adapter": "on_load_adapter"},
+    # To `Worker`.
+    "worker's memory": {"discard": "on_unmap", "sleep": "on_unmap"},
+    # To `Scheduler`.
+    "engine core": {"set_weight_version": "on_weight_version"},
+    "scheduler": {"update_from_output": "on_step_end"},
+    "cache manager": {"allocate_slots": "on_allocate", "reset_prefix_cache": "on_reset"},
+}
+# A plug-in's own worker or model need not offer every way to change the weights.
+_PLUG_IN_ROLES = ("worker", "worker's memory", "model")
+
+
+def install(role: str, owner: Any, receiver: Any) -> None:
+    """Routes the calls of a role's methods to `receiver`. A missing one is an `AttributeError`."""
+    is_required = role not in _PLUG_IN_ROLES or _is_built_in(owner)
+    for name, wrapper in HOOKS[role].items():
+        if is_required and not hasattr(owner, name):
+            raise AttributeError(f"it has no {type(owner).__name__}.{name}")
+        if method := getattr(owner, name, None):
+            wrapped = functools.partial(getattr(receiver, wrapper), method)
+            setattr(owner, name, functools.update_wrapper(wrapped, method))
+
+
+def _is_built_in(owner: Any) -> bool:
+    """Whether an object has one of vLLM's implementations, and not only its interface."""
+    bases = (base for base in type(owner).__mro__ if base.__name__ != "WorkerBase")
+    return any(base.__module__.startswith("vllm.") for base in bases)
+
+
+def callers(matches: Callable[[Any], bool]) -> Iterator[Any]:
+    """The objects whose methods are on this thread's stack. vLLM passes a connector few of them."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if matches(owner := frame.f_locals.get("self")):
+            yield owner

@@ -1,0 +1,94 @@
+"""The rule that chooses between loading and computing, for Llama 8B at an H100's pace and on a stopped clock."""
+
+from types import SimpleNamespace as Object
+
+import fake_vllm
+import pytest
+from harness import testbed
+from test_vllm_connector import BY_LAYER, compute, matched, new_request
+from ultrakv.vllm import _costs
+from ultrakv.vllm._config import Options
+from ultrakv.vllm._costs import Costs, Situation
+from ultrakv.vllm._messages import Report, Sample
+
+IDLE = Situation(is_running=False, backlog=0)
+BUSY = Situation(is_running=True, backlog=0)
+
+
+@pytest.fixture
+def costs(monkeypatch):
+    """Steps take 10 ms, and the last ones have prefilled 2 048 tokens in 66 ms more."""
+    elapsed = []
+    monkeypatch.setattr(_costs, "monotonic", lambda: sum(elapsed))
+    config = fake_vllm.config("", 1, {})
+    config.model_config.hf_text_config = Object(hidden_size=4096)
+    costs = Costs(config, Options(), Object(block_tokens=16, hit_bytes=lambda start, end: (end - start) << 21))
+    for tokens in (0, 2048, 2048):
+        costs.begin_step(step := object(), tokens, 1)
+        elapsed.append(0.010 + tokens * 32e-6)
+        costs.end_step(step)
+    return costs
+
+
+def time_link(costs, gbit):
+    costs.learn(Report(load_samples=[Sample(10**9, 8 / gbit)]))
+
+
+@pytest.mark.parametrize(
+    ("tokens", "gbit", "situation", "loads"),
+    [
+        (512, 400, IDLE, True),
+        (512, 10, IDLE, False),
+        (512, 400, BUSY, False),
+        (512, 400, BUSY._replace(backlog=8192), True),
+        (8192, 400, BUSY, True),
+        (8192, 25, IDLE, False),
+        # Attention makes deep tokens dearer.
+        (128_000, 25, IDLE, True),
+        # It would run into the option `timeout`.
+        (256_000, 25, IDLE, False),
+    ],
+)
+def test_a_hit_is_loaded_only_if_that_is_quicker(costs, tokens, gbit, situation, loads):
+    time_link(costs, gbit)
+    assert costs.should_load(0, tokens // 16, situation) == loads
+
+
+def test_a_batch_is_divided_between_a_slow_link_and_the_model(costs):
+    time_link(costs, 10)
+    loads = 0
+    while costs.should_load(0, 48, IDLE._replace(backlog=(39 - loads) * 768)):
+        costs.begin_load(str(loads), 0, 48)
+        loads += 1
+    # They take 0.72 s, and computing the other 31 takes 0.77 s.
+    assert loads == 9
+
+
+def test_a_link_that_was_slow_is_tried_again(costs):
+    time_link(costs, 10)
+    for _ in range(32):
+        assert not costs.should_load(0, 512, IDLE)
+        costs.declined_load()
+        costs.begin_step(object(), 0, 0)
+    assert costs.should_load(0, 512, IDLE)
+    costs.begin_load("trial", 0, 512)
+    assert not costs.should_load(0, 512, IDLE)
+    time_link(costs, 400)
+    costs.end_load("trial")
+    assert costs.should_load(0, 512, IDLE)
+
+
+def test_an_unknown_link_is_timed_before_many_loads_queue_for_it(costs):
+    assert not costs.must_time_link()
+    costs.begin_load("first", 0, 512)
+    assert costs.must_time_link()
+    time_link(costs, 400)
+    assert not costs.must_time_link()
+
+
+@pytest.mark.parametrize(("margin", "tokens"), [(0, 0), (10_000, 8)])
+def test_the_connector_follows_the_rule_within_its_margin(node, margin, tokens):
+    with fake_vllm.Engine(testbed.url(node), BY_LAYER, load_margin=margin, timeout=10_000) as engine:
+        compute(engine, keys := testbed.chain(2))
+        engine.scheduler._scheduler._costs.learn(Report(load_samples=[Sample(1000, 1000)]))
+        assert matched(engine, new_request(keys)) == tokens
