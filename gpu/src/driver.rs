@@ -228,14 +228,22 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(ordinal: u32) -> Result<Self, Unavailable> {
+    /// Makes the GPU's context current on this thread, without kernels.
+    pub(crate) fn attach(ordinal: u32) -> Result<Self, Unavailable> {
         load()?;
-        let (device, mut context, mut this) = (device(ordinal)?, null_mut(), Self::default());
+        let device = device(ordinal)?;
+        let mut context = null_mut();
+        let mut this = Self::default();
         // SAFETY: the pointer is to a local.
         unsafe { call!(cuDevicePrimaryCtxRetain(&raw mut context, device)) }?;
         this.device = Some(device);
         // SAFETY: the context was just retained.
         unsafe { call!(cuCtxSetCurrent(context)) }?;
+        Ok(this)
+    }
+
+    pub(crate) fn new(ordinal: u32) -> Result<Self, Unavailable> {
+        let mut this = Self::attach(ordinal)?;
         let (ptx, mut module) = (CString::new(PTX).unwrap_or_default(), null_mut());
         // SAFETY: the image is text that ends in a zero byte.
         unsafe { call!(cuModuleLoadData(&raw mut module, ptx.as_ptr().cast())) }?;

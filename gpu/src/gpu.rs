@@ -11,7 +11,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::NearCores;
 use crate::driver::{Context, Failure, narrow};
-use crate::host::{Span, Target};
+use crate::host::{self, Span, Target};
+use crate::pinner::Pinner;
 use crate::pool::Taken;
 use crate::step::{self, Step};
 use crate::transfer_queue::Job;
@@ -41,9 +42,11 @@ pub struct Gpu(Arc<Handle>);
 #[derive(Debug)]
 struct Handle {
     shared: Arc<Shared>,
-    /// The command channel to the GPU's thread. It needs no bound of its own: each command is an operation, closes an import or unpins a
-    /// chunk, and the two semaphores and the arenas limit those.
+    /// The command channel to the GPU's thread. It needs no bound of its own: each command is an operation or closes an import,
+    /// and the two semaphores limit those.
     commands: mpsc::Sender<Command>,
+    /// None if the settings forbid pinning.
+    pinner: Option<Pinner>,
     queue: Arc<Semaphore>,
     imports: Arc<Semaphore>,
     stall_limit: Mutex<Duration>,
@@ -57,13 +60,19 @@ impl Gpu {
     /// [`Unavailable`] says what failed.
     pub async fn open(info: GpuInfo, budget: u64, pin_memory: bool) -> Result<Self, Unavailable> {
         let thread = std::thread::Builder::new().name(format!("gpu-{}", info.ordinal));
-        let cores = NearCores::of(Path::new("/"), &[info.uuid.to_string()], &[]);
+        let near_cores = || NearCores::of(Path::new("/"), &[info.uuid.to_string()], &[]);
+        let cores = near_cores();
+        let pinner = pin_memory.then(|| Pinner::start(info.ordinal, near_cores()));
+        let pinner = pinner
+            .transpose()
+            .map_err(|error| Unavailable::InitFailed(error.to_string()))?;
         let (commands, received) = mpsc::channel();
         let (started, outcome) = oneshot::channel();
         let shared = Arc::new(Shared::new(info, budget));
         let gpu = Self(Arc::new(Handle {
             shared: Arc::clone(&shared),
             commands,
+            pinner,
             queue: Arc::new(Semaphore::new(QUEUE_MAX)),
             imports: Arc::new(Semaphore::new(IMPORTS_MAX)),
             stall_limit: Mutex::new(STALL_LIMIT),
@@ -245,15 +254,13 @@ impl Gpu {
 
     pub(crate) fn close(&self, address: u64) {
         // Closing may fail because the exporter has died, which does not harm this GPU.
-        self.call_later(move |context| context.close(address).or_else(|_| context.probe()));
+        let close =
+            move |context: &mut Context| context.close(address).or_else(|_| context.probe());
+        self.send(Command::Call(Box::new(close)));
     }
 
-    /// Has the GPU's thread release something. If that fails, the GPU is lost.
-    pub(crate) fn call_later(
-        &self,
-        release: impl FnOnce(&mut Context) -> Result<(), Failure> + Send + 'static,
-    ) {
-        self.send(Command::Call(Box::new(release)));
+    pub(crate) fn pinner(&self) -> Option<&Pinner> {
+        self.0.pinner.as_ref()
     }
 
     /// Copies the concatenation of `from` to the device: directly from a [`HostArena`](crate::HostArena), else through staging.
@@ -261,7 +268,8 @@ impl Gpu {
     /// # Errors
     /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
     pub async fn upload(&self, from: Vec<Bytes>, to: DeviceRanges) -> Result<(), GpuError> {
-        let spans = from.iter().map(|part| Span::of(part)).collect();
+        let spans: Vec<_> = from.iter().map(|part| Span::of(part)).collect();
+        host::pin(&spans, self).await;
         let steps = step::pair(spans, &to, Step::Upload).ok_or(GpuError::Range)?;
         self.transfer(Track::Up, steps, vec![to], from)
             .await
@@ -287,7 +295,8 @@ impl Gpu {
     pub async fn download_into<T: Target>(&self, from: DeviceRanges, to: T) -> Result<T, GpuError> {
         // On the heap, so that parts within the target itself keep their addresses.
         let mut to = vec![to];
-        let spans = to.parts().into_iter().map(Span::of_mut).collect();
+        let spans: Vec<_> = to.parts().into_iter().map(Span::of_mut).collect();
+        host::pin(&spans, self).await;
         let steps = step::pair(spans, &from, Step::Download).ok_or(GpuError::Range)?;
         let filled = self.transfer(Track::Down, steps, vec![from], to).await;
         filled?.pop().ok_or(GpuError::Range)
@@ -331,7 +340,7 @@ impl Gpu {
                 drop(reply.send(host));
             };
             let job = Job {
-                gpu: self.clone(),
+                _gpu: self.clone(),
                 steps: steps.into(),
                 finish: Box::new(finish),
             };

@@ -12,10 +12,13 @@ use std::fmt;
 use std::mem::ManuallyDrop;
 use std::ops::Range;
 use std::ptr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 
 use crate::Gpu;
 use crate::driver::{Context, wide};
@@ -23,6 +26,8 @@ use crate::step::Move;
 
 /// Arenas are pinned in chunks of this size.
 pub const PIN_BYTES: usize = 16 << 20;
+/// How long a transfer waits for its memory to be pinned. It is staged after that.
+const PIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The registered arenas, by start address. Pinning applies to the whole process.
 static ARENAS: Mutex<BTreeMap<usize, Arc<Arena>>> = Mutex::new(BTreeMap::new());
@@ -120,6 +125,12 @@ impl HostArena {
         Self(arena)
     }
 
+    /// Whether a device has asked to pin a part of the mapping, and still may use it.
+    #[must_use]
+    pub fn is_pinned(&self) -> bool {
+        !self.0.chunks.lock().is_empty()
+    }
+
     /// Marks the pinned chunks at these offsets stale. Call it after their pages were returned to the kernel, and before they are reused.
     pub fn released(&self, offsets: Range<usize>) {
         let mut chunks = self.0.chunks.lock();
@@ -183,8 +194,10 @@ pub(crate) struct Pin {
     arena: Arc<Arena>,
     number: usize,
     addresses: Range<usize>,
+    /// Whether a GPU has been asked to pin the chunk.
+    is_requested: AtomicBool,
     /// The GPU whose context pinned the chunk for all GPUs; `None` if the driver refused.
-    pinned_by: OnceLock<Option<Gpu>>,
+    pinned_by: SetOnce<Option<Gpu>>,
 }
 
 impl Pin {
@@ -203,48 +216,89 @@ impl Pin {
             arena: Arc::clone(&arena),
             number,
             addresses: start + offsets.start..start + offsets.end,
-            pinned_by: OnceLock::new(),
+            is_requested: AtomicBool::new(false),
+            pinned_by: SetOnce::new(),
         });
         let pin = Arc::new(pin?);
         chunks.insert(number, Some(Arc::clone(&pin)));
         Some(pin)
     }
+
+    /// Pins the chunk for all GPUs, unless it has become stale, in which case pinning would bring released pages back.
+    fn register(&self, gpu: Gpu, context: Option<&Context>) {
+        let is_stale = matches!(self.arena.chunks.lock().get(&self.number), Some(None));
+        let is_pinned = !is_stale && context.is_some_and(|it| it.pin(&self.addresses).is_ok());
+        if !is_pinned && !is_stale {
+            gpu.shared().is_pinned.store(false, Relaxed);
+        }
+        // A chunk is requested only once.
+        drop(self.pinned_by.set(is_pinned.then_some(gpu)));
+    }
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let (number, address) = (self.number, self.addresses.start);
-        let Some(Some(gpu)) = self.pinned_by.take() else {
+        let number = self.number;
+        let address = self.addresses.start;
+        let gpu = std::mem::take(&mut self.pinned_by).into_inner().flatten();
+        let Some(pinner) = gpu.as_ref().and_then(Gpu::pinner) else {
             self.arena.chunks.lock().remove(&number);
             return;
         };
-        // If its context fails first, the chunk stays stale and its addresses are never mapped anew.
+        // If the driver fails, the chunk stays stale and its addresses are never mapped anew.
         let arena = ManuallyDrop::new(Arc::clone(&self.arena));
-        gpu.call_later(move |context| {
-            context.unpin(address)?;
-            let arena = ManuallyDrop::into_inner(arena);
-            arena.chunks.lock().remove(&number);
-            Ok(())
+        pinner.run(move |context| {
+            if context.is_some_and(|it| it.unpin(address).is_ok()) {
+                let arena = ManuallyDrop::into_inner(arena);
+                arena.chunks.lock().remove(&number);
+            }
         });
     }
 }
 
-/// Returns host-to-device moves that need no staging, and the pins to hold while they run. `None` unless all memory can be pinned.
-pub(crate) fn direct(
-    copies: &[(Span, u64)],
-    gpu: &Gpu,
-    context: &Context,
-) -> Option<(Vec<Move>, Vec<Arc<Pin>>)> {
-    let (mut moves, mut pins) = (Vec::with_capacity(copies.len()), Vec::<Arc<Pin>>::new());
+/// Has the chunks of a transfer's memory pinned, and waits for them. The GPU runs other transfers meanwhile.
+pub(crate) async fn pin(spans: &[Span], gpu: &Gpu) {
+    let Some(pinner) = gpu.pinner().filter(|_| gpu.loss().is_none()) else {
+        return;
+    };
+    let mut pending = Vec::new();
+    let mut chunk = 0..0;
+    for mut span in spans.iter().copied() {
+        while span.len > 0 {
+            if !chunk.contains(&span.address) {
+                let Some(pin) = Pin::around(span.address) else {
+                    break;
+                };
+                chunk = pin.addresses.clone();
+                if !pin.is_requested.swap(true, Relaxed) {
+                    let pin = Arc::clone(&pin);
+                    let gpu = gpu.clone();
+                    pinner.run(move |context| pin.register(gpu, context));
+                }
+                if !pin.pinned_by.initialized() {
+                    pending.push(pin);
+                }
+            }
+            span.split_front(chunk.end - span.address);
+        }
+    }
+    let pinned = async {
+        for pin in pending {
+            pin.pinned_by.wait().await;
+        }
+    };
+    let _staged = tokio::time::timeout(PIN_TIMEOUT, pinned).await;
+}
+
+/// Returns host-to-device moves that need no staging, and the pins to hold while they run. `None` unless all memory is pinned.
+pub(crate) fn direct(copies: &[(Span, u64)]) -> Option<(Vec<Move>, Vec<Arc<Pin>>)> {
+    let mut moves = Vec::with_capacity(copies.len());
+    let mut pins = Vec::<Arc<Pin>>::new();
     for (mut span, mut to) in copies.iter().copied() {
         while span.len > 0 {
             if !(pins.last()).is_some_and(|pin| pin.addresses.contains(&span.address)) {
                 let pin = Pin::around(span.address)?;
-                let register = || context.pin(&pin.addresses).ok().map(|()| gpu.clone());
-                if pin.pinned_by.get_or_init(register).is_none() {
-                    gpu.shared().is_pinned.store(false, Relaxed);
-                    return None;
-                }
+                pin.pinned_by.get()?.as_ref()?;
                 pins.push(pin);
             }
             // One copy must not span two pinned ranges.

@@ -12,6 +12,7 @@ mod host;
 mod info;
 mod memory;
 mod numa;
+mod pinner;
 mod pool;
 mod self_test;
 mod step;

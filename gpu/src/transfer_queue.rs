@@ -13,8 +13,9 @@ use crate::worker::Track;
 
 /// Steps in flight on a stream: the host prepares one while the GPU works on the other.
 const SLOTS: usize = 2;
-/// The size below which a piece of a device-to-device copy is small. For [`SMALL_PIECES_MIN`] or more small pieces, a kernel beats the copy
-/// engines (measured by vLLM on an H100). Copies over the bus never use a kernel, because it would interrupt the engine's.
+/// The size below which a piece of a device-to-device copy is small. A kernel copies [`SMALL_PIECES_MIN`] or more small pieces.
+/// vLLM measured this limit for uploads to an H100; it has not been measured within a GPU.
+/// Copies over the bus never use a kernel, because it would interrupt the engine's.
 const SMALL_BYTES: u64 = 28 << 10;
 const SMALL_PIECES_MIN: usize = 16;
 /// The size in bytes of one `Move` descriptor in the gather and scatter kernel's table.
@@ -27,7 +28,8 @@ const DECODE_NUMBERS: u64 = 2048;
 
 /// A transfer of at least one step.
 pub(crate) struct Job {
-    pub(crate) gpu: Gpu,
+    /// Keeps the GPU's thread running.
+    pub(crate) _gpu: Gpu,
     pub(crate) steps: VecDeque<Step>,
     /// Owns the memory of the steps, and is called when the last has finished.
     pub(crate) finish: Box<dyn FnOnce() + Send>,
@@ -117,8 +119,8 @@ impl TransferQueue {
             && let Some(mut slot) = self.idle.pop()
             && let Some(step) = job.steps.pop_front()
         {
-            let (is_last, gpu) = (job.steps.is_empty(), job.gpu.clone());
-            let queued = self.queue(context, &gpu, &mut slot, step)?;
+            let is_last = job.steps.is_empty();
+            let queued = self.queue(context, &mut slot, step)?;
             let recorded = slot.record();
             self.in_flight.push_back(InFlightStep {
                 slot,
@@ -130,15 +132,8 @@ impl TransferQueue {
         Ok(false)
     }
 
-    fn queue(
-        &self,
-        context: &Context,
-        gpu: &Gpu,
-        slot: &mut Slot,
-        step: Step,
-    ) -> Result<Queued, Failure> {
-        let direct =
-            |copies: &[(Span, u64)]| self.may_pin.then(|| host::direct(copies, gpu, context))?;
+    fn queue(&self, context: &Context, slot: &mut Slot, step: Step) -> Result<Queued, Failure> {
+        let direct = |copies: &[(Span, u64)]| self.may_pin.then(|| host::direct(copies))?;
         let (mut staged_for, mut pins) = (Vec::new(), Vec::new());
         let moves;
         match step {

@@ -1,4 +1,4 @@
-//! The thread that makes all driver calls of one GPU.
+//! The thread that makes the driver calls of one GPU, except those that pin memory.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -127,7 +127,7 @@ fn settle(worker: Worker<'_>, commands: &Receiver<Command>) {
     if context.probe().is_err() {
         return std::mem::forget(context);
     }
-    // The context stays, because other GPUs use the chunks that it pinned. Calls still unmap engines' memory, and unpin.
+    // The context stays, because other GPUs use the chunks that it pinned. Calls still unmap engines' memory.
     for command in commands {
         if let Command::Call(call) = command {
             call(&mut context).ok();
