@@ -13,6 +13,8 @@ pub use self::REPLICATION_MESSAGES_DROPPED as NOTES_LOST;
 pub const BLOCK_HITS: &str = "ultrakv_block_hits_total";
 /// Counter: block lookups that missed. Labels: `shard`.
 pub const BLOCK_MISSES: &str = "ultrakv_block_misses_total";
+/// Counter: the time for which block reads and writes held the shard. Labels: `shard`.
+pub(crate) const BLOCK_BUSY: &str = "ultrakv_block_busy_nanoseconds_total";
 /// Counter: blocks stored. Labels: `shard`.
 pub const BLOCKS_STORED: &str = "ultrakv_blocks_stored_total";
 /// Counter: blocks offered and not admitted. Labels: `shard`.
@@ -102,6 +104,10 @@ pub const REQUEST_SECONDS: &str = "ultrakv_request_seconds";
 const COUNTERS: &[(&str, &str)] = &[
     (BLOCK_HITS, "Block lookups that hit"),
     (BLOCK_MISSES, "Block lookups that missed"),
+    (
+        BLOCK_BUSY,
+        "Time for which block reads and writes held the shard",
+    ),
     (BLOCKS_STORED, "Blocks stored"),
     (
         BLOCKS_NOT_ADMITTED,

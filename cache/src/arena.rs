@@ -14,6 +14,9 @@ use crate::arena::ranges::Ranges;
 mod parts;
 mod ranges;
 
+/// The most ranges into which a block is cut so that it needs no new memory.
+const RESIDENT_EXTENTS_MAX: usize = 64;
+
 /// Consecutive pages of an arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageRange {
@@ -134,15 +137,39 @@ impl Arena {
         if let Some(found) = fit {
             return Some(Extents::One(self.take(found.first, pages)));
         }
-        // Fragmented: take the longest ranges first, to minimize the number of extents.
-        let mut rest = pages;
+        Some(Extents::Many(
+            self.take_scattered(pages, |arena| &arena.free).into(),
+        ))
+    }
+
+    /// As [`Self::allocate`], from at most [`RESIDENT_EXTENTS_MAX`] resident ranges. If those are too short, up to `spare_pages` pages
+    /// become resident.
+    fn allocate_resident(&mut self, pages: u32, spare_pages: u64) -> Option<Extents> {
+        if pages == 0 || pages > self.free.pages() || self.resident_free.best_fit(pages).is_some() {
+            return self.allocate(pages);
+        }
+        let resident = pages.min(self.resident_free.pages_of_longest(RESIDENT_EXTENTS_MAX));
+        let lacking = pages - resident;
+        if lacking > 0 && u64::from(pages) <= spare_pages {
+            return self.allocate(pages);
+        }
+        if u64::from(lacking) > spare_pages {
+            return None;
+        }
+        let mut ranges = self.take_scattered(resident, |arena| &arena.resident_free);
+        ranges.extend(self.take_scattered(lacking, |arena| &arena.free));
+        Some(Extents::Many(ranges.into()))
+    }
+
+    /// Takes pages from a set that has enough, the longest ranges first, to minimize the number of extents.
+    fn take_scattered(&mut self, mut pages: u32, set: fn(&Self) -> &Ranges) -> Vec<PageRange> {
         let mut ranges = Vec::new();
-        while let Some(found) = self.free.longest().filter(|_| rest > 0) {
-            let taken = self.take(found.first, found.pages.min(rest));
-            rest -= taken.pages;
+        while let Some(found) = set(self).longest().filter(|_| pages > 0) {
+            let taken = self.take(found.first, found.pages.min(pages));
+            pages -= taken.pages;
             ranges.push(taken);
         }
-        Some(Extents::Many(ranges.into()))
+        ranges
     }
 
     /// Frees pages from [`Arena::allocate`]. They stay resident until discarded.

@@ -3,7 +3,7 @@
 //! A lease identifies its block by number *and* by first page. Numbers are reused as soon as a block is removed, but pages only
 //! once no lease holds them. The pair therefore distinguishes a present block from one that was removed while leased.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::event::LeaseId;
 use crate::forest::BlockId;
@@ -41,22 +41,28 @@ impl Claims {
 
 #[derive(Debug)]
 struct Lease {
+    id: LeaseId,
     claims: Claims,
     until: Option<Now>,
 }
 
-/// All open leases.
+/// The slots that an empty table keeps allocated.
+const IDLE_SLOTS: usize = 4_096;
+
+/// All open leases. Every block of a load opens one while the shard is held, so an id names its slot, in its low half. The high half
+/// is a sequence number, which keeps a late release from ending the slot's next lease.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    open: BTreeMap<LeaseId, Lease>,
+    slots: Vec<Option<Lease>>,
+    free_slots: Vec<usize>,
     due: BTreeSet<(Now, LeaseId)>,
-    latest: u64,
+    latest: u32,
     claims: usize,
 }
 
 impl Leases {
     pub(crate) fn len(&self) -> usize {
-        self.open.len()
+        self.slots.len() - self.free_slots.len()
     }
 
     /// Number of leased blocks, counted once per lease.
@@ -66,10 +72,15 @@ impl Leases {
 
     /// Opens a lease; without `until` it ends by release only.
     pub(crate) fn open(&mut self, claims: Claims, until: Option<Now>) -> LeaseId {
-        self.latest += 1;
-        let id = LeaseId(self.latest);
+        let slot = self.free_slots.pop().unwrap_or(self.slots.len());
+        self.latest = self.latest.wrapping_add(1);
+        let id = LeaseId(u64::from(self.latest) << u32::BITS | crate::policy::count(slot));
         self.claims += claims.as_slice().len();
-        self.open.insert(id, Lease { claims, until });
+        let lease = Some(Lease { id, claims, until });
+        match self.slots.get_mut(slot) {
+            Some(free) => *free = lease,
+            None => self.slots.push(lease),
+        }
         if let Some(until) = until {
             self.due.insert((until, id));
         }
@@ -78,7 +89,13 @@ impl Leases {
 
     /// Ends a lease; `None` when it is not open (any more).
     pub(crate) fn close(&mut self, id: LeaseId) -> Option<Claims> {
-        let lease = self.open.remove(&id)?;
+        let slot = usize::try_from(id.0 & u64::from(u32::MAX)).ok()?;
+        let lease = self.slots.get_mut(slot)?.take_if(|lease| lease.id == id)?;
+        self.free_slots.push(slot);
+        if self.len() == 0 && self.slots.len() > IDLE_SLOTS {
+            self.slots = Vec::new();
+            self.free_slots = Vec::new();
+        }
         if let Some(until) = lease.until {
             self.due.remove(&(until, id));
         }
@@ -97,6 +114,9 @@ impl Leases {
     /// Every claim of every open lease.
     #[cfg(test)]
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Claim> {
-        self.open.values().flat_map(|lease| lease.claims.as_slice())
+        self.slots
+            .iter()
+            .flatten()
+            .flat_map(|lease| lease.claims.as_slice())
     }
 }

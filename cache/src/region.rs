@@ -1,10 +1,11 @@
-//! The arenas of one shard: the domain that each belongs to, and their total memory use.
+//! The arenas of one shard, one for each domain, and the pools from which they take their pages.
 #![expect(
     clippy::indexing_slicing,
     reason = "slots come from open(), and a slot stays until close()"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Index;
 
 use crate::arena::{Extents, PageRange, Parts};
@@ -14,7 +15,9 @@ use crate::event::ArenaId;
 #[derive(Debug)]
 pub(crate) struct Region {
     pub(crate) id: ArenaId,
-    pub(crate) arena: Parts,
+    /// The pool that has the arena's pages.
+    pool: ArenaId,
+    pub(crate) used_pages: u32,
     /// Blocks of this arena in the block table. Excludes reservations, and removed blocks that are still leased.
     pub(crate) blocks: u64,
     /// The tokens of everything that has pages in this arena.
@@ -30,8 +33,11 @@ pub(crate) struct Region {
 pub(crate) struct Regions {
     slots: Vec<Option<Region>>,
     by_id: BTreeMap<ArenaId, u16>,
-    /// Table indices of the regions that have free pages which are still backed by physical memory.
-    resident: BTreeSet<u16>,
+    pools: BTreeMap<ArenaId, Parts>,
+    /// The pool of all new arenas. Without one, each arena has a pool under its own id.
+    pub(crate) shared_pool: Option<ArenaId>,
+    /// The pools that have free pages which are still backed by physical memory.
+    resident: BTreeSet<ArenaId>,
     resident_free_pages: u64,
 }
 
@@ -48,13 +54,22 @@ impl Regions {
         self.slots.iter().flatten()
     }
 
-    /// Free pages of all arenas that are still backed by physical memory.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &Parts> {
+        self.pools.values()
+    }
+
+    /// The pool from which a region takes its pages.
+    pub(crate) fn pool(&self, slot: u16) -> &Parts {
+        &self.pools[&self[slot].pool]
+    }
+
+    /// Free pages of all pools that are still backed by physical memory.
     pub(crate) const fn resident_free_pages(&self) -> u64 {
         self.resident_free_pages
     }
 
     /// Creates a region for `id`, which must have none. Returns `None` if all 16-bit table indices are taken.
-    pub(crate) fn open(&mut self, id: ArenaId, arena: Parts) -> Option<u16> {
+    pub(crate) fn open(&mut self, id: ArenaId, empty_pool: Parts) -> Option<u16> {
         let index = self
             .slots
             .iter()
@@ -64,9 +79,12 @@ impl Regions {
         if index == self.slots.len() {
             self.slots.push(None);
         }
+        let pool = self.shared_pool.unwrap_or(id);
+        self.pools.entry(pool).or_insert(empty_pool);
         self.slots[index] = Some(Region {
             id,
-            arena,
+            pool,
+            used_pages: 0,
             blocks: 0,
             tokens: 0,
             is_purging: false,
@@ -76,18 +94,25 @@ impl Regions {
         Some(slot)
     }
 
-    /// Removes a region that has no used pages.
+    /// Removes a region that has no used pages. Returns its pool, unless another region uses that.
     pub(crate) fn close(&mut self, slot: u16) -> Option<ArenaId> {
         let region = self.slots[usize::from(slot)].take()?;
         self.by_id.remove(&region.id);
-        self.resident.remove(&slot);
-        self.resident_free_pages -= u64::from(region.arena.resident_free_pages());
-        Some(region.id)
+        let is_used = self.iter().any(|other| other.pool == region.pool);
+        (!is_used).then_some(region.pool)
+    }
+
+    /// Removes a pool that no region uses.
+    pub(crate) fn close_pool(&mut self, id: ArenaId) {
+        if let Some(pool) = self.pools.remove(&id) {
+            self.resident.remove(&id);
+            self.resident_free_pages -= u64::from(pool.resident_free_pages());
+        }
     }
 
     /// Returns a region that has no used pages.
     pub(crate) fn idle(&self) -> Option<u16> {
-        let idle = |region: &Region| region.arena.used_pages() == 0;
+        let idle = |region: &Region| region.used_pages == 0;
         self.by_id
             .values()
             .copied()
@@ -98,46 +123,54 @@ impl Regions {
         self.slots.get_mut(usize::from(slot))?.as_mut()
     }
 
-    pub(crate) fn free(&mut self, slot: u16, extents: &Extents) {
-        self.change(slot, |arena| arena.free(extents));
+    /// Gives a region the pages that `allocate` takes from its pool.
+    pub(crate) fn allocate(
+        &mut self,
+        slot: u16,
+        allocate: impl FnOnce(&mut Parts) -> Option<Extents>,
+    ) -> Option<Extents> {
+        let extents = self.change(self[slot].pool, allocate)??;
+        self.get_mut(slot)?.used_pages += extents.pages();
+        Some(extents)
     }
 
-    /// Gives up the memory of about `pages` free pages in any arenas, as [`Parts::discard`] does. Calls `discarded` for each range.
-    pub(crate) fn discard(&mut self, pages: u64, mut discarded: impl FnMut(ArenaId, PageRange)) {
-        let (mut rest, mut from) = (pages, 0);
-        let mut ranges = Vec::new();
-        while rest > 0
-            && let Some(slot) = self.resident.range(from..).next().copied()
-        {
-            let wanted = u32::try_from(rest).unwrap_or(u32::MAX);
-            let done = self
-                .change(slot, |arena| arena.discard(wanted, &mut ranges))
-                .unwrap_or(0);
-            rest = rest.saturating_sub(u64::from(done));
-            let id = self[slot].id;
-            ranges.drain(..).for_each(|range| discarded(id, range));
-            let Some(next) = slot.checked_add(1) else {
-                break;
-            };
-            from = next;
+    pub(crate) fn free(&mut self, slot: u16, extents: &Extents) {
+        self.change(self[slot].pool, |pool| pool.free(extents));
+        if let Some(region) = self.get_mut(slot) {
+            region.used_pages -= extents.pages();
         }
     }
 
-    /// Applies a change to an arena and updates the totals. Every change must go through here.
-    pub(crate) fn change<R>(
+    /// Gives up the memory of about `pages` free pages in any pools, as [`Parts::discard`] does. Calls `discarded` for each range.
+    pub(crate) fn discard(
         &mut self,
-        slot: u16,
-        change: impl FnOnce(&mut Parts) -> R,
-    ) -> Option<R> {
-        let region = self.slots.get_mut(usize::from(slot))?.as_mut()?;
-        self.resident_free_pages -= u64::from(region.arena.resident_free_pages());
-        let result = change(&mut region.arena);
-        let resident_free = region.arena.resident_free_pages();
+        mut pages: u64,
+        mut discarded: impl FnMut(ArenaId, PageRange),
+    ) {
+        let mut from = Unbounded;
+        let mut ranges = Vec::new();
+        while pages > 0
+            && let Some(id) = self.resident.range((from, Unbounded)).next().copied()
+        {
+            let wanted = u32::try_from(pages).unwrap_or(u32::MAX);
+            let done = self.change(id, |pool| pool.discard(wanted, &mut ranges));
+            pages = pages.saturating_sub(done.map_or(0, u64::from));
+            ranges.drain(..).for_each(|range| discarded(id, range));
+            from = Excluded(id);
+        }
+    }
+
+    /// Applies a change to a pool and updates the totals. Every change must go through here.
+    fn change<R>(&mut self, id: ArenaId, change: impl FnOnce(&mut Parts) -> R) -> Option<R> {
+        let pool = self.pools.get_mut(&id)?;
+        self.resident_free_pages -= u64::from(pool.resident_free_pages());
+        let result = change(pool);
+        let resident_free = pool.resident_free_pages();
         self.resident_free_pages += u64::from(resident_free);
         if resident_free == 0 {
-            self.resident.remove(&slot);
+            self.resident.remove(&id);
         } else {
-            self.resident.insert(slot);
+            self.resident.insert(id);
         }
         Some(result)
     }

@@ -169,6 +169,8 @@ pub struct Shard {
     arena_parts: u8,
     /// The part of its arena in which a new block should lie.
     preferred_part: Option<u8>,
+    /// Whether a device has pinned memory of the shared pool.
+    is_memory_pinned: bool,
     leases: Leases,
     /// Pages of blocks that were removed while leased; freed by the last release.
     remains: BTreeMap<AllocationId, Remains>,
@@ -226,6 +228,7 @@ impl Shard {
             regions: Regions::default(),
             arena_parts: 1,
             preferred_part: None,
+            is_memory_pinned: false,
             leases: Leases::default(),
             remains: BTreeMap::new(),
             demoting: demote::Demoting::default(),

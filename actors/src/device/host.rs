@@ -242,6 +242,10 @@ impl Memory for HostMemory {
         }
     }
 
+    fn is_pinned(&self) -> bool {
+        self.pins.is_pinned()
+    }
+
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {
         let range = self.mapping.range(offset, len)?;
         let first = range.start.next_multiple_of(self.page_bytes).min(range.end);

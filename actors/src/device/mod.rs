@@ -1,6 +1,6 @@
 //! The interface to the memory that holds blocks. Host memory is the only real implementation; GPUs are a separate tier.
 //!
-//! A [`Device`] opens one sparse [`Memory`] per arena, and only stores and returns bytes. The cache core decides what each page
+//! A [`Device`] opens one sparse [`Memory`] for all domains, and only stores and returns bytes. The cache core decides what each page
 //! holds, and `Region`'s claims decide who may access it.
 
 mod buffers;
@@ -142,6 +142,11 @@ pub trait Memory: Send + Sync + fmt::Debug {
 
     /// Takes the memory's pages from this NUMA node while it has some, if the device can.
     fn prefer_numa_node(&self, _node: u16) {}
+
+    /// Whether a GPU or a network card has pinned some of the memory, which a discard would undo.
+    fn is_pinned(&self) -> bool {
+        false
+    }
 
     /// Releases the memory of these bytes; they read as zero from now on.
     ///

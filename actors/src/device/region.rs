@@ -73,6 +73,11 @@ impl Region {
         self.parts.iter().map(|it| it.resident_bytes()).sum()
     }
 
+    /// As [`Memory::is_pinned`].
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.parts.iter().any(|it| it.is_pinned())
+    }
+
     /// The pages of the part that has this one.
     pub(crate) const fn part_around(&self, page: u32) -> Range<u32> {
         let start = page - page % self.part_pages;
@@ -166,12 +171,13 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Claims pages for shared reading.
+    /// Claims pages for shared reading, unless the region is retired and so may have released them.
     ///
     /// # Panics
     /// If one of them has a writer: the cache exposed an uncommitted block.
-    pub(crate) fn read(region: &Arc<Region>, pages: Pages) -> Self {
-        Self::new(region, pages, false)
+    pub(crate) fn read(region: &Arc<Region>, pages: Pages) -> Option<Self> {
+        let mut claims = region.claims.lock();
+        (!claims.is_retired).then(|| Self::new(region, &mut claims, pages, false))
     }
 
     /// Claims pages for exclusive writing.
@@ -179,11 +185,10 @@ impl Claim {
     /// # Panics
     /// If one of them is already claimed: the cache reused a leased page.
     pub(crate) fn write(region: &Arc<Region>, pages: Pages) -> Self {
-        Self::new(region, pages, true)
+        Self::new(region, &mut region.claims.lock(), pages, true)
     }
 
-    fn new(region: &Arc<Region>, pages: Pages, exclusive: bool) -> Self {
-        let mut claims = region.claims.lock();
+    fn new(region: &Arc<Region>, claims: &mut Claims, pages: Pages, exclusive: bool) -> Self {
         for extent in &pages {
             if let Some((end, readers)) =
                 claims.extents.get_mut(&extent.start).filter(|_| !exclusive)
@@ -338,7 +343,7 @@ mod tests {
                 Arc::new(Region::new(vec![memory], PAGE))
             }] {
                 put(&region, ranges, &payload);
-                let claim = Claim::read(&region, pages(ranges));
+                let claim = Claim::read(&region, pages(ranges)).unwrap();
                 assert_eq!(claim.extents(10_000).unwrap().concat(), payload);
                 assert_eq!(region.claimed_bytes(), 3 * u64::from(PAGE));
                 assert!(claim.extents(3 * 4096 + 1).is_err());
@@ -352,7 +357,7 @@ mod tests {
     #[should_panic(expected = "reused while claimed")]
     fn a_page_that_is_read_cannot_be_written() {
         let region = region();
-        let _reader = Claim::read(&region, pages(&[(0, 2)]));
+        let _reader = Claim::read(&region, pages(&[(0, 2)])).unwrap();
         let _writer = Claim::write(&region, pages(&[(1, 2)]));
     }
 
@@ -360,7 +365,7 @@ mod tests {
     #[should_panic(expected = "discarded while claimed")]
     fn a_page_that_is_read_cannot_be_discarded() {
         let region = region();
-        let _reader = Claim::read(&region, pages(&[(0, 2)]));
+        let _reader = Claim::read(&region, pages(&[(0, 2)])).unwrap();
         let _ = region.discard(1..2);
     }
 
@@ -373,7 +378,7 @@ mod tests {
         region.discard(4..16).unwrap();
         late();
         assert_eq!(region.resident_bytes().unwrap(), 4 * 4096);
-        let reader = Claim::read(&region, pages(&[(0, 1)]));
+        let reader = Claim::read(&region, pages(&[(0, 1)])).unwrap();
         assert_eq!(reader.extents(4096).unwrap().concat(), [7; 4096]);
     }
 
@@ -382,9 +387,10 @@ mod tests {
         let region = region();
         put(&region, &[(0, 32)], &[7; 32 * 4096]);
         put(&region, &[(32, 64)], &[8; 32 * 4096]);
-        let reader = Claim::read(&region, pages(&[(4, 6)]));
+        let reader = Claim::read(&region, pages(&[(4, 6)])).unwrap();
         let bytes = reader.extents(8192).unwrap().remove(0);
         region.retire();
+        assert!(Claim::read(&region, pages(&[(8, 9)])).is_none());
         assert_eq!(region.resident_bytes().unwrap(), 2 * 4096);
         assert!(bytes.iter().all(|byte| *byte == 7));
         drop((bytes, reader));

@@ -112,7 +112,9 @@ impl GpuTier {
 
     /// A copy of the block, on any GPU.
     pub(crate) fn find(&self, key: &BlockKey) -> Option<GpuBlock> {
-        self.shards.iter().find_map(|shard| shard.find(key))
+        // Readers ask for every block, so GPUs that store nothing must not cost a lock each.
+        let mut storing = self.shards.iter().filter(|shard| shard.gpu.budget > 0);
+        storing.find_map(|shard| shard.find(key))
     }
 
     /// Removes the block from every GPU, and cancels the promotions in progress.

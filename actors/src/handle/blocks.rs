@@ -8,6 +8,9 @@ use crate::clock::Deadline;
 use crate::shard::{BlockLease, BlockPage, GetBlocks, LeasedBlock, LentBlock, ShardMsg, ShardPort};
 use crate::{Domain, RequestError};
 
+/// The most blocks whose presence one step of the shard checks.
+const STEP_BLOCKS: usize = 8_192;
+
 impl CacheHandle {
     /// Returns how many leading blocks of a chain are on this node. This is only a hint: without a lease they may be evicted at once.
     ///
@@ -115,8 +118,12 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
-        self.call_block_shard(keys(addresses), deadline, ShardMsg::Contains)
-            .await
+        let mut is_resident = Vec::with_capacity(addresses.len());
+        for step in addresses.chunks(STEP_BLOCKS) {
+            let found = self.call_block_shard(keys(step), deadline, ShardMsg::Contains);
+            is_resident.extend(found.await?);
+        }
+        Ok(is_resident)
     }
 
     /// As [`CacheHandle::get`], without copying blocks that lie in several extents. Unless `is_use`, the read is not reported to
@@ -153,14 +160,27 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
-        let leases = self
-            .lend_resident(domain, addresses, true, deadline)
+        let is_resident = self.count_use(addresses, deadline).await?;
+        self.promote_to_gpu(domain, addresses.iter(), None);
+        Ok(is_resident)
+    }
+
+    /// As [`CacheHandle::touch`], but promotes nothing to a GPU.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn count_use(
+        &self,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<bool>, RequestError> {
+        let is_resident = self
+            .call_block_shard(keys(addresses), deadline, ShardMsg::Use)
             .await?;
-        let is_resident: Vec<bool> = leases.iter().map(Option::is_some).collect();
+        self.inner.retention.renew(addresses, || self.unix_ms());
         if let Some(disk) = self.disk() {
             disk.begin_load(addresses, &is_resident);
         }
-        self.promote_to_gpu(domain, addresses.iter(), None);
         Ok(is_resident)
     }
 

@@ -112,21 +112,45 @@ impl CacheHandle {
         gpu: Uuid,
         to: DeviceRanges,
     ) -> Result<bool, GpuError> {
+        let copied = self.copy_all_on_gpu(domain, gpu, vec![(*key, to)]).await?;
+        Ok(copied == [true])
+    }
+
+    /// As [`Self::copy_on_gpu`], for several blocks in one transfer.
+    ///
+    /// # Errors
+    /// When the copy fails.
+    pub async fn copy_all_on_gpu(
+        &self,
+        domain: &Domain,
+        gpu: Uuid,
+        blocks: Vec<(BlockKey, DeviceRanges)>,
+    ) -> Result<Vec<bool>, GpuError> {
+        let mut copied = vec![false; blocks.len()];
         let Some(shard) = self.inner.gpus.named(gpu) else {
-            return Ok(false);
+            return Ok(copied);
         };
-        let block = shard.find(key).filter(|block| {
-            block.domain.arena == domain.arena
+        let mut sources = DeviceRanges::new();
+        let mut targets = DeviceRanges::new();
+        let mut hits = 0;
+        for ((key, to), is_copied) in blocks.into_iter().zip(&mut copied) {
+            if let Some(block) = shard.find(&key)
+                && block.domain.arena == domain.arena
                 && block.header.codec == Codec::Raw
                 && block.header.payload_bytes == to.len()
                 && domain.encoding().takes(&block.header)
-        });
-        let Some(block) = block else {
-            return Ok(false);
-        };
-        block.buffer.gpu().copy(block.buffer.place(), to).await?;
-        shard.count(|counts| counts.hits += 1);
-        Ok(true)
+            {
+                sources.append(block.buffer.place())?;
+                targets.append(to)?;
+                *is_copied = true;
+                hits += 1;
+            }
+        }
+        if let Some(gpu) = shard.gpu.get().filter(|_| hits > 0) {
+            gpu.copy(sources, targets).await?;
+            shard.count(|counts| counts.hits += hits);
+        }
+        Ok(copied)
     }
 
     /// Promotes blocks in order. It stops at the budget, because further blocks would evict the first ones, and at a block that the

@@ -23,6 +23,9 @@ use crate::{Domain, RequestError};
 /// Limit on events queued for the prefetch actor. A thousand chains of a hundred blocks take 6 MiB and a few milliseconds to process.
 const EVENTS_MAX: usize = 1_024;
 
+/// The most blocks of an arriving chain that are queued. No prefetch reaches further.
+const CHAIN_BLOCKS_MAX: usize = 65_536;
+
 /// Limit on queued keys of removed blocks (512 KiB). A removal that is dropped is noticed when the block is requested.
 const REMOVED_MAX: usize = 16_384;
 
@@ -142,10 +145,12 @@ impl PrefetchHandle {
     pub fn arrived(
         &self,
         domain: &Domain,
-        chain: Vec<BlockAddress>,
+        mut chain: Vec<BlockAddress>,
         block_tokens: u32,
         session: Option<SessionName>,
     ) -> Result<(), RequestError> {
+        chain.truncate(CHAIN_BLOCKS_MAX);
+        chain.shrink_to(CHAIN_BLOCKS_MAX);
         let arrival = Arrival {
             arena: domain.arena,
             chain,

@@ -73,6 +73,10 @@ impl Actor for ShardActor {
                 let _ = until.await;
                 false
             }
+            message if message.is_on_block_path() || matches!(message, ShardMsg::Released) => {
+                step_blocks(state, message);
+                false
+            }
             message => step(state, message),
         };
         state.is_in_step = false;
@@ -84,9 +88,17 @@ impl Actor for ShardActor {
     }
 }
 
+/// Handles a message of a block read or write, and counts the time for which it holds the shard.
+pub(super) fn step_blocks(state: &mut ShardState, message: ShardMsg) {
+    let watch = state.link.port.clock.stopwatch();
+    state.release_leases();
+    step(state, message);
+    state.meters.count_busy(watch.elapsed());
+}
+
 /// Handles one message. Returns whether the shard extension has more work for another step.
 #[expect(clippy::too_many_lines, reason = "one arm a message, and nothing else")]
-pub(super) fn step(state: &mut ShardState, message: ShardMsg) -> bool {
+fn step(state: &mut ShardState, message: ShardMsg) -> bool {
     let mut has_more_work = false;
     match message {
         ShardMsg::Match(request) => respond(state, request, match_chain),
@@ -94,6 +106,10 @@ pub(super) fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             let now = state.link.port.clock.now();
             let contains = |key| state.shard.contains(key, now);
             keys.iter().map(contains).collect()
+        }),
+        ShardMsg::Use(request) => respond(state, request, |state, keys| {
+            state.refresh_quotas();
+            state.shard.use_blocks(&keys, state.link.port.clock.now())
         }),
         ShardMsg::Describe(request) => respond(state, request, |state, key| {
             Some((state.shard.describe(&key)?, state.shard.children(&key)))

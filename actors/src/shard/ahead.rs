@@ -1,4 +1,4 @@
-//! Makes the pages ahead of an arena's writers resident on other threads, since a first touch costs as much as the copy or far more.
+//! Makes the pages ahead of the pool's writers resident on other threads, since a first touch costs as much as the copy or far more.
 //!
 //! The distance grows with what was written, so an idle node stays small. It is within the part of the budget that the cache has not
 //! used, and is given up if the cache needs that elsewhere.
@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use tokio::runtime::Handle;
-use ultrakv_cache::{ArenaId, PageRange};
+use ultrakv_cache::PageRange;
 
 use super::state::ShardState;
 use crate::device::Region;
@@ -22,8 +22,8 @@ const STEP_BYTES: u64 = 2 << 20;
 static HAS_SPARE_CORES: LazyLock<bool> =
     LazyLock::new(|| std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 4));
 
-/// A part of an arena, by its first page.
-type Part = (ArenaId, u32);
+/// A part of the pool, by its first page.
+type Part = u32;
 
 #[derive(Default)]
 pub(super) struct Ahead {
@@ -33,22 +33,15 @@ pub(super) struct Ahead {
     advanced: BTreeSet<Part>,
 }
 
-impl Ahead {
-    pub(super) fn remove(&mut self, arena: ArenaId) {
-        self.parts.retain(|part, _| part.0 != arena);
-        self.advanced.retain(|part| part.0 != arena);
-    }
-}
-
 impl ShardState {
     /// Records a reservation that ends at this page.
-    pub(super) fn follow_writer(&mut self, arena: ArenaId, region: &Region, end: u32) {
+    pub(super) fn follow_writer(&mut self, region: &Region, end: u32) {
         let first = region.part_around(end.saturating_sub(1)).start;
         let written = u64::from(end - first) * self.page_bytes();
-        let ahead = self.ahead.parts.entry((arena, first)).or_default();
+        let ahead = self.ahead.parts.entry(first).or_default();
         if written > ahead.start {
             *ahead = written..ahead.end.max(written);
-            self.ahead.advanced.insert((arena, first));
+            self.ahead.advanced.insert(first);
             region.expect_writes(&(first..end));
         }
     }
@@ -70,8 +63,8 @@ impl ShardState {
     }
 
     fn touch_ahead(&mut self) {
-        while let Some(part @ (arena, first)) = self.ahead.advanced.pop_first() {
-            // Half, which leaves the rest to other arenas and to entries.
+        while let Some(part) = self.ahead.advanced.pop_first() {
+            // Half, which leaves the rest to other parts and to entries.
             let unused = self.trim_ahead() / 2;
             let Range {
                 start: written,
@@ -84,8 +77,8 @@ impl ShardState {
             if target > touched + distance / 4
                 && let Ok(runtime) = Handle::try_current()
             {
-                let pages = self.pages_of(first, &(touched..target));
-                runtime.spawn_blocking(self.region(arena).touch(&pages));
+                let pages = self.pages_of(part, &(touched..target));
+                runtime.spawn_blocking(self.pool().touch(&pages));
                 self.ahead.parts.insert(part, written..target);
             }
         }
@@ -98,11 +91,13 @@ impl ShardState {
         let unused = self.budget.bytes_max.saturating_sub(used);
         let ahead = self.ahead.parts.values().map(|it| it.end - it.start);
         unused.checked_sub(ahead.sum()).unwrap_or_else(|| {
-            for (part @ (arena, first), ahead) in self.ahead.parts.clone() {
-                let Range { start, end } = self.pages_of(first, &ahead);
+            for (part, ahead) in self.ahead.parts.clone() {
+                let Range { start, end } = self.pages_of(part, &ahead);
                 if start < end {
-                    let (first, pages) = (start, end - start);
-                    self.discard(arena, PageRange { first, pages });
+                    self.discard(PageRange {
+                        first: start,
+                        pages: end - start,
+                    });
                 }
                 self.ahead.parts.insert(part, ahead.start..ahead.start);
             }

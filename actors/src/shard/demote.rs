@@ -111,8 +111,9 @@ impl ShardState {
     /// Ends the leases whose readers are done, and wakes waiting writers if the disk tier released pages.
     pub(super) fn release_leases(&mut self) {
         let demoting_bytes = self.shard.demoting_bytes();
-        for lease in self.incarnation.take_released() {
-            self.feed(Event::Release { lease });
+        let leases = self.incarnation.take_released();
+        if !leases.is_empty() {
+            self.run(|shard, effects| shard.release_all(&leases, effects));
         }
         if self.shard.demoting_bytes() < demoting_bytes {
             self.link

@@ -6,31 +6,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use ultrakv_cache::{BlockHeader, LeaseId, ReservationId};
+use ultrakv_cache::{BlockHeader, Extents, LeaseId, Lent, ReservationId};
 
 use super::message::{Commit, Committed, Condition, ShardMsg};
 use super::port::Incarnation;
+use super::state::pages;
 use crate::RequestError;
-use crate::device::{Claim, TierError};
+use crate::device::{Claim, Region, TierError};
 use crate::handle::Permit;
 
 /// A lease and the claim on its pages, which end together when this is dropped.
 #[derive(Debug)]
-pub(crate) struct Loan {
-    /// The reader's claim on the block's pages; `None` only while the loan is being dropped.
+struct Loan {
+    /// The reader's claim on the block's pages; `None` until the block is opened.
     claim: Option<Claim>,
     lease: LeaseId,
     incarnation: Arc<Incarnation>,
-}
-
-impl Loan {
-    pub(crate) fn new(lease: LeaseId, incarnation: Arc<Incarnation>, claim: Claim) -> Self {
-        Self {
-            claim: Some(claim),
-            lease,
-            incarnation,
-        }
-    }
 }
 
 impl Drop for Loan {
@@ -46,20 +37,30 @@ impl Drop for Loan {
 pub(crate) struct LentBlock {
     header: BlockHeader,
     ttl_ms: Option<u64>,
+    pool: Arc<Region>,
+    extents: Extents,
     loan: Loan,
 }
 
 impl LentBlock {
-    pub(crate) fn new(header: BlockHeader, ttl_ms: Option<u64>, loan: Loan) -> Self {
+    pub(crate) fn new(lent: Lent, pool: Arc<Region>, incarnation: Arc<Incarnation>) -> Self {
         Self {
-            header,
-            ttl_ms,
-            loan,
+            header: lent.header,
+            ttl_ms: lent.ttl_ms,
+            pool,
+            extents: lent.extents,
+            loan: Loan {
+                claim: None,
+                lease: lent.lease,
+                incarnation,
+            },
         }
     }
 
-    /// Opens the block for reading. The loan lasts until the last clone of an extent is dropped.
-    pub(crate) fn open(self) -> Result<Option<BlockLease>, TierError> {
+    /// Opens the block for reading, unless its shard has stopped since. The loan lasts until the last clone of an extent is dropped.
+    pub(crate) fn open(mut self) -> Result<Option<BlockLease>, TierError> {
+        // The lease has protected the pages so far. Claiming them only here keeps the shard's step short.
+        self.loan.claim = Claim::read(&self.pool, pages(&self.extents));
         let Some(claim) = &self.loan.claim else {
             return Ok(None);
         };

@@ -32,6 +32,8 @@ pub(crate) enum ShardMsg {
     Match(ShardRequest<Vec<BlockKey>, usize>),
     /// Checks which of these blocks are present.
     Contains(ShardRequest<Vec<BlockKey>, Vec<bool>>),
+    /// Counts one use of these blocks, and returns which are present.
+    Use(ShardRequest<Vec<BlockKey>, Vec<bool>>),
     /// Returns a block's position in its chain and its number of children, if it is present.
     Describe(ShardRequest<BlockKey, Option<(Listed, u32)>>),
     /// Returns the capacity for this arena's blocks.
@@ -119,6 +121,7 @@ impl ShardMsg {
             self,
             Self::Match(_)
                 | Self::Contains(_)
+                | Self::Use(_)
                 | Self::Describe(_)
                 | Self::Capacity(_)
                 | Self::Get(_)

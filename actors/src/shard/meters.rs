@@ -1,6 +1,8 @@
 //! One shard's metrics, registered when it starts and updated on each tick.
 //!
-//! They are deltas of counters that the cache core keeps anyway, so they add no cost per request.
+//! Most are deltas of counters that the cache core keeps anyway, so they add no cost per request.
+
+use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge};
 
@@ -30,6 +32,7 @@ impl std::fmt::Debug for NotAdmitted {
 /// Metric handles of one shard incarnation.
 pub(crate) struct Meters {
     last: Option<ShardReport>,
+    busy: Counter,
     hits: Counter,
     misses: Counter,
     stored: Counter,
@@ -58,6 +61,7 @@ impl Meters {
         let level = |name: &'static str| gauge!(name, "shard" => shard.clone(), "tier" => tier);
         Self {
             last: None,
+            busy: count(telemetry::BLOCK_BUSY),
             hits: count(telemetry::BLOCK_HITS),
             misses: count(telemetry::BLOCK_MISSES),
             stored: count(telemetry::BLOCKS_STORED),
@@ -78,6 +82,11 @@ impl Meters {
             leases: level(telemetry::LEASES),
             permits: level(telemetry::PERMITS_USED),
         }
+    }
+
+    pub(crate) fn count_busy(&self, time: Duration) {
+        self.busy
+            .increment(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     }
 
     /// Updates every metric from the report.

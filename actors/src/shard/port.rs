@@ -299,9 +299,8 @@ impl Incarnation {
         let mut unhandled = Some(message);
         if may_run {
             self.try_step(|state| {
-                state.release_leases();
                 if let Some(message) = unhandled.take() {
-                    super::actor::step(state, message);
+                    super::actor::step_blocks(state, message);
                 }
             });
         }

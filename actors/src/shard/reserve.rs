@@ -127,23 +127,22 @@ fn try_admit(
 }
 
 pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {
-    let (reservation, arena, extents) = match state.call(event) {
+    let (reservation, extents) = match state.call(event) {
         Effect::Reserved {
             reservation,
-            arena,
             extents,
             ..
-        } => (reservation, arena, extents),
+        } => (reservation, extents),
         Effect::Known { .. } => return Reserved::Known,
         Effect::NotAdmitted { .. } => return Reserved::NotAdmitted,
         Effect::Refused { why, .. } => return Reserved::Refused(why),
         other => unexpected_effect(&other),
     };
-    match state.open(arena) {
+    match state.open_pool() {
         Ok(region) => {
             let claim = Claim::write(&region, pages(&extents));
             let ends = extents.as_slice().iter().map(PageRange::end);
-            state.follow_writer(arena, &region, ends.max().unwrap_or(0));
+            state.follow_writer(&region, ends.max().unwrap_or(0));
             let incarnation = std::sync::Arc::clone(&state.incarnation);
             Reserved::Pages(Reservation::new(reservation, claim, incarnation))
         }

@@ -1,8 +1,7 @@
-//! The state of one shard incarnation: its state machine, its arenas, and the execution of effects.
+//! The state of one shard incarnation: its state machine, its memory, and the execution of effects.
 //!
 //! Everything here runs in one step of the shard, so it never waits. It never touches a payload.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,7 +15,7 @@ use ultrakv_cache::{
 use super::ahead::Ahead;
 use super::arenas::{Arenas, ShardQuotas};
 use super::budget::less_residue;
-use super::lease::{LentBlock, Loan};
+use super::lease::LentBlock;
 use super::message::{BlockPage, ShardMsg};
 use super::meters::Meters;
 use super::port::{Incarnation, ShardPort};
@@ -24,7 +23,7 @@ use super::report::{PolicyReport, ShardReport};
 use super::share::BLOCK_SHARD;
 use super::timed::TimedLeases;
 use super::writes::Writes;
-use crate::device::{Claim, Pages, Region, TierError};
+use crate::device::{Pages, Region, TierError};
 use crate::eviction::EvictionPort;
 use crate::extension::{ExtensionContext, ExtensionFactory, ShardExtension};
 use crate::gpu::GpuTier;
@@ -34,6 +33,9 @@ use crate::{BlockWatcher, Disk};
 /// Interval of the shard extension's fast ticks. The extension waits for responses from other nodes, which take a few hundred
 /// microseconds, and retransmits no sooner than after two intervals.
 const EXTENSION_TICK: Duration = Duration::from_millis(10);
+
+/// The id of the pool from which all domains take their pages. Arenas are numbered from 1.
+const POOL: ArenaId = ArenaId(0);
 
 /// The shared resources that every incarnation of a shard receives. They outlive all incarnations.
 #[derive(Clone)]
@@ -82,10 +84,11 @@ pub(crate) struct ShardState {
     extension: Option<Box<dyn ShardExtension>>,
     /// The node's quotas. The state machine has this shard's part of them.
     pub(super) quotas: Arc<ShardQuotas>,
-    regions: BTreeMap<ArenaId, Arc<Region>>,
+    /// The memory of all domains' blocks, mapped at the first write.
+    pool: Option<Arc<Region>>,
     effects: Vec<Effect>,
     last_ticket: u64,
-    // Dropped after the regions are retired, in this order: callers are notified of the end, and then the next incarnation may start.
+    // Dropped after the pool is retired, in this order: callers are notified of the end, and then the next incarnation may start.
     _end: watch::Sender<()>,
     _memory: OwnedMutexGuard<()>,
 }
@@ -110,6 +113,7 @@ impl ShardState {
             policy: settings.policy,
             ..plan
         });
+        shard.share_pool(POOL);
         shard.set_arena_parts(u8::try_from(link.gpus.numa_nodes.len()).unwrap_or(1));
         Self {
             incarnation,
@@ -126,7 +130,7 @@ impl ShardState {
             is_in_step: true,
             extension: None,
             quotas: Arc::default(),
-            regions: BTreeMap::new(),
+            pool: None,
             effects: Vec::new(),
             last_ticket: 0,
             link,
@@ -168,9 +172,24 @@ impl ShardState {
     }
 
     fn handle_event(&mut self, event: Event) -> Option<Effect> {
+        if matches!(
+            event,
+            Event::Reserve { .. } | Event::Purge { .. } | Event::Tick
+        ) {
+            let is_pinned = self.pool.as_ref().is_some_and(|pool| pool.is_pinned());
+            self.shard.set_memory_pinned(is_pinned);
+        }
         let now = self.link.port.clock.now();
+        self.run(|shard, effects| shard.handle(event, now, effects))
+    }
+
+    /// Runs a step of the cache state machine, applies its effects, and returns the response effect, if any.
+    pub(super) fn run(
+        &mut self,
+        step: impl FnOnce(&mut Shard, &mut Vec<Effect>),
+    ) -> Option<Effect> {
         let mut effects = std::mem::take(&mut self.effects);
-        self.shard.handle(event, now, &mut effects);
+        step(&mut self.shard, &mut effects);
         // Before the watcher is notified that the blocks left this shard.
         self.lend_demoted();
         self.apply_effects(effects)
@@ -218,8 +237,8 @@ impl ShardState {
         let mut response = None;
         for effect in effects.drain(..) {
             match effect {
-                Effect::Discard { arena, pages } => self.discard(arena, pages),
-                Effect::ArenaClosed { arena } => self.close(arena),
+                Effect::Discard { pages, .. } => self.discard(pages),
+                Effect::ArenaClosed { .. } => self.close_pool(),
                 Effect::Pressure { .. } => self.signal_pressure(),
                 Effect::Appeared { key, run, codec } => {
                     let index = self.link.port.index;
@@ -264,11 +283,11 @@ impl ShardState {
         response
     }
 
-    pub(super) fn discard(&self, arena: ArenaId, pages: PageRange) {
-        let Some(region) = self.regions.get(&arena) else {
+    pub(super) fn discard(&self, pages: PageRange) {
+        let Some(pool) = &self.pool else {
             return;
         };
-        if let Err(error) = region.discard(pages.first..pages.end()) {
+        if let Err(error) = pool.discard(pages.first..pages.end()) {
             self.link
                 .port
                 .tier_failed("failed to release pages", &error);
@@ -277,15 +296,13 @@ impl ShardState {
 
     pub(super) fn discard_free(&mut self) {
         self.release_leases();
-        let mut effects = std::mem::take(&mut self.effects);
-        self.shard.discard_free_pages(&mut effects);
-        self.apply_effects(effects);
+        self.run(Shard::discard_free_pages);
     }
 
-    fn close(&mut self, arena: ArenaId) {
-        self.ahead.remove(arena);
-        if let Some(region) = self.regions.remove(&arena) {
-            self.link.port.retire(&region);
+    fn close_pool(&mut self) {
+        self.ahead = Ahead::default();
+        if let Some(pool) = self.pool.take() {
+            self.link.port.retire(&pool);
         }
     }
 
@@ -297,22 +314,22 @@ impl ShardState {
         }
     }
 
-    /// Returns the region of an arena that has blocks.
+    /// Returns the memory of a shard that has blocks.
     ///
     /// # Panics
-    /// If the arena was never opened, which means that the state machine lent pages that it had not reserved.
-    pub(super) fn region(&self, arena: ArenaId) -> &Arc<Region> {
-        let region = self.regions.get(&arena);
-        region.unwrap_or_else(|| unreachable!("{arena:?} was never opened"))
+    /// If it was never mapped, which means that the state machine lent pages that it had not reserved.
+    pub(super) fn pool(&self) -> &Arc<Region> {
+        let pool = self.pool.as_ref();
+        pool.unwrap_or_else(|| unreachable!("the pool was never opened"))
     }
 
-    /// Returns the region of an arena, opening it if necessary.
-    pub(super) fn open(&mut self, arena: ArenaId) -> Result<Arc<Region>, TierError> {
-        if let Some(region) = self.regions.get(&arena) {
-            return Ok(Arc::clone(region));
+    /// Returns the shard's memory, mapping it if necessary.
+    pub(super) fn open_pool(&mut self) -> Result<Arc<Region>, TierError> {
+        if let Some(pool) = &self.pool {
+            return Ok(Arc::clone(pool));
         }
         let port = &self.link.port;
-        let label = format!("shard-{}-arena-{}", port.index, arena.0);
+        let label = format!("shard-{}", port.index);
         let config = &port.plan.config;
         let nodes = &self.link.gpus.numa_nodes;
         let parts = (0..nodes.len().max(1)).map(|_| port.device.open(&label, config.arena_bytes));
@@ -321,7 +338,7 @@ impl ShardState {
             memory.prefer_numa_node(*node);
         }
         let region = Arc::new(Region::new(parts, config.page_bytes));
-        self.regions.insert(arena, Arc::clone(&region));
+        self.pool = Some(Arc::clone(&region));
         Ok(region)
     }
 
@@ -331,9 +348,11 @@ impl ShardState {
             self.incarnation.release(lent.lease);
             return None;
         }
-        let claim = Claim::read(self.region(lent.arena), pages(&lent.extents));
-        let loan = Loan::new(lent.lease, Arc::clone(&self.incarnation), claim);
-        Some(LentBlock::new(lent.header, lent.ttl_ms, loan))
+        Some(LentBlock::new(
+            lent,
+            Arc::clone(self.pool()),
+            Arc::clone(&self.incarnation),
+        ))
     }
 
     /// Reports one page of blocks to the watcher within this step, so that no later notification can overtake them.
@@ -418,19 +437,18 @@ impl ShardState {
 
     pub(super) fn report(&self) -> ShardReport {
         let port = &self.link.port;
-        let memory = self.regions.values().map(|region| region.resident_bytes());
+        let memory = self
+            .pool
+            .as_ref()
+            .and_then(|pool| pool.resident_bytes().ok());
         ShardReport {
             shard: port.index,
             tier: port.device.tier(),
             boot_id: self.incarnation.boot_id,
             budget: self.budget_reported(),
             stats: self.shard.stats(),
-            memory_bytes: memory.map(Result::unwrap_or_default).sum(),
-            claimed_bytes: self
-                .regions
-                .values()
-                .map(|region| region.claimed_bytes())
-                .sum(),
+            memory_bytes: memory.unwrap_or(0),
+            claimed_bytes: self.pool.as_ref().map_or(0, |pool| pool.claimed_bytes()),
             permits_used: port.gate.used(),
         }
     }
@@ -452,9 +470,7 @@ impl Drop for ShardState {
     /// Closes the shard extension's inbox and releases all pages except those being read, however the incarnation ends.
     fn drop(&mut self) {
         self.incarnation.close_inbox();
-        for region in std::mem::take(&mut self.regions).into_values() {
-            self.link.port.retire(&region);
-        }
+        self.close_pool();
     }
 }
 

@@ -30,6 +30,11 @@ impl Parts {
         self.parts.iter().map(Arena::resident_free_pages).sum()
     }
 
+    pub(crate) fn has_resident_range(&self, pages: u32) -> bool {
+        let mut parts = self.parts.iter();
+        parts.any(|part| part.resident_free.best_fit(pages).is_some())
+    }
+
     pub(crate) fn has_range(&self, pages: u32) -> bool {
         self.parts.iter().any(|part| part.has_range(pages))
     }
@@ -68,15 +73,38 @@ impl Parts {
             let fits = is_resident || is_preferred && has_spare;
             (!part.has_range(pages), !fits, !is_preferred, resident(part))
         })?;
-        let start = u32::from(index) * self.part_pages;
+        let extents = part.allocate(pages)?;
+        Some(self.numbered(index, extents))
+    }
+
+    /// As [`Arena::allocate_resident`], if possible in the preferred part.
+    pub(crate) fn allocate_resident(
+        &mut self,
+        pages: u32,
+        preferred: Option<u8>,
+        spare_pages: u64,
+    ) -> Option<Extents> {
+        let parts = self.parts.iter_mut().zip(0..=u8::MAX);
+        let (part, index) = parts.max_by_key(|(part, index)| {
+            let has_range = part.resident_free.best_fit(pages).is_some();
+            let is_preferred = has_range && preferred == Some(*index);
+            (has_range, is_preferred, part.resident_free_pages())
+        })?;
+        let extents = part.allocate_resident(pages, spare_pages)?;
+        Some(self.numbered(index, extents))
+    }
+
+    /// Converts a part's page numbers to those of the whole.
+    fn numbered(&self, part: u8, extents: Extents) -> Extents {
+        let start = u32::from(part) * self.part_pages;
         let shifted = |range: &PageRange| PageRange {
             first: start + range.first,
             ..*range
         };
-        Some(match part.allocate(pages)? {
+        match extents {
             Extents::One(range) => Extents::One(shifted(&range)),
             Extents::Many(ranges) => Extents::Many(ranges.iter().map(shifted).collect()),
-        })
+        }
     }
 
     pub(crate) fn free(&mut self, extents: &Extents) {

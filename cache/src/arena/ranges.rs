@@ -46,6 +46,12 @@ impl Ranges {
         Some(PageRange { first, pages })
     }
 
+    /// The number of pages in the `count` longest ranges.
+    pub(crate) fn pages_of_longest(&self, count: usize) -> u32 {
+        let longest = self.by_length.iter().rev().take(count);
+        longest.map(|(pages, _)| pages).sum()
+    }
+
     /// Adds pages, none of which is in the set.
     pub(crate) fn insert(&mut self, range: PageRange) {
         if range.pages == 0 {

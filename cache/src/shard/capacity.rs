@@ -200,12 +200,39 @@ impl Shard {
 
     /// Allocates the pages of one block, if possible in this part of its arena.
     pub(super) fn allocate(&mut self, arena: u16, pages: u32, part: Option<u8>) -> Option<Extents> {
-        let bytes = u64::from(pages) * u64::from(self.config.page_bytes);
         let budget_pages = self.pages(self.budget.bytes_max);
-        let has_spare = self.held_bytes().saturating_add(bytes) <= self.budget.bytes_max;
-        self.regions.change(arena, |arena| {
-            arena.allocate(pages, part, budget_pages, has_spare)
-        })?
+        let spare_bytes = self.budget.bytes_max.saturating_sub(self.held_bytes());
+        let spare_pages = spare_bytes / u64::from(self.config.page_bytes);
+        let has_spare = u64::from(pages) <= spare_pages;
+        let avoids_growth = self.avoids_growth(pages);
+        self.regions.allocate(arena, |pool| {
+            if avoids_growth && let Some(extents) = pool.allocate_resident(pages, part, spare_pages)
+            {
+                return Some(extents);
+            }
+            pool.allocate(pages, part, budget_pages, has_spare)
+        })
+    }
+
+    /// Whether [`Self::allocate`] would find these pages in one range.
+    pub(super) fn has_range(&self, arena: u16, pages: u32) -> bool {
+        let pool = self.regions.pool(arena);
+        match self.avoids_growth(pages) {
+            true => pool.has_resident_range(pages),
+            false => pool.has_range(pages),
+        }
+    }
+
+    /// Whether a block is scattered over resident pages rather than given new ones. Near the budget, new pages soon force others to be
+    /// discarded, which unpins the memory around them.
+    fn avoids_growth(&self, pages: u32) -> bool {
+        let bytes = u64::from(pages) * u64::from(self.config.page_bytes);
+        // Half of the headroom keeps free ranges long, and the other half lets entries grow.
+        let limit = super::part(
+            self.budget.bytes_max,
+            self.budget.watermark_high.midpoint(1_000),
+        );
+        self.is_memory_pinned && self.held_bytes().saturating_add(bytes) > limit
     }
 
     /// Frees the pages of one block.
@@ -268,20 +295,29 @@ impl Shard {
     /// Closes the retired arenas that are empty.
     pub(super) fn close_retired(&mut self, effects: &mut Vec<Effect>) {
         while let Some(slot) = self.retired.pop() {
-            let is_closable = self.regions.get_mut(slot).is_some_and(|region| {
-                region.arena.used_pages() == 0
-                    && !region.is_purging
-                    && (region.is_retired || region.arena.resident_free_pages() == 0)
-            });
-            if is_closable {
+            let Some(region) = self.regions.get_mut(slot) else {
+                continue;
+            };
+            let is_empty = region.used_pages == 0 && !region.is_purging;
+            if is_empty && (region.is_retired || self.regions.pool(slot).resident_free_pages() == 0)
+            {
                 self.close_region(slot, effects);
             }
         }
     }
 
+    /// Closes an empty arena. Unless memory is pinned, that of a purged one returns to the operating system.
     pub(super) fn close_region(&mut self, slot: u16, effects: &mut Vec<Effect>) {
-        if let Some(arena) = self.regions.close(slot) {
-            effects.push(Effect::ArenaClosed { arena });
+        let is_purged = self.regions[slot].is_retired;
+        let unused_pool = self.regions.close(slot);
+        if self.is_memory_pinned {
+            return;
+        }
+        if let Some(pool) = unused_pool {
+            self.regions.close_pool(pool);
+            effects.push(Effect::ArenaClosed { arena: pool });
+        } else if is_purged {
+            self.discard_free_pages(effects);
         }
     }
 }

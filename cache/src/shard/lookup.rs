@@ -93,6 +93,28 @@ impl Shard {
         })
     }
 
+    /// Counts a use of these blocks as [`crate::Event::Get`] does, but leases nothing. Returns which of them are present.
+    pub fn use_blocks(&mut self, keys: &[BlockKey], now: Now) -> Vec<bool> {
+        self.now = self.now.max(now);
+        let mut found = Vec::with_capacity(keys.len());
+        let mut is_present = Vec::with_capacity(keys.len());
+        for key in keys {
+            let id = self.find_live(key);
+            is_present.push(id.is_some());
+            found.extend(id);
+        }
+        self.counters.lookups += count(keys.len());
+        self.counters.hits += count(found.len());
+        self.count_use(found);
+        is_present
+    }
+
+    /// Ends leases as [`crate::Event::Release`] does, at the cost of one event.
+    pub fn release_all(&mut self, leases: &[LeaseId], effects: &mut Vec<Effect>) {
+        leases.iter().for_each(|lease| self.release(*lease));
+        self.settle(false, effects);
+    }
+
     pub(super) fn touch(&mut self, keys: &[BlockKey]) {
         self.count_use(self.find_all(keys));
     }

@@ -45,10 +45,10 @@ impl Shard {
             page_bytes: self.config.page_bytes,
             ..Paging::default()
         };
-        for region in self.regions.iter() {
-            let (longest, ranges) = region.arena.free_ranges();
-            paging.used_pages += u64::from(region.arena.used_pages());
-            paging.free_pages += u64::from(region.arena.free_pages());
+        for pool in self.regions.pools() {
+            let (longest, ranges) = pool.free_ranges();
+            paging.used_pages += u64::from(pool.used_pages());
+            paging.free_pages += u64::from(pool.free_pages());
             paging.free_ranges += count(ranges);
             paging.longest_free_pages = paging.longest_free_pages.max(longest);
         }
@@ -82,7 +82,7 @@ impl Shard {
         let fits = |id: &BlockId| {
             let record = &self.table.records[id.0];
             let extents = self.table.extents(*id, self.config.page_bytes);
-            self.may_be_recast(*id) && self.regions[record.arena].arena.has_range(extents.pages())
+            self.may_be_recast(*id) && self.has_range(record.arena, extents.pages())
         };
         let found: Vec<BlockId> = scanned.filter(fits).take(blocks_max).collect();
         let lend = |id: BlockId| Some((*self.forest.key(id), self.lend_one(id, None)?));

@@ -27,7 +27,7 @@ impl Shard {
             },
             |slot| {
                 let region = &self.regions[slot];
-                let pages = u64::from(region.arena.used_pages());
+                let pages = u64::from(region.used_pages);
                 DomainUse {
                     block_bytes: pages * u64::from(self.config.page_bytes),
                     tokens: region.tokens,

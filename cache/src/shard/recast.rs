@@ -113,12 +113,12 @@ impl Shard {
         };
         // A move only helps if the new pages are contiguous.
         let is_move = record.header() == *header;
-        let is_of_use = !is_move || self.regions[arena].arena.has_range(pages);
+        let is_of_use = !is_move || self.has_range(arena, pages);
         let domain = self.regions[arena].id;
         if !is_of_use || !self.has_space_for_copy(arena, &need) {
             return None;
         }
-        let part = self.regions[arena].arena.part_of(record.first());
+        let part = self.regions.pool(arena).part_of(record.first());
         let extents = self.allocate(arena, pages, part)?;
         self.usage.bytes += need.bytes;
         self.usage.tokens += need.tokens;

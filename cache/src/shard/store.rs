@@ -199,7 +199,7 @@ impl Shard {
         pages: u32,
         excluded: Option<BlockId>,
     ) -> Result<(), Denied> {
-        while self.regions[arena].arena.free_pages() < pages {
+        while self.regions.pool(arena).free_pages() < pages {
             if self.evict_block(excluded).is_none() {
                 return Err(PutRefusal::NoRoom.into());
             }
@@ -240,6 +240,19 @@ impl Shard {
     /// numbered in sequence, and no block spans two of them.
     pub const fn set_arena_parts(&mut self, parts: u8) {
         self.arena_parts = parts;
+    }
+
+    /// Has the arenas that are opened from now on take their pages from one pool, so that a page can change its domain and keep its
+    /// memory. The caller then maps only the pool, which [`Effect::Discard`] and [`Effect::ArenaClosed`] name by this id.
+    ///
+    /// Reserved pages may hold another domain's bytes, so a writer must fill its whole payload, and a reader must get no more.
+    pub const fn share_pool(&mut self, pool: ArenaId) {
+        self.regions.shared_pool = Some(pool);
+    }
+
+    /// Says whether a device has pinned memory of the shared pool. If so, pages are discarded only to meet the budget, or on request.
+    pub const fn set_memory_pinned(&mut self, is_pinned: bool) {
+        self.is_memory_pinned = is_pinned && self.regions.shared_pool.is_some();
     }
 
     /// Sets the part of its arena in which the next reservations should lie.

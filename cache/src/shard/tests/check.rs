@@ -107,21 +107,23 @@ pub(super) fn assert_consistent(shard: &Shard) {
 }
 
 fn assert_arenas_consistent(shard: &Shard, counted: &Counted) {
-    let mut resident_free = 0;
     let mut purging = 0;
     for region in shard.regions.iter() {
         let slot = shard.regions.slot(region.id).unwrap();
         let used = counted.pages.get(&slot).map_or(0, BTreeSet::len);
-        assert_eq!(usize::try_from(region.arena.used_pages()).unwrap(), used);
+        assert_eq!(usize::try_from(region.used_pages).unwrap(), used);
         let tokens = counted.tokens.get(&slot).copied();
         assert_eq!(region.tokens, tokens.unwrap_or(0));
         assert_eq!(
             region.blocks,
             counted.blocks.get(&slot).copied().unwrap_or(0)
         );
-        resident_free += u64::from(region.arena.resident_free_pages());
         purging += u32::from(region.is_purging);
     }
+    let pools = shard.regions.pools();
+    let resident_free: u64 = pools
+        .map(|pool| u64::from(pool.resident_free_pages()))
+        .sum();
     assert_eq!(resident_free, shard.regions.resident_free_pages());
     assert_eq!(purging, shard.purging);
 }

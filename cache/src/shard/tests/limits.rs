@@ -471,3 +471,44 @@ fn removed_parents_take_no_memory_beyond_the_limit_of_blocks() {
     }
     assert_eq!(fixture.shard.forest.ghosts(), 8);
 }
+
+#[test]
+fn a_pinned_pool_keeps_its_memory_while_domains_of_different_block_sizes_take_turns() {
+    let mut fixture = Fixture::pages(64);
+    fixture.shard.share_pool(ArenaId(9));
+    fixture.shard.set_memory_pinned(true);
+    for (number, (arena, pages)) in (1..200).zip([(0, 3), (1, 7), (2, 2)].into_iter().cycle()) {
+        let effects = fixture.reserve(ReserveBlock {
+            arena: ArenaId(arena),
+            ..Fixture::block(number, pages)
+        });
+        let [Effect::Reserved { reservation, .. }] = effects[..] else {
+            panic!("{effects:?}")
+        };
+        assert_eq!(fixture.commit(reservation), STORED);
+        let keys = vec![key(number - number % 5)];
+        fixture.event(Event::Touch { keys });
+    }
+    for arena in (0..3).map(ArenaId) {
+        let effects = fixture.event(Event::Purge {
+            ticket: TICKET,
+            arena,
+        });
+        assert!(
+            matches!(effects[..], [Effect::Purged { .. }]),
+            "{effects:?}"
+        );
+    }
+    assert_eq!(
+        fixture.shard.stats().resident_bytes,
+        64 * u64::from(PAGE_BYTES)
+    );
+    fixture.event(Event::Resize {
+        ticket: TICKET,
+        budget: config(8).budget,
+    });
+    assert_eq!(
+        fixture.shard.stats().resident_bytes,
+        8 * u64::from(PAGE_BYTES)
+    );
+}
