@@ -36,6 +36,7 @@ mod options;
 mod peer_limits;
 mod prefetch;
 mod progress;
+mod reader;
 mod recent;
 mod reporting;
 mod router;
@@ -61,6 +62,9 @@ pub use mover::BlockMover;
 pub use named::NamedChain;
 pub use options::{Ack, BlockOptions};
 pub use progress::Progress;
+pub use reader::{
+    BlockReader, CountUse, Destination, ReadBlock, ReadItem, ReadRequest, window_length,
+};
 pub use reporting::DirectoryReporting;
 pub use router::{BlockParts, BlockRouter};
 pub use serve::BlockService;

@@ -17,6 +17,8 @@ use crate::message::{Key, Request, Response, VERSION_MIN, words};
 
 /// The longest time for which a client can have a prompt retained after its last use.
 pub const KEEP_MS_MAX: u64 = 24 * 3_600_000;
+/// The most blocks of a chain in one request, which must fit a frame together with the attachments.
+const REQUEST_BLOCKS_MAX: usize = 65_536;
 /// The most chains that a node lists.
 pub(crate) const LISTED_MAX: usize = 2_048;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -143,18 +145,24 @@ impl Prompts {
         for (node, address) in holders.iter().zip(chain) {
             keys.entry(*node).or_default().push(words(&address.key));
         }
-        let calls = keys.into_iter().map(|(node, keys)| {
-            let attached = attachments.iter().filter(|_| node == last);
-            let chains = attached
-                .map(|it| vec![words(&it.key)])
-                .chain([keys])
-                .collect();
-            self.call(
-                node,
-                Request::Retain(domain.tag, prompt.clone(), chains),
-                deadline,
-            )
+        let parts = keys.iter().flat_map(|(node, keys)| {
+            let parts = keys.chunks(REQUEST_BLOCKS_MAX).enumerate();
+            parts.map(move |(index, keys)| (*node, index, keys.to_vec()))
         });
+        let calls = Vec::from_iter(parts)
+            .into_iter()
+            .map(|(node, index, keys)| {
+                let attached = attachments.iter().filter(|_| node == last && index == 0);
+                let chains = attached
+                    .map(|it| vec![words(&it.key)])
+                    .chain([keys])
+                    .collect();
+                self.call(
+                    node,
+                    Request::Retain(domain.tag, prompt.clone(), chains),
+                    deadline,
+                )
+            });
         // Parts that were retained stay so, since an earlier call may have promised them.
         join_all(calls)
             .await

@@ -81,7 +81,11 @@ impl Branch {
         let chain = chain.get(..=first).unwrap_or(chain);
         let mut survey = match first == 0 || branch.has_parent {
             true => router.survey_parent(chain, first, branch.has_parent),
-            false => router.survey(domain, chain, first, deadline).await?,
+            false => {
+                router
+                    .survey_remote_parent(domain, chain, first, deadline)
+                    .await?
+            }
         };
         if let Some(parent) = first.checked_sub(1)
             && let Some(address) = chain.get(parent)

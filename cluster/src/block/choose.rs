@@ -131,7 +131,7 @@ impl Inner {
         former: Option<NodeId>,
         deadline: Deadline,
     ) -> Vec<NodeId> {
-        let listed = self.deepest_listed(chain.get(..first).unwrap_or_default());
+        let listed = self.recently_deepest_listed(chain.get(..first).unwrap_or_default());
         let (depth, listed) = listed.unwrap_or_default();
         survey.is_listed_late = chain.get(depth).is_some_and(|address| {
             let holders = (self.parts.directory)().holders(RecordLocation::of(address));

@@ -6,12 +6,13 @@
 use serde::Serialize;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{
-    Admission, BlockLease, BlockPut, Domain, Encoding, LeasedBlock, PutError, RequestError, Stored,
+    Admission, BlockLease, BlockPut, Domain, Encoding, PutError, RequestError, Stored,
 };
-use ultrakv_cache::{BlockAddress, Codec};
+use ultrakv_cache::BlockAddress;
 use ultrakv_wire::NodeId;
 
-use super::router::{Order, has_runs};
+use super::reader::{CountedBy, Destination, Selection, Window};
+use super::router::has_runs;
 use crate::handle::ClusterHandle;
 
 /// Where a block is, or where it belongs.
@@ -148,7 +149,7 @@ impl ClusterHandle {
         Ok(lent.await?.0)
     }
 
-    /// As [`Self::lend_from_chain`], with the indices of the blocks that were requested from other nodes. Those are verified already.
+    /// As [`Self::lend_from_chain`], with the indices of the blocks that came from other nodes. Those are verified already.
     ///
     /// # Errors
     /// As [`Self::lend`].
@@ -160,31 +161,27 @@ impl ClusterHandle {
         is_use: bool,
         deadline: Deadline,
     ) -> Result<(Vec<Option<BlockLease>>, Vec<usize>), RequestError> {
-        let router = &self.inner.blocks.inner;
-        let cache = &router.parts.cache;
-        let mut leases = cache.lend(domain, addresses, is_use, deadline).await?;
-        let wants = router.wants(addresses, &leases, || match chain {
-            [] => router.likely_holders(addresses),
-            chain => router.holders_near_end(chain),
-        });
-        router.report_demand(domain, addresses, &leases, &wants, Order::Loose);
-        let needs_coder = |lease: &mut BlockLease| {
-            lease.header.codec != Codec::Raw || !domain.encoding().takes(&lease.header)
+        let window = Window {
+            domain,
+            addresses,
+            selection: match chain {
+                [] => Selection::Loose,
+                chain => Selection::OfChain(chain),
+            },
+            counted_by: match is_use {
+                true => CountedBy::Window,
+                false => CountedBy::Peers,
+            },
+            deadline,
         };
-        let others = leases.iter_mut().map(|lease| lease.take_if(needs_coder));
-        let others = others.map(|lease| lease.map(LeasedBlock::from)).collect();
-        let fetched = wants.iter().map(|(index, _)| *index).collect();
-        let others = router.fill(domain, chain, deadline, others, wants);
-        let others = self
-            .inner
-            .coder
-            .decode(domain, addresses, others.await, deadline);
-        for (lease, other) in leases.iter_mut().zip(others.await) {
-            if let Some(block) = other {
-                *lease = Some(block.into());
+        let mut leases = Vec::with_capacity(addresses.len());
+        let mut fetched = Vec::new();
+        for block in self.read_decoded(&window, Destination::Memory).await? {
+            if block.as_ref().is_some_and(|block| block.is_fetched) {
+                fetched.push(leases.len());
             }
+            leases.push(block.map(|block| block.lease));
         }
-        self.count_reads(addresses.len(), leases.iter().flatten().count());
         Ok((leases, fetched))
     }
 

@@ -68,6 +68,8 @@ pub(super) struct WantedBlock {
     pub(super) holders: Vec<BlockHolder>,
     /// Nodes that probably hold the block, although the directory does not say so.
     pub(super) likely: Vec<NodeId>,
+    /// Whether the use is reported apart from the read.
+    pub(super) is_counted: bool,
 }
 
 /// The outcome of fetching one block.
@@ -225,8 +227,11 @@ impl Fetcher {
         });
         let task = FetchTask {
             fetcher: Arc::clone(self),
-            tag: domain.tag,
-            deadline,
+            terms: Terms {
+                tag: domain.tag,
+                deadline,
+                is_counted: wants.iter().all(|want| want.is_counted),
+            },
             blocks: pending.collect(),
             changes,
             running: FuturesUnordered::new(),
@@ -268,9 +273,12 @@ impl Fetcher {
     async fn request_blocks(
         self: Arc<Self>,
         node: NodeId,
-        tag: DomainTag,
+        Terms {
+            tag,
+            deadline,
+            is_counted,
+        }: Terms,
         addresses: Vec<BlockAddress>,
-        deadline: Deadline,
         admitted: oneshot::Sender<oneshot::Receiver<()>>,
         mut need: oneshot::Receiver<()>,
     ) -> Result<VerifiedResponse, PeerError> {
@@ -292,6 +300,7 @@ impl Fetcher {
             codecs: CODECS.to_vec(),
             bytes_max: self.options.frame_bytes_max,
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
+            is_counted,
         };
         let protocol = |error| PeerError::Protocol { peer: node, error };
         let message =
@@ -400,11 +409,18 @@ enum Step {
     Slow { group: u64 },
 }
 
+/// What all requests of one fetch have in common.
+#[derive(Clone, Copy)]
+struct Terms {
+    tag: DomainTag,
+    deadline: Deadline,
+    is_counted: bool,
+}
+
 /// Fetches those blocks of one call that no other task is fetching already.
 struct FetchTask {
     fetcher: Arc<Fetcher>,
-    tag: DomainTag,
-    deadline: Deadline,
+    terms: Terms,
     blocks: Vec<PendingBlock>,
     /// A channel that signals when a node may have been declared down.
     changes: watch::Receiver<u64>,
@@ -415,7 +431,7 @@ struct FetchTask {
 
 impl FetchTask {
     async fn run(mut self) {
-        let wait = self.fetcher.clock.remaining(self.deadline);
+        let wait = self.fetcher.clock.remaining(self.terms.deadline);
         let is_late = {
             let task = async {
                 self.launch((0..self.blocks.len()).collect());
@@ -466,7 +482,12 @@ impl FetchTask {
                 guard.publish(FetchOutcome::Missed);
             }
         }
-        let fitting = self.fetcher.frame_blocks.lock().get(&self.tag).copied();
+        let fitting = self
+            .fetcher
+            .frame_blocks
+            .lock()
+            .get(&self.terms.tag)
+            .copied();
         let fitting = fitting.unwrap_or(NAMES_MAX);
         let frame_blocks_max =
             (fitting.min(self.fetcher.options.frame_blocks_max)).clamp(1, NAMES_MAX);
@@ -486,8 +507,7 @@ impl FetchTask {
         let delay = fetcher.latency.delay();
         let (admitted, is_admitted) = oneshot::channel();
         let (need, needed) = oneshot::channel();
-        let in_flight =
-            fetcher.request_blocks(node, self.tag, addresses, self.deadline, admitted, needed);
+        let in_flight = fetcher.request_blocks(node, self.terms, addresses, admitted, needed);
         let in_flight = AbortOnDropHandle::new(tokio::spawn(trace::propagate(in_flight)));
         let open = OpenRequest {
             node,

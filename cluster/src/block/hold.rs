@@ -296,7 +296,7 @@ impl Inner {
 
     /// Sends the action to all nodes concurrently, each for its blocks' indices, in frames of bounded length.
     #[boxed]
-    async fn request_each(
+    pub(super) async fn request_each(
         &self,
         domain: &Domain,
         act: BlockAction,

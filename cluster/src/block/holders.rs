@@ -1,7 +1,9 @@
 //! Reads from the directory which nodes to ask for a chain, most of whose blocks have no record.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_wire::NodeId;
@@ -14,8 +16,56 @@ const FEW_HOLDERS: usize = 3;
 const AROUND_HOLDERS_MAX: usize = 8;
 /// How far before a chain's deepest record a change of its node is looked for.
 const NEAR_BLOCKS: usize = 8_192;
+/// How long a search of the directory is relied on. It adds to the directory's own lag.
+const SEARCH_VALID_FOR: Duration = Duration::from_millis(250);
+
+/// The result of a search for a chain's deepest listed block.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Search {
+    /// The number of blocks at the chain's end that had no record.
+    unlisted: usize,
+    valid_until: Deadline,
+}
 
 impl Inner {
+    /// As [`Self::deepest_listed`], but skips the blocks that a recent search of a shorter chain found unlisted. Each piece of a
+    /// transfer thus searches only its own blocks. It may overlook a new record, so a lookup must not use it.
+    pub(super) fn recently_deepest_listed(
+        &self,
+        chain: &[BlockAddress],
+    ) -> Option<(usize, Vec<NodeId>)> {
+        let last = chain.last().filter(|_| !self.is_alone())?;
+        let now = self.parts.clock.now();
+        let mut valid_until = self.parts.clock.deadline(SEARCH_VALID_FOR);
+        let mut rest = chain;
+        let holders = loop {
+            let Some((address, before)) = rest.split_last() else {
+                break None;
+            };
+            if let Some((_, holders)) = self.deepest_listed(std::slice::from_ref(address)) {
+                break Some(holders);
+            }
+            let known = self.searches.lock().node(&address.key);
+            rest = match known.filter(|it| address != last && !it.valid_until.passed(now)) {
+                Some(search) => {
+                    valid_until = valid_until.min(search.valid_until);
+                    rest.split_at(rest.len().saturating_sub(search.unlisted)).0
+                }
+                None => before,
+            };
+        };
+        if let unlisted @ 1.. = chain.len() - rest.len() {
+            self.searches.lock().record(
+                last.key,
+                Search {
+                    unlisted,
+                    valid_until,
+                },
+            );
+        }
+        holders.map(|holders| (rest.len() - 1, holders))
+    }
+
     /// The depth of a chain's deepest listed block that has available holders, and those in the order in which they reported it.
     pub(super) fn deepest_listed(&self, chain: &[BlockAddress]) -> Option<(usize, Vec<NodeId>)> {
         if self.is_alone() {

@@ -69,6 +69,9 @@ pub(super) struct BlockReadRequest {
     pub(super) bytes_max: u64,
     /// The reader's timeout, in milliseconds.
     pub(super) within_ms: u32,
+    /// Whether [`BlockAction::Use`] counts the use, so that this read does not. A node of an earlier release ignores this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_counted: bool,
 }
 
 /// An incarnation of one of the responder's shards, and the sequence number of its last report before the request.
@@ -146,6 +149,8 @@ pub(super) enum BlockAction {
     },
     /// Queries the first block's ancestors, as an [`AncestorsResponse`]. A node of an earlier release refuses this.
     Ancestors,
+    /// Counts one use of the blocks. A node of an earlier release refuses this.
+    Use,
 }
 
 /// A block and its nearest ancestors on one node, the block first; empty if the node lacks the block.

@@ -169,7 +169,8 @@ impl Inner {
             domain,
             requested.to_vec(),
             found.collect(),
-            order == Order::Chain,
+            // Only loose blocks teach the prefetcher which block follows which.
+            order != Order::Loose,
         );
     }
 }

@@ -2,10 +2,8 @@
 //!
 //! It never returns unverified bytes, and never waits beyond the caller's deadline.
 
-use std::cell::LazyCell;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -13,7 +11,7 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BlockPut, CacheHandle, ChildSpec, Domain, LeasedBlock, PutError, RequestError, Stored,
 };
-use ultrakv_cache::{BlockAddress, Pin};
+use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::directory::{BlockHolder, RecordLocation};
 use ultrakv_cluster_transport::peer::Callers;
 use ultrakv_wire::NodeId;
@@ -21,23 +19,23 @@ use ultrakv_wire::NodeId;
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::fetch::{CODECS, Fetcher, FetcherParts, TRIES_MAX, WantedBlock};
-use super::local::Listing;
+use super::holders::Search;
 use super::mover::{BlockMover, MoverParts};
 use super::options::{Ack, BlockOptions};
 use super::peer_limits::PeerLimits;
 use super::prefetch::RouterSink;
-use super::recent::SeenOnce;
+use super::reader::{CountedBy, Selection, Window};
+use super::recent::{RecentWrites, SeenOnce};
 use super::reporting::DirectoryReporting;
 use super::serve::BlockService;
 use super::slow::SlowPeers;
-use super::telemetry;
 use super::write::Writer;
 use crate::throttle::Throttle;
 
 /// The limit on concurrent tasks that store local copies of blocks fetched a second time.
 const COPIERS_MAX: usize = 4;
-/// The timeout of a task that stores local copies of blocks fetched a second time.
-const COPY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit on concurrent tasks that report a transfer's use to other nodes.
+const USE_REPORTS_MAX: usize = 256;
 
 /// The dependencies of the distributed block cache.
 #[derive(Clone)]
@@ -95,6 +93,8 @@ impl BlockParts {
             writer: Writer::new(self, peer_limits),
             slow: Mutex::default(),
             seen: Mutex::default(),
+            searches: Mutex::default(),
+            use_reports: Arc::new(Semaphore::new(USE_REPORTS_MAX)),
             copiers: Arc::new(Semaphore::new(COPIERS_MAX)),
         });
         BlockRouter { inner }
@@ -157,8 +157,11 @@ pub(super) struct Inner {
     pub(super) writer: Writer,
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) slow: Mutex<SlowPeers>,
-    seen: Mutex<SeenOnce>,
-    copiers: Arc<Semaphore>,
+    pub(super) seen: Mutex<SeenOnce>,
+    /// Recent searches of the directory, by the last block of their chain.
+    pub(super) searches: Mutex<RecentWrites<Search>>,
+    pub(super) use_reports: Arc<Semaphore>,
+    pub(super) copiers: Arc<Semaphore>,
 }
 
 impl BlockRouter {
@@ -190,11 +193,15 @@ impl BlockRouter {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        let inner = &self.inner;
-        let blocks = inner.parts.cache.get(domain, addresses, deadline).await?;
-        let wants = inner.wants(addresses, &blocks, || inner.likely_holders(addresses));
-        inner.report_demand(domain, addresses, &blocks, &wants, Order::Loose);
-        Ok(inner.fill(domain, &[], deadline, blocks, wants).await)
+        let window = Window {
+            domain,
+            addresses,
+            selection: Selection::Loose,
+            counted_by: CountedBy::Window,
+            deadline,
+        };
+        let blocks = self.inner.read_window(&window).await?.into_iter();
+        Ok(blocks.map(|block| Some(block?.lease.into())).collect())
     }
 
     /// Reads the leading blocks of a chain that are cached on any node.
@@ -207,27 +214,17 @@ impl BlockRouter {
         chain: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<LeasedBlock>, RequestError> {
-        let inner = &self.inner;
-        // All of the chain at once, so that it counts as one use.
-        let mut blocks = inner.parts.cache.get(domain, chain, deadline).await?;
-        let here = blocks.iter().take_while(|block| block.is_some()).count();
-        let mut wants = Vec::new();
-        if here < chain.len() && !inner.is_alone() {
-            let survey = inner.survey(domain, chain, here, deadline).await?;
-            let missing = chain.iter().zip(&blocks).enumerate().take(survey.end);
-            let missing = missing.filter(|(_, (_, block))| block.is_none());
-            wants.extend(
-                missing.map(|(depth, (address, _))| {
-                    (depth, inner.want(address, survey.holders(depth)))
-                }),
-            );
-            blocks.truncate(survey.end);
-        } else {
-            blocks.truncate(here);
-        }
-        inner.report_demand(domain, chain, &blocks, &wants, Order::Chain);
-        let found = inner.fill(domain, chain, deadline, blocks, wants);
-        Ok(found.await.into_iter().map_while(|block| block).collect())
+        let window = Window {
+            domain,
+            addresses: chain,
+            selection: Selection::Prefix,
+            counted_by: CountedBy::Window,
+            deadline,
+        };
+        let blocks = self.inner.read_window(&window).await?.into_iter();
+        Ok(blocks
+            .map_while(|block| Some(block?.lease.into()))
+            .collect())
     }
 
     /// Stores a block. When this returns it can be read from here, and from everywhere once its directory record is committed, some
@@ -268,6 +265,8 @@ pub(super) enum Order {
     Loose,
     /// The blocks are a whole chain, from its root.
     Chain,
+    /// The blocks are of one chain, and skip some of it.
+    Gapped,
 }
 
 impl Inner {
@@ -322,88 +321,8 @@ impl Inner {
             address: *address,
             holders: self.other_holders(address),
             likely: likely.take(TRIES_MAX).collect(),
+            is_counted: false,
         }
-    }
-
-    /// Returns the blocks that are not local and may be fetched from other nodes, each with its index.
-    pub(super) fn wants<B>(
-        &self,
-        addresses: &[BlockAddress],
-        here: &[Option<B>],
-        likely: impl FnOnce() -> Vec<NodeId>,
-    ) -> Vec<(usize, WantedBlock)> {
-        let likely = LazyCell::new(likely);
-        let blocks = addresses.iter().zip(here).enumerate();
-        let missing = blocks.filter(|(_, (_, here))| here.is_none());
-        let wants = missing
-            .map(|(index, (address, _))| (index, self.want(address, likely.iter().copied())));
-        let may_come = |want: &WantedBlock| {
-            !want.likely.is_empty() || want.holders.iter().any(|it| self.is_available(it.node()))
-        };
-        wants.filter(|(_, want)| may_come(want)).collect()
-    }
-
-    /// Fetches the wanted blocks from other nodes, and fills them into `blocks`. Those that are fetched a second time are stored
-    /// here too, as parts of `chain` if they are in it.
-    pub(super) async fn fill(
-        self: &Arc<Self>,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        deadline: Deadline,
-        mut blocks: Vec<Option<LeasedBlock>>,
-        wants: Vec<(usize, WantedBlock)>,
-    ) -> Vec<Option<LeasedBlock>> {
-        if wants.is_empty() {
-            return blocks;
-        }
-        let (indices, wants): (Vec<usize>, Vec<WantedBlock>) = wants.into_iter().unzip();
-        let fetched = self.fetcher.fetch(domain, &wants, deadline).await;
-        let (mut copies, mut rest) = (Vec::new(), chain.iter().enumerate());
-        for ((index, want), block) in indices.into_iter().zip(wants).zip(fetched) {
-            if let Some(block) = &block
-                && self.parts.options.copy_on_second_hit
-                && self.seen.lock().is_second(domain.arena, want.address.key)
-            {
-                let found = rest.find(|(_, address)| **address == want.address);
-                let depth = found.map_or(0, |(depth, _)| depth);
-                let parent = depth.checked_sub(1).and_then(|parent| chain.get(parent));
-                copies.push(BlockPut {
-                    address: want.address,
-                    parent: parent.map(|parent| parent.key),
-                    depth: u32::try_from(depth).unwrap_or(u32::MAX),
-                    header: block.header,
-                    payload: block.payload.clone(),
-                    pin: Pin::None,
-                    ttl_ms: block.ttl_ms,
-                });
-            }
-            if let Some(to) = blocks.get_mut(index) {
-                *to = block;
-            }
-        }
-        self.copy(*domain, copies);
-        blocks
-    }
-
-    /// Stores copies locally in the background, in chain order. Copies for which there is no capacity are skipped.
-    fn copy(self: &Arc<Self>, domain: Domain, copies: Vec<BlockPut>) {
-        if copies.is_empty() {
-            return;
-        }
-        let Ok(permit) = Arc::clone(&self.copiers).try_acquire_owned() else {
-            return;
-        };
-        let (local, clock) = (self.writer.local.clone(), self.parts.clock.clone());
-        // Bounded by the number of permits and by its deadline.
-        tokio::spawn(async move {
-            let deadline = clock.deadline(COPY_TIMEOUT);
-            for put in copies {
-                let stored = local.put(&domain, put, Listing::Optional, deadline).await;
-                let is_new = matches!(stored, Ok(Stored::Copies(_)));
-                telemetry::count(telemetry::COPIED, u64::from(is_new));
-            }
-            drop(permit);
-        });
     }
 }
 

@@ -175,7 +175,11 @@ impl Inner {
             let deadline = self.deadline(header.within_ms);
             let domain = domain_of(header.domain, arena);
             let (wanted, _) = addresses.split_at(self.frame_length(&addresses, bytes_max));
-            if let Ok(blocks) = self.cache.lend(&domain, wanted, true, deadline).await {
+            if let Ok(blocks) = self
+                .cache
+                .lend(&domain, wanted, !header.is_counted, deadline)
+                .await
+            {
                 (found, pieces) = choose(blocks, &header, bytes_max);
                 found.resize(addresses.len(), Found::Later);
             }
@@ -332,6 +336,17 @@ pub(super) async fn act_here(
         cache.expect(domain, addresses, ms, deadline).await?;
         return Ok(vec![Code::Done; addresses.len()]);
     }
+    if act == BlockAction::Use {
+        // The sender only guesses the holders, so the other blocks are no misses.
+        let held = addresses
+            .iter()
+            .zip(cache.contains(addresses, deadline).await?);
+        let held = Vec::from_iter(held.filter_map(|(it, is_held)| is_held.then_some(*it)));
+        if !held.is_empty() {
+            cache.touch(domain, &held, deadline).await?;
+        }
+        return Ok(vec![Code::Done; addresses.len()]);
+    }
     let disk = cache.disk().filter(|_| act == BlockAction::Remove);
     if let Some(disk) = disk {
         disk.loaded(deadline).await?;
@@ -369,6 +384,7 @@ pub(super) async fn act_here(
         BlockAction::Lease(_)
         | BlockAction::Expect(_)
         | BlockAction::Probe { .. }
+        | BlockAction::Use
         | BlockAction::Ancestors => Vec::new(),
     }
     .into_iter();

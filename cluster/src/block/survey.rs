@@ -29,9 +29,9 @@ pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 const WINDOW_BLOCKS: usize = 64;
 /// The most blocks that one holder is probed for in a round, in concurrent requests.
 const ROUND_BLOCKS_MAX: usize = 8 * NAMES_MAX;
-/// Most rounds of probes when locating a chain's blocks: enough to follow a chain of the greatest length of which the directory lists no
-/// block.
+/// Most rounds of probes for each [`ROUNDS_BLOCKS`] of a chain: enough to follow one of which the directory lists no block.
 const ROUNDS_MAX: usize = 96;
+const ROUNDS_BLOCKS: usize = 65_536;
 
 /// Why a probe has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub(super) type Probe = (NodeId, Range<usize>, Duration);
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     length: usize,
-    /// For each node, whether it holds the block at each depth.
+    /// For each node, whether it holds each block, from the chain's end backwards. A survey of the end thus stays small.
     held: BTreeMap<NodeId, Vec<bool>>,
     /// The depths that each node was probed for. Its response overrules the directory.
     probed: Vec<(NodeId, Range<usize>)>,
@@ -74,12 +74,16 @@ impl Survey {
 
     pub(super) fn holds(&self, node: NodeId, depth: usize) -> bool {
         let held = self.held.get(&node);
-        held.is_some_and(|held| held.get(depth) == Some(&true))
+        held.is_some_and(|held| self.is_set(held, depth))
+    }
+
+    fn is_set(&self, held: &[bool], depth: usize) -> bool {
+        depth < self.length && held.get(self.length - 1 - depth) == Some(&true)
     }
 
     pub(super) fn holders(&self, depth: usize) -> impl Iterator<Item = NodeId> {
         let nodes = self.held.iter();
-        nodes.filter_map(move |(node, held)| (held.get(depth) == Some(&true)).then_some(*node))
+        nodes.filter_map(move |(node, held)| self.is_set(held, depth).then_some(*node))
     }
 
     /// The holders of the block before `depth`.
@@ -89,11 +93,12 @@ impl Survey {
     }
 
     pub(super) fn set(&mut self, node: NodeId, depth: usize, is_held: bool) {
-        let held = self
-            .held
-            .entry(node)
-            .or_insert_with(|| vec![false; self.length]);
-        if let Some(held) = held.get_mut(depth) {
+        let Some(index) = self.length.checked_sub(depth + 1) else {
+            return;
+        };
+        let held = self.held.entry(node).or_default();
+        held.resize(held.len().max(index + 1), false);
+        if let Some(held) = held.get_mut(index) {
             *held = is_held;
         }
     }
@@ -120,10 +125,15 @@ impl Inner {
         deadline: Deadline,
     ) -> Result<Survey, RequestError> {
         let mut survey = Survey::of(chain);
-        let is_here = self.parts.cache.contains(chain, deadline).await?;
-        survey.held.insert(self.parts.me, is_here);
-        // An unlisted block is found only by way of the blocks before it.
-        let mut before = (0..start.min(chain.len())).rev();
+        // An unlisted block is found only by way of the blocks before it, from the last listed one on.
+        let before = chain.get(..start).unwrap_or(chain);
+        let first = match self.is_alone() {
+            true => before.len().saturating_sub(1),
+            false => self.deepest_listed(before).map_or(0, |(depth, _)| depth),
+        };
+        self.survey_here(chain, first, &mut survey, deadline)
+            .await?;
+        let mut before = (0..before.len()).rev();
         let known = before.find(|depth| self.read_directory(&mut survey, chain, *depth));
         let from = known.map_or(0, |depth| depth + 1);
         self.follow(domain, chain, &mut survey, from, deadline)
@@ -135,7 +145,52 @@ impl Inner {
         Ok(survey)
     }
 
-    /// Finds the listed holders of the block before depth `first`. For use when that block is local (`is_here`), or there is none.
+    /// Finds which blocks this node holds from depth `first` on.
+    pub(super) async fn survey_here(
+        &self,
+        chain: &[BlockAddress],
+        first: usize,
+        survey: &mut Survey,
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        let mut is_here = self
+            .parts
+            .cache
+            .contains(chain.split_at(first).1, deadline)
+            .await?;
+        is_here.reverse();
+        survey.held.insert(self.parts.me, is_here);
+        Ok(())
+    }
+
+    /// Finds the holders of the block before depth `first`, which is not on this node. One probe is enough if the chain still ends
+    /// there on the node where it was seen last, as between the pieces of a store.
+    pub(super) async fn survey_remote_parent(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        first: usize,
+        deadline: Deadline,
+    ) -> Result<Survey, RequestError> {
+        if let Some(parent) = first.checked_sub(1)
+            && let Some(node) = chain
+                .get(parent)
+                .and_then(|it| self.writer.recent_writes(&it.key))
+            && self.is_available(node)
+            && !self.is_slow(node)
+        {
+            let mut survey = self.survey_parent(chain, first, false);
+            let probes = vec![(node, parent..first, PROBE_TIMEOUT)];
+            self.send_probes(domain, chain, &mut survey, probes, deadline)
+                .await;
+            if survey.children.get(&parent) == Some(&0) {
+                return Ok(survey);
+            }
+        }
+        self.survey(domain, chain, first, deadline).await
+    }
+
+    /// Finds the listed holders of the block before depth `first`. `is_here` says whether this node holds it.
     pub(super) fn survey_parent(
         &self,
         chain: &[BlockAddress],
@@ -207,13 +262,15 @@ impl Inner {
     ) {
         let clock = &self.parts.clock;
         let deadline = clock.deadline(clock.remaining(deadline) / 2);
+        let rounds_max = ROUNDS_MAX * chain.len().div_ceil(ROUNDS_BLOCKS);
+        let mut unchecked = from;
         for rounds in 0.. {
-            let missing = (from..chain.len()).find(|depth| {
+            let missing = (unchecked..chain.len()).find(|depth| {
                 survey.holders(*depth).next().is_none()
                     && !self.read_directory(survey, chain, *depth)
             });
             survey.end = missing.unwrap_or(chain.len());
-            if missing.is_none() || rounds == ROUNDS_MAX || deadline.passed(clock.now()) {
+            if missing.is_none() || rounds == rounds_max || deadline.passed(clock.now()) {
                 return;
             }
             // In each round, since records may have arrived meanwhile.
@@ -222,8 +279,14 @@ impl Inner {
             if probes.is_empty() {
                 return;
             }
+            let silent = survey.silent();
             self.send_probes(domain, chain, survey, probes, deadline)
                 .await;
+            // A response covers only the blocks near the end, but a node that gives none loses all of its blocks.
+            unchecked = match survey.silent() == silent {
+                true => from.max(survey.end.saturating_sub(WINDOW_BLOCKS)),
+                false => from,
+            };
         }
     }
 

@@ -28,7 +28,20 @@ impl Branch {
         let (router, first) = (&self.router, chain.len() - 1);
         let mut holders: Vec<NodeId> = survey.parent_holders(first).collect();
         holders.sort_by_key(|holder| router.is_slow(*holder));
-        if node != router.parts.me && !holders.contains(&node) {
+        if holders.contains(&node) {
+            return true;
+        }
+        if node == router.parts.me {
+            let surveyed = router.survey_here(
+                chain,
+                self.span.start.min(first.saturating_sub(1)),
+                survey,
+                deadline,
+            );
+            if surveyed.await.is_err() {
+                return false;
+            }
+        } else {
             let probes = vec![(node, self.span.start..first, HOLDER_TIMEOUT)];
             router
                 .send_probes(&self.domain, chain, survey, probes, deadline)

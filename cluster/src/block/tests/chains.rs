@@ -5,6 +5,7 @@ use ultrakv_cache::placement::Affinity;
 use super::moves::until_drained;
 use super::*;
 use crate::block::branch::Branch;
+use crate::block::reader::{CountedBy, ReadRequest, Selection, Window};
 
 const HEAD: usize = 20;
 const LENGTH: usize = 120;
@@ -370,4 +371,44 @@ async fn a_node_that_beats_the_last_reports_of_its_peers_probes_none() {
         ranked.await.unwrap();
         assert_eq!(fixture.net.calls.load(Ordering::SeqCst) > 0, is_probed);
     }
+}
+
+#[tokio::test]
+async fn a_chain_stored_in_pieces_stays_whole_and_is_read_with_gaps_from_another_node() {
+    const PARTS: usize = 4;
+    let mut fixture = Fixture::with_blocks(options(), 4_096).await;
+    let chain = prompt(1, 1_200);
+    fixture.store_from(A, &chain[..20], 0, Affinity::Node).await;
+    for first in (20..chain.len()).step_by(20) {
+        fixture
+            .store_from(B, &chain[..first + 20], first, Affinity::None)
+            .await;
+    }
+    fixture.rely_on_directory().await;
+    for start in (0..chain.len()).step_by(100) {
+        for part in 0..PARTS {
+            let end = start + 100 - PARTS + part + 1;
+            let addresses = Vec::from_iter(chain[start + part..end].iter().copied().step_by(PARTS));
+            let window = Window {
+                domain: &fixture.domain(C, 1),
+                addresses: &addresses,
+                selection: Selection::OfChain(&chain[..end]),
+                counted_by: CountedBy::Transfer,
+                deadline: fixture.deadline(C),
+            };
+            let blocks = fixture.members[C].router.inner.read_window(&window).await;
+            for (address, block) in addresses.iter().zip(blocks.unwrap()) {
+                assert_intact(address, &block.unwrap().lease.into());
+            }
+        }
+    }
+    let deadline = fixture.deadline(A);
+    let hits = async || fixture.members[A].cache.stats(deadline).await.unwrap()[0].hits;
+    assert_eq!(hits().await, 0, "only the transfer counts");
+    let domain = fixture.domain(C, 1);
+    let request = ReadRequest::new(&domain, &chain[..100], &[], fixture.deadline(C));
+    let router = &fixture.members[C].router.inner;
+    router.count_use(&request, &chain).await.unwrap();
+    // Each poll is a round trip through the shard, and fails at the deadline.
+    while hits().await != 1_200 {}
 }

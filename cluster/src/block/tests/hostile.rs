@@ -25,6 +25,7 @@ async fn noise_is_refused_and_breaks_nothing() {
         codecs: vec![0],
         bytes_max: u64::MAX,
         within_ms: u32::MAX,
+        is_counted: false,
     };
     let valid = PeerMessage::new(Kind::BlockRead, &request, Bytes::new()).unwrap();
     let mut state = 5_u64;
@@ -66,6 +67,7 @@ async fn more_names_than_a_frame_may_have_and_payloads_that_do_not_fit_are_refus
         codecs: vec![0],
         bytes_max: 0,
         within_ms: 1_000,
+        is_counted: false,
     };
     let message = PeerMessage::new(Kind::BlockRead, &request, Bytes::new()).unwrap();
     let refused = service.serve(node(A), message).await.unwrap_err();
@@ -99,6 +101,7 @@ async fn peer_at_its_request_limit_does_not_block_other_peers() {
         codecs: vec![0],
         bytes_max: 1 << 20,
         within_ms: 10_000,
+        is_counted: false,
     };
     let message = PeerMessage::new(Kind::BlockRead, &request, Bytes::new()).unwrap();
     let stalls = [

@@ -30,6 +30,7 @@ fn wants(fixture: &Fixture, blocks: &[BlockAddress]) -> Vec<WantedBlock> {
             .directory
             .holders(RecordLocation::of(address)),
         likely: Vec::new(),
+        is_counted: false,
     };
     blocks.iter().map(want).collect()
 }

@@ -1,0 +1,74 @@
+//! Counts a transfer's one use, on this node and on the holders of the blocks that it lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use ultrakv_actors::RequestError;
+use ultrakv_cache::BlockAddress;
+use ultrakv_wire::NodeId;
+
+use super::{Destination, ReadRequest};
+use crate::block::message::{BlockAction, NAMES_MAX};
+use crate::block::router::Inner;
+use crate::block::survey::HOLDER_TIMEOUT;
+
+impl Inner {
+    pub(in crate::block) async fn count_use(
+        self: &Arc<Self>,
+        request: &ReadRequest<'_>,
+        used: &[BlockAddress],
+    ) -> Result<(), RequestError> {
+        let cache = &self.parts.cache;
+        let is_resident = match request.destination {
+            // The caller promotes what it has loaded, to its own GPU.
+            Destination::Gpu(_) => cache.count_use(used, request.deadline).await?,
+            Destination::Memory | Destination::Socket => {
+                cache.touch(request.domain, used, request.deadline).await?
+            }
+        };
+        if self.is_alone() {
+            return Ok(());
+        }
+        let mut absent = Vec::new();
+        for (address, is_resident) in used.iter().zip(is_resident) {
+            if !is_resident && !cache.holds_outside(request.domain, &address.key, false) {
+                absent.push(*address);
+            }
+        }
+        if !absent.is_empty() {
+            self.report_use(request, absent);
+        }
+        Ok(())
+    }
+
+    /// Reports a use to the likely holders of these blocks, in the background. One that is lost only makes eviction less accurate.
+    fn report_use(self: &Arc<Self>, request: &ReadRequest<'_>, used: Vec<BlockAddress>) {
+        let Ok(permit) = Arc::clone(&self.use_reports).try_acquire_owned() else {
+            return;
+        };
+        let mut nodes = BTreeSet::from_iter(self.holders_near_end(request.chain_to(request.items)));
+        let router = Arc::clone(self);
+        let domain = *request.domain;
+        tokio::spawn(async move {
+            // One frame at a time, which leaves the peers' permits to the transfer itself.
+            for frame in used.chunks(NAMES_MAX) {
+                nodes.extend(router.sampled_holders(frame));
+                nodes.extend(
+                    frame
+                        .first()
+                        .and_then(|first| router.writer.recent_writes(&first.key)),
+                );
+                let all = |node: &NodeId| (*node, Vec::from_iter(0..frame.len()));
+                let by_node: BTreeMap<_, _> = nodes.iter().map(all).collect();
+                let deadline = router.parts.clock.deadline(HOLDER_TIMEOUT);
+                let responses = router
+                    .request_each(&domain, BlockAction::Use, frame, by_node, deadline)
+                    .await;
+                if !responses.is_empty() && responses.iter().all(|(.., codes)| codes.is_err()) {
+                    break;
+                }
+            }
+            drop(permit);
+        });
+    }
+}
