@@ -438,7 +438,7 @@ impl Default for CacheSettings {
             devices: Devices::Auto,
             device: "auto".to_owned(),
             use_cuda: None,
-            gpu_bytes_max: 256 * MIB,
+            gpu_bytes_max: 0,
             pin_memory: true,
             page_bytes: 1 << 10,
             watermark_high: 0.99,

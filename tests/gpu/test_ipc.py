@@ -1,9 +1,12 @@
 """An engine's GPU pages, stored and loaded through CUDA IPC."""
 
 import contextlib
+import ctypes
 import json
 import os
 import pathlib
+import random
+import re
 import signal
 import struct
 import subprocess
@@ -17,8 +20,8 @@ import numpy as np
 import pytest
 from gpulib import Memory
 from harness import common, testbed
-from harness.testbed import MIB, chain, wait_until
-from ultrakv import RequestError, UltraKVError, UnavailableError
+from harness.testbed import KIB, MIB, chain, wait_until
+from ultrakv import GpuTensor, Keys, RequestError, UltraKVError, UnavailableError
 from ultrakv._connection import LOAD, STORE, Chain
 
 EMPTY = bytes(Memory.BLOCK_BYTES)
@@ -77,6 +80,83 @@ def test_pinned_memory_that_was_released_is_not_used_again(binary, memory):
             staged.append(node.counts()["staged"])
         # Chunks with holes are not pinned again.
         assert node.report()["status"] == "healthy" and staged[0] < staged[-1]
+
+
+@pytest.mark.simulated
+def test_a_full_cache_stays_pinned_while_services_take_turns_and_one_is_cleared(binary):
+    sizes = {"small": 160 * KIB, "large": 512 * KIB}
+    settings = {"cache": {"bytes_max": 64 * MIB, "strategy": "lru", "shrink": False}, "services": {name: {"weight": 1} for name in sizes}}
+    numbers = random.Random(1)
+    base = ctypes.c_uint64()
+    gpulib.use_gpu()
+    gpulib.cuda("cuMemAlloc_v2", ctypes.byref(base), ctypes.c_size_t(4 * MIB))
+    with gpulib.Node(binary, json.dumps(settings)) as node, contextlib.ExitStack() as stack:
+        engines = []
+        for service, size in sizes.items():
+            client = stack.enter_context(node.client(service=service))
+            gpu = stack.enter_context(client.gpu_pages(0, [GpuTensor(base.value, size, size)], 8))
+            gpu.connect()
+            engines.append((client.namespace("model"), gpu, size))
+        staged = node.counts()["staged"]
+        for turn in range(120):
+            (cache, gpu, size), (other, *_) = numbers.sample(engines, 2)
+            keys = chain(numbers.randint(2, 8))
+            pages = range(len(keys))
+            written = bytes([turn]) * size * len(keys)
+            gpulib.cuda("cuMemcpyHtoD_v2", base, written, ctypes.c_size_t(len(written)))
+            assert cache.store_pages(keys, gpu, pages) == cache.load_pages(keys, gpu, pages) == len(keys)
+            buffers = [bytearray(size) for _ in keys]
+            assert other.load(keys, buffers) == 0
+            assert cache.load(keys, buffers) == len(keys) and b"".join(buffers) == written
+            if turn == 80:
+                assert node.post("/api/v1/kv-cache/clear", {}, {"x-ultrakv-service": "small"})[0] == 200
+        assert node.counts()["staged"] == staged
+        assert testbed.metric(node, "ultrakv_bytes_resident") <= 64 * MIB
+
+
+@pytest.mark.simulated
+def test_default_loads_launch_no_kernel_and_count_one_use_for_a_transfer(binary, memory):
+    with gpulib.start(binary) as node, node.client() as client, memory.export(client) as gpu:
+        cache = client.namespace("slices")
+        keys = Keys(chain(8))
+        blocks = memory.fill(keys)
+        assert cache.store_pages(keys, gpu, range(8)) == 8
+        kernels = node.counts()["kernels"]
+        for start in [0, 2, 4, 6] * 3:
+            assert cache.load_pages(keys, gpu, [8 + start, 9 + start], start) == 2
+        assert [memory.read(page) for page in range(8, 16)] == blocks
+        assert node.counts()["kernels"] == kernels and node.total("limit_bytes") == 0
+        wait_until(lambda: testbed.metric(node, "ultrakv_block_hits_total") == 3 * 8, "the hits to be counted")
+
+
+def damage(node, block):
+    """Flips a bit of a block near the start of the node's pool, which is left out of core dumps."""
+    folder = pathlib.Path(f"/proc/{node.process.pid}")
+    mappings = re.findall(r"(?ms)^([0-9a-f]+)-([0-9a-f]+) (.*?^VmFlags:.*?)$", (folder / "smaps").read_text())
+    with (folder / "mem").open("r+b", buffering=0) as file:
+        for start, end, details in mappings:
+            if details.startswith("rw-p") and " dd" in details:
+                address = int(start, 16)
+                offset = os.pread(file.fileno(), min(MIB, int(end, 16) - address), address).find(block)
+                if offset >= 0:
+                    os.pwrite(file.fileno(), bytes([block[0] ^ 1]), address + offset)
+                    return
+    pytest.fail("the block is not in the node's memory")
+
+
+@pytest.mark.parametrize("in_background", [False, True])
+def test_a_block_that_is_damaged_in_memory_becomes_a_miss(binary, memory, in_background):
+    with gpulib.start(binary, verify_in_background=in_background) as node, node.client() as client, memory.export(client) as gpu:
+        cache = client.namespace("damaged")
+        keys = chain(4)
+        blocks = memory.fill(keys)
+        assert cache.store_pages(keys, gpu, range(4)) == 4
+        damage(node, blocks[2])
+        if in_background:
+            assert cache.load_pages(keys, gpu, range(4)) == 4
+            wait_until(lambda: cache.lookup(keys) == 2, "the block's removal")
+        assert cache.load_pages(keys, gpu, range(4)) == 2
+        assert testbed.metric(node, "ultrakv_blocks_corrupt_total") == 1
 
 
 def test_without_a_budget_pages_are_loaded_from_the_host_and_decoded_on_the_gpu(binary, memory):

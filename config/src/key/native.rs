@@ -215,13 +215,19 @@ pub(super) const KEYS: &[Key] = &[
         0,
         BYTES_MAX,
         cache.gpu_bytes_max,
-        "Budget of each GPU, in addition to bytes_max; with 0 it stores nothing but still serves engines."
+        "Budget of each GPU, in addition to bytes_max; with 0 it stores nothing but still serves engines. The default is 256MiB if `device` or `use_cuda` asks for GPUs."
     ),
     setting!(
         "cache.pin_memory",
         Kind::Flag,
         cache.pin_memory,
         "Copy to and from GPUs through pinned host memory."
+    ),
+    setting!(
+        "cache.verify_in_background",
+        Kind::Flag,
+        persistence.hardware.verify_in_background,
+        "Verify the blocks that a GPU loads from this node's memory after the load, at a limited rate, and not during it."
     ),
     bytes!(
         "cache.page_bytes",

@@ -1,8 +1,8 @@
-//! The settings of a GPU server's hardware: RDMA between nodes, and NUMA placement.
+//! The settings of a GPU server's hardware: RDMA between nodes, NUMA placement, and loads into GPUs.
 
 use super::Settings;
 
-/// The use of RDMA devices and NUMA nodes.
+/// The use of RDMA devices, NUMA nodes and GPUs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HardwareSettings {
@@ -18,6 +18,8 @@ pub struct HardwareSettings {
     pub rdma_bytes_per_second: Option<u64>,
     /// Whether the node runs on the cores that are nearest to its devices.
     pub numa: bool,
+    /// Whether blocks that a GPU loads from this node's memory are verified after the load, and not during it.
+    pub verify_in_background: bool,
 }
 
 impl Default for HardwareSettings {
@@ -29,12 +31,13 @@ impl Default for HardwareSettings {
             rdma_traffic_class: 0,
             rdma_bytes_per_second: None,
             numa: true,
+            verify_in_background: false,
         }
     }
 }
 
 impl Settings {
-    /// The use of RDMA devices and NUMA nodes.
+    /// The use of RDMA devices, NUMA nodes and GPUs.
     #[must_use]
     pub const fn hardware(&self) -> &HardwareSettings {
         &self.persistence.hardware

@@ -7,6 +7,7 @@ pub mod name;
 mod resp;
 mod store;
 mod upload;
+mod verifier;
 
 use std::sync::Arc;
 
@@ -22,6 +23,7 @@ use crate::resp::Executor;
 pub use crate::resp::{RespProtocol, redis_entry};
 pub use crate::store::database_salt;
 use crate::upload::Pools;
+use crate::verifier::BackgroundVerifier;
 
 /// The state behind the storage APIs; cheap to clone.
 #[derive(Clone)]
@@ -34,6 +36,8 @@ pub struct KvParts {
     clock: Clock,
     leases: HeldLeases,
     pools: Pools,
+    /// None if each load verifies its blocks.
+    background_verifier: Option<BackgroundVerifier>,
     open_chains: Mutex<OpenChains>,
     local_socket: Option<Arc<str>>,
     redis: Executor,
@@ -56,7 +60,13 @@ impl KvState {
         local_socket: Option<&str>,
     ) -> Self {
         let clock = cluster.clock().clone();
+        let start_verifier = || BackgroundVerifier::start(cluster.cache().clone(), clock.clone());
         let state = Self(Arc::new(KvParts {
+            background_verifier: settings
+                .hardware()
+                .verify_in_background
+                .then(start_verifier)
+                .flatten(),
             redis: Executor::new(&settings),
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),

@@ -1,13 +1,11 @@
 //! `LOAD`: sends blocks from their leased pages, or copies them into the client's shared memory or GPU pages.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut as _, Bytes};
-use futures::stream::{self, StreamExt as _};
-use ultrakv_actors::BlockLease;
-use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Checksum};
+use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
+use ultrakv_cluster::block::{self, CountUse, Destination, ReadBlock, ReadItem, ReadRequest};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, Kind};
 
@@ -19,99 +17,89 @@ use crate::blocks::verify_with;
 /// The most bytes in a window, the blocks that a `LOAD` leases, decodes and relays at a time. A window is also limited to a 32nd of the
 /// cache's budget, but holds at least one block.
 pub(super) const WINDOW_BYTES_MAX: u64 = 16 << 20;
-const WINDOW_BLOCKS_MAX: usize = 1_024;
-/// How many windows of blocks that are not in memory are on their way at once.
-pub(super) const WINDOWS_IN_FLIGHT: usize = 2;
 /// The buffers of a load up to this size are likely to be in the processor's cache, and to be read from there.
 const CACHED_BYTES_MAX: u64 = 4 << 20;
 
-impl Session {
-    pub(super) async fn load(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
-        let shared = Arc::clone(&self.shared);
-        let cluster = &shared.state.cluster;
-        let window_bytes = WINDOW_BYTES_MAX.min(cluster.cache().bytes_max() / 32);
-        let Some(region) = self.check_items(request)? else {
-            return self.load_to_host(request, window_bytes).await;
+impl Request {
+    /// The blocks that the request's items name.
+    pub(super) fn read_items(&self) -> Vec<ReadItem> {
+        let items = self.items.iter().zip(self.item_addresses());
+        let read_item = |(item, address): (&Item, _)| {
+            ReadItem::new(
+                address,
+                self.depth_after(std::slice::from_ref(item)),
+                item.length,
+            )
         };
-        let loaded = region.load(cluster, request).await?;
-        Ok(loaded.to_le_bytes().to_vec())
+        items.map(read_item).collect()
     }
 
-    async fn load_to_host(
-        &mut self,
-        request: &Request,
-        window_bytes: u64,
-    ) -> Result<Vec<u8>, Problem> {
-        let shared = Arc::clone(&self.shared);
-        let (cluster, domain, deadline) =
-            (&shared.state.cluster, &request.domain, request.deadline);
-        let addresses = request.item_addresses();
-        let is_one_window = window_length(&request.items, window_bytes) == addresses.len();
-        let own = Some(addresses.as_slice()).filter(|_| !is_one_window);
-        let used = request.used_by_transfer().or(own);
-        let is_resident = match used {
-            Some(used @ [_, ..]) => cluster.touch(domain, used, deadline).await?,
-            _ if is_one_window => Vec::new(),
-            _ => cluster.cache().are_resident(&addresses, deadline).await?,
+    /// The read of these blocks of the request's chain.
+    pub(super) fn read_of<'a>(&'a self, items: &'a [ReadItem]) -> ReadRequest<'a> {
+        let mut read = ReadRequest::new(&self.domain, self.addresses(), items, self.deadline);
+        read.count_use = match self.used_by_transfer() {
+            None => CountUse::OwnBlocks,
+            Some([]) => CountUse::AlreadyCounted,
+            Some(used) => CountUse::Transfer(used),
         };
-        let is_use = used.is_none();
+        read
+    }
+}
+
+impl Session {
+    pub(super) async fn load(&mut self, request: &Request) -> Result<Vec<u8>, Problem> {
+        let gpu_region = self.check_items(request)?;
+        let loaded = match gpu_region {
+            Some(region) => region.load(&self.shared.state, request).await?,
+            None => self.load_to_host(request).await?,
+        };
+        // A request has fewer items than that.
+        Ok(u32::try_from(loaded)
+            .unwrap_or(u32::MAX)
+            .to_le_bytes()
+            .to_vec())
+    }
+
+    async fn load_to_host(&mut self, request: &Request) -> Result<usize, Problem> {
+        let shared = Arc::clone(&self.shared);
+        let cluster = &shared.state.cluster;
+        let wanted = request.read_items();
+        let mut read = request.read_of(&wanted);
+        read.window_bytes = WINDOW_BYTES_MAX.min(cluster.cache().bytes_max() / 32);
+        if request.items.iter().any(|item| item.region == 0) {
+            read.destination = Destination::Socket;
+        }
         let bytes = request.items.iter().map(|item| item.length);
         let is_streamed = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
-        let (mut windows, mut start) = (Vec::new(), 0);
-        while let Some(items @ [_, ..]) = request.items.get(start..) {
-            let length = window_length(items, window_bytes);
-            windows.push(start..start + length);
-            start += length;
-        }
-        // A client that reads from the socket may be slow, and would keep every window waiting.
-        let is_local = request.items.iter().all(|item| item.region != 0);
-        let in_flight = match is_local && is_resident.contains(&false) {
-            true => WINDOWS_IN_FLIGHT,
-            false => 1,
-        };
-        let addresses = addresses.as_slice();
-        let lend = |range: Range<usize>| async move {
-            let window = request.items.get(range.clone()).unwrap_or_default();
-            let wanted = addresses.get(range.clone()).unwrap_or_default();
-            let chain = request.addresses().split_at(request.depth_after(window)).0;
-            let blocks = cluster.lend_from_chain(domain, chain, wanted, is_use, deadline);
-            (range.end, window.iter().zip(wanted), blocks.await)
-        };
-        // Read-ahead starts behind the windows in flight, whose finished reads it would repeat.
-        let mut unread = windows.iter().skip(in_flight);
-        let mut lent = stream::iter(windows.clone()).map(lend).buffered(in_flight);
+        let mut reader = cluster.read(read).await?;
+        let mut items = request.items.iter().zip(&wanted);
         let mut loaded = 0;
-        while let Some((end, window, blocks)) = lent.next().await {
-            let unread = unread.next().map_or(addresses.len(), |window| window.start);
-            let later = addresses.iter().zip(&is_resident).skip(unread);
-            let absent = later
-                .filter(|(_, is_resident)| !**is_resident)
-                .map(|(address, _)| address);
-            cluster.cache().read_ahead(domain, absent);
-            let present = window.zip(blocks?);
-            let present =
-                present.map_while(|((item, address), block)| Some((item, address, block?)));
-            loaded += self
-                .send_window(request, present.collect(), is_streamed)
-                .await?;
+        while let Some(blocks) = reader.next_window().await? {
+            let end = loaded + blocks.len();
+            let window = blocks.into_iter().zip(&mut items).collect();
+            loaded += self.send_window(request, window, is_streamed).await?;
             if loaded < end {
                 break;
             }
         }
-        Ok(u32::try_from(loaded).unwrap_or(0).to_le_bytes().to_vec())
+        Ok(loaded)
     }
 
     /// Sends blocks, or copies them into the client's memory, up to the first damaged one. Returns how many.
     async fn send_window(
         &mut self,
         request: &Request,
-        blocks: Vec<(&Item, &BlockAddress, BlockLease)>,
+        blocks: Vec<(ReadBlock, (&Item, &ReadItem))>,
         is_streamed: bool,
     ) -> Result<usize, Problem> {
         let shared = Arc::clone(&self.shared);
         let mut sending = SendReservation::new(&shared.sending_bytes);
-        let (mut group, mut sent, mut sent_bytes) = (Group::default(), Ok(0), 0);
-        for (count, (item, address, block)) in (1..).zip(blocks) {
+        let mut group = Group::default();
+        let mut sent = Ok(0);
+        let mut sent_bytes = 0;
+        for (count, (block, (item, wanted))) in (1..).zip(blocks) {
+            let address = wanted.address;
+            let block = block.lease;
             let header = block.header;
             if header.payload_bytes > item.length {
                 sent = Err(too_small(item, header.payload_bytes));
@@ -127,11 +115,12 @@ impl Session {
                 group.extents.extend(block.extents);
                 sending.add(header.payload_bytes);
             }
-            group.describe(item, &address.key, &header);
+            group.describe(request.block_index(item), &address.key, &header);
             if !request.is_grouped {
                 group.queue(&mut self.socket);
             }
-            (sent, sent_bytes) = (Ok(count), sent_bytes + header.payload_bytes);
+            sent = Ok(count);
+            sent_bytes += header.payload_bytes;
         }
         group.queue(&mut self.socket);
         request.count(Kind::Load.name(), sent_bytes);
@@ -146,13 +135,7 @@ impl Session {
 
 /// The number of `items` in the first window, the batch of blocks that a `LOAD` handles at a time.
 pub(super) fn window_length(items: &[Item], window_bytes: u64) -> usize {
-    let mut bytes = 0_u64;
-    let fitting = items.iter().take(WINDOW_BLOCKS_MAX).take_while(|item| {
-        let is_first = bytes == 0;
-        bytes = bytes.saturating_add(item.length.max(1));
-        is_first || bytes <= window_bytes
-    });
-    fitting.count()
+    block::window_length(items.iter().map(|item| item.length), window_bytes)
 }
 
 /// The blocks of one `BLOCK` frame: their descriptions, and the bytes of those that follow it on the socket.
@@ -163,9 +146,9 @@ struct Group {
 }
 
 impl Group {
-    fn describe(&mut self, item: &Item, key: &BlockKey, header: &BlockHeader) {
+    fn describe(&mut self, index: u32, key: &BlockKey, header: &BlockHeader) {
         let (seed, preamble) = header.checksum_preamble(key);
-        self.body.put_u32_le(item.index);
+        self.body.put_u32_le(index);
         self.body.put_u32_le(header.tokens);
         self.body.put_u64_le(header.payload_bytes);
         self.body.put_u64_le(header.checksum);
