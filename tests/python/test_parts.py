@@ -51,11 +51,24 @@ def test_each_part_comes_back_however_its_writer_cut_the_transfer(node, connect,
 def test_nothing_is_stored_without_all_writers_and_a_late_one_does_not_wait(own_node, connect):
     cache = connect(own_node).namespace("m").in_parts(2)
     keys = chain(2)
-    assert cache.part(0, join=1).store(keys, [b"a", b"b"], timeout=4) == 0
+    assert cache.part(0, join=1).store(keys, [b"a", b"b"], timeout=8) == 0
     assert cache.part(1, join=1).store(keys, [b"c", b"d"]) == 0
     assert cache.lookup(keys) == 0
     assert testbed.metric(own_node, "ultrakv_binary_joins_failed_total") == 1
     assert store([cache] * 2, keys) == [2, 2]
+
+
+def test_writers_of_different_prompts_with_one_number_store_only_their_common_blocks(node, connect):
+    cache = connect(node).namespace("m").in_parts(2)
+    head = chain(1)
+    prompts = [head + chain(1), head + chain(1)]
+
+    def write(part):
+        return cache.part(part, join=5).store(prompts[part], blocks_of(prompts[part], part, KIB), timeout=40)
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(write, range(2))) == [1, 1]
+    assert [load(cache, keys, part) for keys in prompts for part in range(2)] == [1] * 4
 
 
 def test_a_damaged_part_fails_its_own_writer_and_stores_no_block(guarded, connect):

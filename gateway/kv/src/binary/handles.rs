@@ -59,12 +59,23 @@ struct Table {
     /// Each chain by its handle, with the chain's key in `by_age`.
     chains: BTreeMap<u64, (u64, Arc<Resolved>)>,
     by_age: BTreeMap<u64, u64>,
-    created: u64,
+    /// Counts creations and uses.
+    clock: u64,
     keys: usize,
     keys_max: usize,
 }
 
 impl Table {
+    /// Makes a handle the last to be evicted.
+    fn touch(&mut self, handle: u64) {
+        if let Some((age, _)) = self.chains.get_mut(&handle) {
+            self.by_age.remove(age);
+            self.clock += 1;
+            *age = self.clock;
+            self.by_age.insert(self.clock, handle);
+        }
+    }
+
     fn remove(&mut self, handle: u64) {
         if let Some((age, chain)) = self.chains.remove(&handle) {
             self.by_age.remove(&age);
@@ -90,7 +101,8 @@ impl Handles {
         namespace: &Namespace,
         kept: usize,
     ) -> Result<Arc<Resolved>, Problem> {
-        let table = self.0.lock();
+        let mut table = self.0.lock();
+        table.touch(handle);
         let chain = table.chains.get(&handle).map(|(_, chain)| chain);
         let chain = chain.filter(|it| it.namespace == *namespace && kept <= it.addresses.len());
         chain.cloned().ok_or_else(|| {
@@ -134,8 +146,8 @@ impl OwnHandles {
         {
             table.remove(oldest);
         }
-        table.created += 1;
-        let age = table.created;
+        table.clock += 1;
+        let age = table.clock;
         table.by_age.insert(age, handle);
         table.chains.insert(handle, (age, chain));
         self.own.push_back(handle);

@@ -15,6 +15,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::Item;
 
 use super::Shared;
+use super::handles::Resolved;
 use super::load::window_length;
 use super::locate::Placement;
 use super::namespace::Request;
@@ -24,6 +25,8 @@ use crate::upload::{Upload, UploadPart};
 
 /// How many lookups, and how many rounds, a node remembers. Eight engines begin some hundreds in a second.
 const JOINS_MAX: usize = 16_384;
+/// A writer waits for the others for this fraction of its request's time. Its engine cannot reuse the pages meanwhile.
+const WAIT_DIVISOR: u32 = 8;
 /// A run may be relayed in one frame, so it is no larger than that of a single GPU.
 const RUN_BYTES_MAX: u64 = 48 << 20;
 
@@ -80,6 +83,8 @@ impl Default for Round {
 /// The items that one writer has ready. Dropping it tells the writer that nothing was stored.
 struct Offer {
     items: Vec<Item>,
+    /// The chain as this writer has named it.
+    chain: Arc<Resolved>,
     run_length: usize,
     commands: mpsc::Sender<Command>,
 }
@@ -138,6 +143,7 @@ pub(super) async fn store_part(
         let (commands, inbox) = mpsc::channel(1);
         let offer = Offer {
             items: items.to_vec(),
+            chain: Arc::clone(&request.resolved),
             run_length: input.run_length(items),
             commands,
         };
@@ -165,7 +171,7 @@ async fn follow(
     mut inbox: mpsc::Receiver<Command>,
 ) -> Result<Vec<u8>, Problem> {
     let state = &shared.state;
-    let wait = state.clock.remaining(request.deadline) / 2;
+    let wait = state.clock.remaining(request.deadline) / WAIT_DIVISOR;
     let mut command = match tokio::time::timeout(wait, inbox.recv()).await {
         Ok(command) => command,
         Err(_) => {
@@ -191,7 +197,8 @@ async fn follow(
 
 /// Stores the blocks that all writers have offered, and tells each the outcomes.
 async fn lead(shared: &Shared, request: &Request, offers: Vec<Offer>) -> Result<(), Problem> {
-    let blocks = offers.iter().map(|it| it.items.len()).min().unwrap_or(0);
+    let common = offers.iter().map(|offer| offer.blocks_within(request));
+    let blocks = common.min().unwrap_or(0);
     let parts_of = |block| offers.iter().filter_map(move |it| it.items.get(block));
     let items: Vec<Item> = (0..blocks).flat_map(parts_of).copied().collect();
     let mut writers = Writers {
@@ -223,6 +230,14 @@ struct Writers<'a> {
 }
 
 impl Offer {
+    /// How many leading items are of the same chain as the leader's request. Writers may have chosen one number by mistake.
+    fn blocks_within(&self, leader: &Request) -> usize {
+        let is_common = |item: &&Item| {
+            leader.addresses().get(item.position()) == self.chain.addresses.get(item.position())
+        };
+        self.items.iter().take_while(is_common).count()
+    }
+
     async fn fill(&self, part: UploadPart) -> Option<UploadPart> {
         let (reply, filled) = oneshot::channel();
         self.commands.send(Command::Fill(part, reply)).await.ok()?;

@@ -1,6 +1,7 @@
 //! `LOCATE`: where the blocks of a chain are, and where the missing ones belong.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 use bytes::BufMut as _;
 use ultrakv_cache::BlockAddress;
@@ -23,6 +24,8 @@ pub(super) struct Placement {
     target: Option<NodeId>,
     /// The nodes that may hold blocks, and did not respond.
     pub(super) silent: Vec<NodeId>,
+    /// The writers of a join also share one handle.
+    handle: Arc<OnceLock<u64>>,
 }
 
 impl Placement {
@@ -50,6 +53,7 @@ impl Placement {
             holders,
             target: found.target,
             silent: found.silent,
+            handle: Arc::default(),
         })
     }
 
@@ -88,10 +92,12 @@ impl Session {
         let mut body = Vec::new();
         if self.version > 1 {
             locations.extend(found.target.map(located(false)));
-            let chain = request.keep.then(|| request.resolved());
-            body.put_u64_le(
-                chain.map_or(0, |chain| self.handles.create(chain, &self.shared.entropy)),
-            );
+            let create = || {
+                self.handles
+                    .create(request.resolved(), &self.shared.entropy)
+            };
+            let handle = request.keep.then(|| *found.handle.get_or_init(create));
+            body.put_u64_le(handle.unwrap_or(0));
         } else if let Some(target) = found.target {
             // Version 1 also describes the blocks behind the first miss.
             let rest = request

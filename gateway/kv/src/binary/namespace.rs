@@ -30,7 +30,7 @@ const LOOKUP_KEYS_FIRST: usize = 256;
 pub(super) struct Request {
     pub(super) domain: Domain,
     /// The resolved block addresses, possibly shared with a handle; the request's chain is the first `length` blocks of them.
-    resolved: Arc<Resolved>,
+    pub(super) resolved: Arc<Resolved>,
     length: usize,
     has_handle: bool,
     /// The parts of each block, and the one that a `LOAD` or `STORE` moves.
@@ -175,6 +175,11 @@ impl Request {
     /// The client's index of an item's block.
     pub(super) fn block_index(&self, item: &Item) -> u32 {
         item.index / u32::try_from(self.parts).unwrap_or(u32::MAX)
+    }
+
+    /// One part's share of a block's tokens, so that budgets and costs count them once.
+    pub(super) fn part_tokens(&self) -> u32 {
+        self.tokens.div_ceil(u32::try_from(self.parts).unwrap_or(1))
     }
 
     /// Whether a `STORE` must wait for the writers of the other parts.

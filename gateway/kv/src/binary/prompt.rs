@@ -180,8 +180,7 @@ impl Request {
         prompt.id = id;
         service.clone_into(&mut prompt.service);
         prompt.ttl_ms = ttl_ms;
-        // The list of kept prompts multiplies this by the number of addresses.
-        prompt.block_tokens = self.tokens.div_ceil(u32::try_from(self.parts).unwrap_or(1));
+        prompt.block_tokens = self.part_tokens();
         prompt.model = model
             .chars()
             .filter(|it| !it.is_control())

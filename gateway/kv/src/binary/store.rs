@@ -251,11 +251,16 @@ fn bytes_of(items: &[Item]) -> u64 {
 /// Builds the write request for an item's block, without the payload, which is still to be received.
 fn put_of(request: &Request, item: &Item) -> Option<BlockPut> {
     let (address, before) = request.block_of(item)?;
+    // A codec needs the tokens that the layout declares.
+    let tokens = match request.block_bytes {
+        Some(_) => request.tokens,
+        None => request.part_tokens(),
+    };
     Some(BlockPut {
         address,
         parent: before.last().map(|parent| parent.key),
         depth: u32::try_from(before.len()).ok()?,
-        header: BlockHeader::unsealed(request.layout, request.tokens, item.length),
+        header: BlockHeader::unsealed(request.layout, tokens, item.length),
         payload: Bytes::new(),
         pin: Pin::None,
         ttl_ms: request.ttl_ms,
