@@ -11,8 +11,8 @@ from ultrakv.vllm._config import Options
 from ultrakv.vllm._costs import Costs, Situation
 from ultrakv.vllm._messages import Report, Sample
 
-IDLE = Situation(is_running=False, backlog=0)
-BUSY = Situation(is_running=True, backlog=0)
+IDLE = Situation(is_running=False, has_prompts=False, backlog=0)
+BUSY = Situation(is_running=True, has_prompts=True, backlog=0)
 
 
 @pytest.fixture
@@ -22,7 +22,8 @@ def costs(monkeypatch):
     monkeypatch.setattr(_costs, "monotonic", lambda: sum(elapsed))
     config = fake_vllm.config("", 1, {})
     config.model_config.hf_text_config = Object(hidden_size=4096)
-    costs = Costs(config, Options(), Object(block_tokens=16, hit_bytes=lambda start, end: (end - start) << 21))
+    config.device_config.device_type = "cuda"
+    costs = Costs(config, Options(), Object(block_tokens=16, attachments={}, hit_bytes=lambda start, end: (end - start) << 21))
     for tokens in (0, 2048, 2048):
         costs.begin_step(step := object(), tokens, 1)
         elapsed.append(0.010 + tokens * 32e-6)
@@ -41,6 +42,7 @@ def time_link(costs, gbit):
         (512, 10, IDLE, False),
         (512, 400, BUSY, False),
         (512, 400, BUSY._replace(backlog=8192), True),
+        (512, 400, BUSY._replace(has_prompts=False), True),
         (8192, 400, BUSY, True),
         (8192, 25, IDLE, False),
         # Attention makes deep tokens dearer.
@@ -64,7 +66,19 @@ def test_a_batch_is_divided_between_a_slow_link_and_the_model(costs):
     assert loads == 9
 
 
-def test_a_link_that_was_slow_is_tried_again(costs):
+def test_a_long_hit_times_a_slow_link_again_with_its_first_blocks(costs):
+    time_link(costs, 10)
+    assert [costs.trial_blocks(0, blocks, IDLE) for blocks in (512, 2048)] == [0, 16]
+
+
+def test_one_slow_load_does_not_outweigh_quick_saves(costs):
+    costs.learn(Report(save_samples=[Sample(10**9, 0.02)]))
+    for loads in (True, True, False):
+        time_link(costs, 10)
+        assert costs.should_load(0, 512, IDLE) == loads
+
+
+def test_without_long_hits_a_slow_link_is_tried_again_later(costs):
     time_link(costs, 10)
     for _ in range(32):
         assert not costs.should_load(0, 512, IDLE)

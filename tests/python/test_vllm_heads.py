@@ -113,6 +113,8 @@ def test_the_ranks_of_each_machine_have_their_own_chain(node):
         assert chains(engine) == [2, 2]
         whole, _ = save(engine, keys := chain(3), [1, 2, 3, 4])
         assert_loads(engine, keys, whole)
+    with start(node, 1) as reader:
+        assert_loads(reader, keys, whole)
 
 
 def test_other_sizes_are_searched_by_few_lookups_unless_they_have_had_a_hit(node, monkeypatch):
@@ -121,7 +123,7 @@ def test_other_sizes_are_searched_by_few_lookups_unless_they_have_had_a_hit(node
         whole, _ = save(writer, keys := chain(3), [1, 2, 3, 4])
         assert_loads(reader, keys, whole)
         searched = [reader.scheduler._scheduler._catalog.divisions_to_search() for _ in range(10)]
-        assert len(searched[0]) == 3 and searched[-1] == [(2, 2)]
+        assert len(searched[0]) == 5 and searched[-1] == [(2, 2)]
         assert_loads(reader, keys, whole)
 
 

@@ -13,11 +13,9 @@ from ._messages import Names
 from ._names import Division, Name, chains_by_range, parts_within
 
 _ADAPTERS_MAX = 4096
-# The GPUs of one machine. It is also the most ranges that connectors without parts store.
-_MACHINE_RANKS = 8
 # Most fleets have one parallel size, so only a sample of the lookups searches all other
 # divisions: a burst, and then one in each interval.
-_SEARCH_BURST = 8
+_SEARCH_BURST = 4
 _SEARCH_INTERVAL_SECONDS = 1.0
 # A division that had the longest hit is searched by every lookup for this long.
 _USEFUL_SECONDS = 600.0
@@ -59,16 +57,13 @@ class Catalog:
             self.own = Division(None, 1)
             return
         self.own = Division(None, parts_within(together, parts_max))
-        others = []
-        for ranges in set.intersection(*(set(it.readable()) for it in all_heads)):
-            others.append(Division(ranges, parts_within(ranges, parts_max)))
-            if ranges >= _MACHINE_RANKS:
-                # From an engine on two machines.
-                others.append(Division(ranges, parts_within(ranges, min(parts_max, ranges // 2))))
-            if ranges in (heads.written, math.gcd(heads.units, min(heads.units, _MACHINE_RANKS))):
-                # From a connector or a cluster without parts.
-                others.append(Division(ranges, 1))
-        self._others = sorted(set(others) - {Division(heads.written, self.own.parts)})
+        divisions = {
+            Division(ranges, parts)
+            for ranges in set.intersection(*(set(it.readable()) for it in all_heads))
+            for parts in range(1, parts_max + 1)
+            if ranges % parts == 0
+        }
+        self._others = sorted(divisions - {Division(heads.written, self.own.parts)})
 
     def forget(self) -> None:
         self._names.clear()

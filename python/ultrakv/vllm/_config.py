@@ -48,10 +48,13 @@ class Options(EngineOptions):
         if not (type(self.load_margin or 0) in (int, float) and (self.load_margin or 0) >= 0):
             raise RequestError("option_invalid", "load_margin is a number of seconds, 0 or more")
 
-    @property
-    def margin(self) -> float:
+    def margin(self, *, is_cpu: bool) -> float:
         """The seconds by which a load may be slower than the prefill that it replaces."""
-        return self.lookup_timeout / 1000 if self.load_margin is None else self.load_margin
+        if self.load_margin is not None:
+            return self.load_margin
+        # On a CPU, the model and the transfers share cores, so their times are too noisy to
+        # compare closely.
+        return self.lookup_timeout / (4 if is_cpu else 1000)
 
     @property
     def patience(self) -> float:

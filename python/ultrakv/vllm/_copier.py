@@ -28,9 +28,11 @@ logger = logging.getLogger("vllm.ultrakv")
 # Segments of a chunk that goes straight into shared pages. After a timeout each becomes a
 # mapping, and a process can have 65 530.
 _CHUNK_SEGMENTS_MAX = 1024
-# A transfer by CUDA IPC moves this much in one request. Only that request's pages stay reserved
-# if the node stalls.
+# A transfer by CUDA IPC moves a slice in each request. Only that slice's pages stay reserved if
+# the node stalls. The bus is idle between two slices, so those of a load grow while they are quick.
 _IPC_SLICE_BYTES = 256 << 20
+_IPC_SLICE_BYTES_MAX = 4 << 30
+_IPC_QUICK_SECONDS = 0.05
 # After CUDA IPC has failed, transfers are staged for this long.
 _IPC_RETRY_SECONDS = 30.0
 _STORE_THREADS = 16
@@ -145,17 +147,22 @@ class Copier:
                 keys, gpu, job.using, first, ttl=job.ttl, timeout=job.time_left()
             )
 
-        size = max(1, _IPC_SLICE_BYTES // stored.pages.block_bytes)
-        for at in range(0, len(pages), size):
-            job.using = pages[at : at + size]
+        slice_bytes = _IPC_SLICE_BYTES
+        done = 0
+        while done < len(pages):
+            job.using = pages[done : done + max(1, slice_bytes // stored.pages.block_bytes)]
             job.awaited += len(job.using)
-            count = ipc.run(functools.partial(move, start + at))
+            began = monotonic()
+            count = ipc.run(functools.partial(move, start + done))
             if count is None:
                 job.using = []
-                return at
+                return done
             yield count
             if count < len(job.using):
                 break
+            done += count
+            if load and monotonic() < began + _IPC_QUICK_SECONDS:
+                slice_bytes = min(4 * slice_bytes, _IPC_SLICE_BYTES_MAX)
         return None
 
     @contextmanager

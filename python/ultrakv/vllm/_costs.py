@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from ._components import Components
 from ._config import Options
 from ._messages import Report, Sample
-from ._release import polls_transfers
+from ._release import polled_step_max
 
 _STEP_SAMPLES = 32
 _LINK_SAMPLES = 3
@@ -28,8 +28,11 @@ _SAMPLE_BYTES_MIN = 16 << 20
 _UNTIMED_BYTES_MAX = 128 << 20
 # A transfer takes this many round trips besides its bytes: to connect, to locate and to move.
 _ROUND_TRIPS = 3
-# After this many steps in which the link was too slow for a hit, one load times it again.
+# A link that seems too slow is timed again with the start of a hit, if that adds at most this share
+# to its prefill. If all hits are too short for that, one is loaded after so many declining steps.
+_TRIAL_SHARE = 0.04
 _DECLINES_MAX = 32
+_SPARE_SHARE = 1 / 8
 
 
 class _Step(NamedTuple):
@@ -45,6 +48,8 @@ class Situation(NamedTuple):
     """What else the engine has to do."""
 
     is_running: bool
+    # Other prompts will lengthen the next steps.
+    has_prompts: bool
     # The tokens of other waiting requests that do not fit the next step.
     backlog: int
 
@@ -55,9 +60,9 @@ class Costs:
         self._components = components
         model = getattr(config.model_config, "hf_text_config", None)
         self._doubling_depth = _ATTENTION_WIDTHS * getattr(model, "hidden_size", math.inf)
-        # Without polling, vLLM learns of a finished load one step later.
-        self._report_steps = 0 if polls_transfers(config) else 1
+        self._polled_step_max = polled_step_max(config)
         is_cpu = config.device_config.device_type == "cpu"
+        self._margin = options.margin(is_cpu=is_cpu)
         token_bytes = components.hit_bytes(0, 1) / components.block_tokens
         # The seconds of a step whatever its tokens, and those of a token at depth 0.
         self._step_seconds = 0.0
@@ -71,7 +76,7 @@ class Costs:
         # The seconds and the work of recent prefill steps.
         self._prefills: deque[tuple[float, float]] = deque(maxlen=_STEP_SAMPLES)
         self._lookups: deque[float] = deque(maxlen=_STEP_SAMPLES)
-        # Recent seconds of a byte. Saves stand in for loads until one has been timed.
+        # Recent seconds of a byte. Saves stand in for loads until enough have been timed.
         self._loads: deque[float] = deque(maxlen=_LINK_SAMPLES)
         self._saves: deque[float] = deque(maxlen=_LINK_SAMPLES)
         # The bytes of each load in progress, and when the last is expected to end.
@@ -88,11 +93,22 @@ class Costs:
         A request that waits misses whole steps. But the engine works off its backlog meanwhile,
         which would otherwise wait for this prefill.
         """
-        step = self._step_seconds + min(self._recent_work) * self._token_seconds
-        if situation.is_running and step:
-            seconds = (seconds // step + 1 + self._report_steps) * step
         gained = self.prefill_seconds(start, end) + situation.backlog * self._token_seconds
-        return seconds <= gained + self._options.margin
+        return self._in_whole_steps(seconds, situation) <= gained + self._margin
+
+    def _in_whole_steps(self, seconds: float, situation: Situation) -> float:
+        work = min(self._recent_work) if situation.has_prompts else 0.0
+        step = self._step_seconds + work * self._token_seconds
+        if not situation.is_running or not step:
+            return seconds
+        # Without polling, vLLM learns of a finished load one step later.
+        last_steps = 1 if step < self._polled_step_max else 2
+        return (seconds // step + last_steps) * step
+
+    def should_await_lookup(self, start: int, end: int, situation: Situation) -> bool:
+        """Whether a whole hit could still pay if its request misses this step for its lookup."""
+        delay = self._in_whole_steps(self.round_trip(), situation)
+        return self.pays(start, end, delay + self.round_trip(), situation)
 
     def should_load(self, start: int, end: int, situation: Situation) -> bool:
         """Whether a load pays, with its wait for the loads before it."""
@@ -101,6 +117,15 @@ class Costs:
         queued = max(self._link_free_at - monotonic(), 0.0)
         seconds = queued + self._load_seconds(start, end)
         return seconds < self._options.timeout and self.pays(start, end, seconds, situation)
+
+    def trial_blocks(self, start: int, end: int, situation: Situation) -> int:
+        """How many blocks of a declined hit to load all the same, to time the link again."""
+        blocks = math.ceil(2 * _SAMPLE_BYTES_MIN / self._components.hit_bytes(0, 1))
+        # Windows and states are not stored at every block.
+        if self._loading or self._components.attachments or start + blocks > end:
+            return 0
+        seconds = self._in_whole_steps(self._load_seconds(start, start + blocks), situation)
+        return blocks if seconds <= _TRIAL_SHARE * self.prefill_seconds(start, end) else 0
 
     def must_time_link(self) -> bool:
         """Whether further loads must wait until the first have shown the link's rate."""
@@ -117,8 +142,13 @@ class Costs:
         size = self._components.block_tokens
         return self.work(start * size, end * size) * self._token_seconds
 
+    def _byte_seconds(self) -> float:
+        if len(self._loads) < _LINK_SAMPLES:
+            return min([*self._loads, *self._saves], default=0.0)
+        return min(self._loads)
+
     def _load_seconds(self, start: int, end: int) -> float:
-        byte_seconds = min(self._loads or self._saves, default=0.0)
+        byte_seconds = self._byte_seconds()
         return self._components.hit_bytes(start, end) * byte_seconds
 
     def round_trip(self) -> float:
@@ -133,6 +163,10 @@ class Costs:
         # Two loads can share the link.
         expected = max(self.prefill_seconds(start, end), 2 * self._load_seconds(start, end))
         return min(self._options.patience + self.round_trips() + expected, self._options.timeout)
+
+    def spare_seconds(self) -> float:
+        """How long the scheduler can wait without delaying the model, which runs a prefill."""
+        return _SPARE_SHARE * sum(step.work for step in self._running) * self._token_seconds
 
     def is_model_running(self) -> bool:
         return bool(self._running)
@@ -187,7 +221,7 @@ class Costs:
 
     def end_load(self, request_id: str) -> None:
         self._loading.pop(request_id, None)
-        byte_seconds = min(self._loads or self._saves, default=0.0)
+        byte_seconds = self._byte_seconds()
         self._link_free_at = monotonic() + sum(self._loading.values()) * byte_seconds
 
     def learn(self, report: Report) -> None:
@@ -204,6 +238,6 @@ class Costs:
             self._saves.clear()
 
     def _shows_rate(self, load: Sample) -> bool:
-        is_quicker = load.seconds < load.bytes * min(self._loads or self._saves, default=0.0)
+        is_quicker = load.seconds < load.bytes * self._byte_seconds()
         is_very_slow = load.seconds > self._options.lookup_timeout / 10 + self.round_trips()
         return load.bytes >= _SAMPLE_BYTES_MIN or is_quicker or is_very_slow

@@ -22,7 +22,7 @@ from ._requests import RequestState, Skip, Waiting
 from ._saves import Saves
 from ._stats import Counters
 
-# A step waits this long in total for lookups, before it defers their requests.
+# A step waits this long in total for lookups, and its spare time, before it defers their requests.
 _LOOKUP_WAIT_SECONDS = 0.003
 # Lookups run ahead by the requests that one step could take, within these limits.
 _AHEAD_MIN = 8
@@ -66,7 +66,7 @@ class Queue:
         self._running: set[str] = set()
         # vLLM's keys of the loads in progress.
         self.loading: dict[str, list[bytes]] = {}
-        # The requests whose prompts are being computed and will be saved.
+        # The requests whose prompts are being loaded or computed.
         self.prefilling: dict[str, RequestState] = {}
         self._step = 0
         self._admitted = 0
@@ -106,13 +106,14 @@ class Queue:
             return None if self._may_wait(state, "names", self._timeout) else 0
         lookup = self._refresh(state, situation)
         began = monotonic()
-        is_done = lookup.is_done(self._wait_left)
+        is_done = lookup.is_done(self._wait_left + self._costs.spare_seconds())
         self._wait_left -= monotonic() - began
         if is_done:
             return self._tokens_to_load(state, lookup, situation)
-        if self._costs.pays(state.local, last, self._costs.round_trip(), situation):
+        if self._costs.should_await_lookup(state.local, last, situation):
             return self._defer(state)
-        waiting.skipped = Skip.SLOW
+        is_near = self._costs.pays(state.local, last, self._costs.round_trip(), situation)
+        waiting.skipped = Skip.SHORT if is_near else Skip.SLOW
         return 0
 
     def _defer(self, state: RequestState) -> int | None:
@@ -145,7 +146,7 @@ class Queue:
             return 0
         if not self._costs.should_load(state.local, hit.end, situation):
             state.waiting.skipped = Skip.SLOW
-            return 0
+            return self._costs.trial_blocks(state.local, hit.end, situation) * self._size
         return (hit.end - state.local) * self._size
 
     def _situation(self, state: RequestState) -> Situation:
@@ -155,7 +156,8 @@ class Queue:
         others = itertools.islice(self._waiting.values(), _AHEAD_MAX)
         behind = sum([min(it.request.num_tokens, own) for it in others if it is not state])
         backlog = min(behind, max(own + behind - self._step_tokens, 0))
-        return Situation(self.has_running(), backlog)
+        has_prompts = behind > 0 or not self._running.isdisjoint(self.prefilling)
+        return Situation(self.has_running(), has_prompts, backlog)
 
     def _waits_for_load(self, state: RequestState, hit: Hit) -> bool:
         if hit.end == state.local:
@@ -197,8 +199,9 @@ class Queue:
             return 0.0
         block = min(max(hit.cached, state.local), last - 1) + components.dropped
         key = components.key(state.hashed(), block)
-        for other in self.prefilling.values():
-            is_alike = other is not state and other.adapter == state.adapter
+        # vLLM's own cache would give those pages to this request.
+        for other in () if self._has_own_cache else self.prefilling.values():
+            is_alike = other is not state and other.may_save and other.adapter == state.adapter
             if is_alike and components.key(other.hashed(), block) == key:
                 return math.inf
         return self._saves.stored_at(state.adapter, block, key)
@@ -211,7 +214,10 @@ class Queue:
         return self._components.last_hit(state.request.num_tokens)
 
     def _hit(self, state: RequestState, lookup: Lookup) -> Hit:
-        return self._lookups.longest_hit(lookup, state.local, self._last_hit(state))
+        hit = self._lookups.longest_hit(lookup, state.local, self._last_hit(state))
+        if hit.division and hit.division != lookup.query.division:
+            self._catalog.found_in(hit.division)
+        return hit
 
     def _wants_load(self, state: RequestState) -> bool:
         # vLLM repeats the lookup after a failed load. A retry could fail forever.
@@ -279,11 +285,7 @@ class Queue:
         self._admitted += self._waiting.pop(request_id, None) is not None
         if end == state.local:
             self._running.add(request_id)
-        # vLLM's own cache would give the pages to the next request.
-        if state.may_save and not self._has_own_cache:
-            self.prefilling[request_id] = state
-        if waiting.hit and waiting.hit.division:
-            self._catalog.found_in(waiting.hit.division)
+        self.prefilling[request_id] = state
         if waiting.skipped or waiting.lookup:
             self._count(state, waiting, end)
         return waiting

@@ -248,10 +248,10 @@ def orders_loads() -> bool:
     return _connector_has("has_unordered_loads")
 
 
-def polls_transfers(config: Any) -> bool:
-    """Whether vLLM can learn of a finished load at the end of the running step."""
+def polled_step_max(config: Any) -> float:
+    """The seconds of the longest step at whose end vLLM still asks for finished loads."""
     is_one_stage = getattr(config.parallel_config, "pipeline_parallel_size", 1) == 1
-    return _connector_has("supports_transfer_polling") and is_one_stage
+    return 1.0 if _connector_has("supports_transfer_polling") and is_one_stage else 0.0
 
 
 class Response(NamedTuple):
