@@ -203,9 +203,9 @@ class Connection:
 
     def _ensure_handle(self, chain: Chain) -> None:
         """Gets a handle for a chain that later requests will use too."""
-        if chain.is_reused and chain.may_use_handles and self.version > 1 and self._handle(chain).keys < chain.count:
+        if chain.may_use_handles and self.version > 1 and chain.outgrows(self._handle(chain)):
             with chain.route.learning(self.stream.deadline):
-                if self._handle(chain).keys < chain.count:
+                if chain.outgrows(self._handle(chain)):
                     self.locate(chain, chain.total - 1)
 
     def _encode(self, chain: Chain, count: int, handle: Handle = _NO_HANDLE, options: bytes = b"") -> bytes:
@@ -269,6 +269,7 @@ class Connection:
         except RequestError as error:
             if error.code != "handle_invalid" or not may_retry:
                 raise
+            chain.route.handles.pop(self.node, None)
             # On this connection, because closing it would end the handles of other chains.
             return self._locate_by_handle(chain, start, query, may_retry=False)
         if keep:

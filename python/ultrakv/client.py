@@ -26,7 +26,7 @@ from ._cluster import Cluster, Node
 from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection, Hello
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
-from .keys import Chain, Location, Match, Member, Part
+from .keys import Chain, Location, Match, Member, Part, RecentChains
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
@@ -166,6 +166,7 @@ class Client:
         self._timeout = _seconds("timeout", timeout)
         self._located_at = -math.inf
         self._unlocated_bytes = _UNLOCATED_BYTES_MIN
+        self._recent_chains = RecentChains()
         self._closed = False
         self._create_pools()
         weakref.finalize(self, self._cluster.close).atexit = False
@@ -505,7 +506,7 @@ class Namespace:
         return view
 
     def _chain(self, keys: Sequence[bytes], hints: bytes = b"", **prompt: Any) -> Chain:
-        chain = Chain(self._options + hints, keys, (self._client, self._options))
+        chain = Chain(self._options + hints, keys, (self._client, self._options), self._client._recent_chains)
         chain.attachment = self._attachment
         chain.part = self._part
         if self._user or self._prompt or prompt:

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import struct
 import threading
+from collections import deque
 from collections.abc import Iterator, Sequence
 from time import monotonic
 from typing import NamedTuple, overload
@@ -16,6 +17,7 @@ KEYS_MAX = 65536
 KEY_BYTES_MAX = 512
 # A transfer with this many keys is worth a handle even within one call.
 _KEPT_KEYS_MIN = 128
+_RECENT_CHAINS_MAX = 16
 
 
 class Member(NamedTuple):
@@ -71,6 +73,23 @@ class Route:
                 self._lock.release()
 
 
+def _checked(keys: Sequence[bytes], count_max: int) -> list[bytes]:
+    """A copy of valid keys that the caller cannot change."""
+    try:
+        size = len(b"".join(keys))
+        lengths = list(map(len, keys))
+    except TypeError:
+        raise RequestError("key_invalid", "keys must be a list of bytes") from None
+    # The first pass exhausts an iterator, and the length of an array is not in bytes.
+    if sum(lengths) != size:
+        raise RequestError("key_invalid", "keys must be a list of bytes")
+    if len(lengths) > count_max:
+        raise RequestError("chain_too_long", f"a chain has at most {KEYS_MAX} keys")
+    if not all(0 < length <= KEY_BYTES_MAX for length in set(lengths)):
+        raise RequestError("key_invalid", f"a key has 1 to {KEY_BYTES_MAX} bytes")
+    return list(keys) if set(map(type, keys)) == {bytes} else list(map(bytes, keys))
+
+
 class Keys(Sequence[bytes]):
     """The keys of one transfer that takes several calls. Pass it, or a prefix ``keys[:n]``, in place of a list.
 
@@ -80,21 +99,11 @@ class Keys(Sequence[bytes]):
     each transfer. Threads can share it.
     """
 
-    __slots__ = ("_count", "_data", "_handles", "_keys", "_lengths", "_routes")
+    __slots__ = ("_count", "_handles", "_keys", "_routes")
 
     def __init__(self, keys: Sequence[bytes]) -> None:
-        try:
-            data, lengths = b"".join(keys), list(map(len, keys))
-        except TypeError:
-            raise RequestError("key_invalid", "keys must be a list of bytes") from None
-        # The first pass exhausts an iterator, and the length of an array is not in bytes.
-        if sum(lengths) != len(data):
-            raise RequestError("key_invalid", "keys must be a list of bytes")
-        if len(lengths) > KEYS_MAX:
-            raise RequestError("chain_too_long", f"a chain has at most {KEYS_MAX} keys")
-        if lengths and not 0 < min(lengths) <= max(lengths) <= KEY_BYTES_MAX:
-            raise RequestError("key_invalid", f"a key has 1 to {KEY_BYTES_MAX} bytes")
-        self._keys, self._data, self._lengths, self._count = list(keys), data, lengths, len(lengths)
+        self._keys = _checked(keys, KEYS_MAX)
+        self._count = len(self._keys)
         self._routes: dict[object, Route] = {}
         self._handles: Handles = {}
 
@@ -117,7 +126,8 @@ class Keys(Sequence[bytes]):
         if positions.start or positions.step != 1:
             return list(map(self._keys.__getitem__, positions))
         prefix = object.__new__(Keys)
-        prefix._keys, prefix._data, prefix._lengths, prefix._routes = self._keys, self._data, self._lengths, self._routes
+        prefix._keys = self._keys
+        prefix._routes = self._routes
         prefix._handles = self._handles
         prefix._count = len(positions)
         return prefix
@@ -128,6 +138,36 @@ def with_handles(keys: Sequence[bytes], handles: Handles) -> Keys:
     chain = Keys(keys)
     chain._handles = handles
     return chain
+
+
+class RecentChains:
+    """The last long lists of keys that a client was given. A call about the same chain then sends only the keys that are new."""
+
+    def __init__(self) -> None:
+        self._chains: deque[tuple[bytes, Keys]] = deque(maxlen=_RECENT_CHAINS_MAX)
+
+    def keys(self, namespace: bytes, keys: Sequence[bytes]) -> Keys:
+        if not isinstance(keys, list) or len(keys) < _KEPT_KEYS_MIN or not isinstance(keys[0], bytes):
+            return Keys(keys)
+        chain = self._continue(namespace, keys) or Keys(keys)
+        self._chains.appendleft((namespace, chain))
+        return chain
+
+    def _continue(self, namespace: bytes, keys: list[bytes]) -> Keys | None:
+        for options, earlier in self._chains.copy():
+            # The last key is always sent. The call thus gets its own handle, and counts as a use of its own blocks.
+            common = min(len(earlier), len(keys) - 1)
+            if options != namespace or earlier._keys[common - 1] != keys[common - 1]:
+                continue
+            joined = earlier._keys[:common]
+            joined += _checked(keys[common:], KEYS_MAX - common)
+            if joined == keys:
+                handles = earlier._handles.get(namespace, {}).copy().items()
+                chain = with_handles((), {namespace: {node: Handle(it.number, min(it.keys, common)) for node, it in handles}})
+                chain._keys = joined
+                chain._count = len(joined)
+                return chain
+        return None
 
 
 class Part(NamedTuple):
@@ -142,13 +182,16 @@ class Part(NamedTuple):
 class Chain:
     """The options and keys of one call."""
 
-    def __init__(self, options: bytes, keys: Sequence[bytes], namespace: tuple[object, bytes] = (None, b"")) -> None:
+    def __init__(
+        self, options: bytes, keys: Sequence[bytes], namespace: tuple[object, bytes] = (None, b""), recent: RecentChains | None = None
+    ) -> None:
         """`options` is a JSON object without its closing brace. `namespace` is the client, and the options that name the blocks."""
         self.options = options
-        self._keys = keys if isinstance(keys, Keys) else Keys(keys)
+        self._keys = keys if isinstance(keys, Keys) else (recent or RecentChains()).keys(namespace[1], keys)
+        self._is_continued = namespace[1] in self._keys._handles
         self.count = self._keys._count
         # A call about a prefix locates the whole chain, for the calls that follow.
-        self.total = len(self._keys._lengths)
+        self.total = len(self._keys._keys)
         self.is_reused = self._keys is keys
         self.needs_handle = self.is_reused or self.total >= _KEPT_KEYS_MIN
         self.may_use_handles = True
@@ -161,7 +204,11 @@ class Chain:
         handles = self._keys._handles.setdefault(namespace[1], {})
         self.route = self._keys._routes.setdefault(namespace, Route(handles))
 
+    def outgrows(self, handle: Handle) -> bool:
+        """Whether a new handle is worth a request of its own."""
+        unsent = self.count - handle.keys
+        return unsent > 0 if self.is_reused else self._is_continued and unsent >= 2 * _KEPT_KEYS_MIN
+
     def encode_keys(self, start: int, end: int) -> bytes:
-        lengths = self._keys._lengths[start:end]
-        keys = b"".join(self._keys._keys[start:end]) if start else self._keys._data[: sum(lengths)]
-        return struct.pack(f"<I{len(lengths)}H", len(lengths), *lengths) + keys
+        keys = self._keys._keys[start:end]
+        return struct.pack(f"<I{len(keys)}H", len(keys), *map(len, keys)) + b"".join(keys)

@@ -91,6 +91,27 @@ def test_the_client_sends_the_keys_again_when_its_handle_has_ended(node, client,
     assert testbed.metric(node, "ultrakv_binary_keys_total") > before
 
 
+def test_a_list_that_is_moved_in_pieces_is_not_sent_whole_with_each(node, client):
+    cache = client.namespace("m")
+    keys = chain(4000)
+    before = testbed.metric(node, "ultrakv_binary_keys_total")
+    for at in range(0, len(keys), 100):
+        assert cache.store(keys[: at + 100], keys[at : at + 100], at) == 100
+    # Whole prefixes would be 20 times the keys.
+    assert testbed.metric(node, "ultrakv_binary_keys_total") - before < 3 * len(keys)
+    assert cache.load(keys, found := split(bytearray(32), 16), 2000) == 2 and found == keys[2000:2002]
+
+
+def test_a_list_that_has_changed_does_not_get_its_old_handle(client):
+    cache = client.namespace("m")
+    keys = [*chain(200), bytearray(b"key"), *chain(200)]
+    assert cache.store(keys, [b"x"] * 401) == cache.lookup(keys) == 401
+    keys[200][0] = 0
+    assert cache.lookup(keys) == 200
+    keys[100] = b"other"
+    assert cache.lookup(keys) == 100
+
+
 # Its child outlives it, until the input ends.
 DYING = """
 import os, sys, ultrakv

@@ -17,7 +17,10 @@ class Files:
         self.folder = folder
         folder.mkdir(exist_ok=True)
 
-    def match(self, keys, attachments, **_):
+    def part(self, number, **_):
+        return self
+
+    def match(self, keys, attachments=(), **_):
         return Match(next((at for at, key in enumerate(keys) if not (self.folder / key.hex()).exists()), len(keys)), {})
 
     def load(self, keys, buffers):
@@ -38,8 +41,5 @@ class Files:
 
 
 class FilesConnector(UltraKVConnector):
-    def _wants_layout(self):
-        return False
-
-    def _namespace(self, name):
+    def _new_namespace(self, name):
         return Files(pathlib.Path(os.environ["BLOCK_FOLDER"], hashlib.sha256(name.model.encode()).hexdigest()))
