@@ -160,6 +160,12 @@ impl Regions {
         }
     }
 
+    /// The free pages that are still backed by physical memory, with their pools.
+    pub(crate) fn resident_free_ranges(&self) -> impl Iterator<Item = (ArenaId, PageRange)> {
+        let pools = self.pools.iter();
+        pools.flat_map(|(id, pool)| pool.resident_free_ranges().map(move |range| (*id, range)))
+    }
+
     /// Applies a change to a pool and updates the totals. Every change must go through here.
     fn change<R>(&mut self, id: ArenaId, change: impl FnOnce(&mut Parts) -> R) -> Option<R> {
         let pool = self.pools.get_mut(&id)?;

@@ -4,6 +4,8 @@ import concurrent.futures
 import contextlib
 import functools
 import json
+import pathlib
+import re
 import subprocess
 import time
 
@@ -264,3 +266,27 @@ def test_routing_lookup_and_load_are_in_the_callers_trace(start):
     assert (collector.path, request["traceId"], request["parentSpanId"]) == ("/v1/traces", trace, parent)
     assert set(steps) == {"ultrakv.route", "ultrakv.lookup", "ultrakv.load"}
     assert {(span["traceId"], span["parentSpanId"]) for span in steps.values()} == {(trace, request["spanId"])}
+
+
+def occurs_in_pool(node, text):
+    """Searches the start of each mapping that the node leaves out of core dumps."""
+    process = pathlib.Path("/proc", str(node.process.pid))
+    mappings = re.findall(r"(?ms)^(\w+)-(\w+) rw-p .*?^VmFlags:(.*?)$", (process / "smaps").read_text())
+    with (process / "mem").open("rb", buffering=0) as memory:
+        for start, end, flags in mappings:
+            memory.seek(int(start, 16))
+            if "dd" in flags.split() and text in memory.read(min(MIB, int(end, 16) - int(start, 16))):
+                return True
+    return False
+
+
+def test_an_erasure_also_wipes_bytes_that_share_a_page_with_another_service(binary, connect):
+    with testbed.start_node(binary, SERVICES | {"cache": {"shrink": False}}) as node:
+        erased = connect(node, service="probe").namespace("m").for_user("ann")
+        other = connect(node, service="other").namespace("m")
+        for key in (keys := chain(4)):
+            assert other.store([key], [key]) == erased.store([key], [b"a secret" * 2048]) == 1
+        assert occurs_in_pool(node, b"a secret")
+        assert node.post("/api/v1/kv-cache/erase", {"cache_salt": "ann"}, {"x-ultrakv-service": "probe"})[0] == 200
+        assert not occurs_in_pool(node, b"a secret")
+        assert all(other.load([key], [found := bytearray(16)]) == 1 and found == key for key in keys)

@@ -117,6 +117,19 @@ impl Parts {
         }
     }
 
+    /// The free pages that are still backed by physical memory.
+    pub(crate) fn resident_free_ranges(&self) -> impl Iterator<Item = PageRange> {
+        self.parts
+            .iter()
+            .zip(0_u32..)
+            .flat_map(move |(part, index)| {
+                part.resident_free.iter().map(move |range| PageRange {
+                    first: range.first + index * self.part_pages,
+                    ..range
+                })
+            })
+    }
+
     /// As [`Arena::discard`], from the parts with the most resident pages that are free.
     pub(crate) fn discard(&mut self, pages: u32, discarded: &mut Vec<PageRange>) -> u32 {
         let mut parts: Vec<_> = self.parts.iter_mut().zip(0_u32..).collect();

@@ -46,6 +46,12 @@ impl Ranges {
         Some(PageRange { first, pages })
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = PageRange> {
+        self.by_length
+            .iter()
+            .map(|&(pages, first)| PageRange { first, pages })
+    }
+
     /// The number of pages in the `count` longest ranges.
     pub(crate) fn pages_of_longest(&self, count: usize) -> u32 {
         let longest = self.by_length.iter().rev().take(count);

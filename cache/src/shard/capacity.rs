@@ -278,6 +278,14 @@ impl Shard {
 
     /// Discards all free pages, and with them the bytes of the blocks that they held.
     pub fn discard_free_pages(&mut self, effects: &mut Vec<Effect>) {
+        self.release_free_pages(effects);
+        // The others share an operating system page with a block. They stay resident, and are zeroed.
+        let rest = self.regions.resident_free_ranges();
+        effects.extend(rest.map(|(arena, pages)| Effect::Discard { arena, pages }));
+    }
+
+    /// Returns free pages to the operating system, as far as they fill its pages.
+    fn release_free_pages(&mut self, effects: &mut Vec<Effect>) {
         let pages = self.regions.resident_free_pages();
         self.regions.discard(pages, |arena, pages| {
             effects.push(Effect::Discard { arena, pages })
@@ -317,7 +325,7 @@ impl Shard {
             self.regions.close_pool(pool);
             effects.push(Effect::ArenaClosed { arena: pool });
         } else if is_purged {
-            self.discard_free_pages(effects);
+            self.release_free_pages(effects);
         }
     }
 }
