@@ -147,9 +147,12 @@ class RecentChains:
         self._chains: deque[tuple[bytes, Keys]] = deque(maxlen=_RECENT_CHAINS_MAX)
 
     def keys(self, namespace: bytes, keys: Sequence[bytes]) -> Keys:
-        if not isinstance(keys, list) or len(keys) < _KEPT_KEYS_MIN or not isinstance(keys[0], bytes):
+        if not isinstance(keys, list) or len(keys) < _KEPT_KEYS_MIN:
             return Keys(keys)
-        chain = self._continue(namespace, keys) or Keys(keys)
+        try:
+            chain = self._continue(namespace, keys) or Keys(keys)
+        except ValueError:  # Keys that are arrays cannot be compared.
+            return Keys(keys)
         self._chains.appendleft((namespace, chain))
         return chain
 

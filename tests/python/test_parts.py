@@ -9,6 +9,7 @@ from harness import testbed
 from harness.misbehaving import LOAD, LOCATE, MODEL, STORE, TOKENS, Raw, checksum, frame, request
 from harness.testbed import KIB, chain, payload, split
 from test_cluster import by_id
+from test_handles import locate
 from ultrakv import Keys
 
 
@@ -64,11 +65,24 @@ def test_writers_of_different_prompts_with_one_number_store_only_their_common_bl
     prompts = [head + chain(1), head + chain(1)]
 
     def write(part):
-        return cache.part(part, join=5).store(prompts[part], blocks_of(prompts[part], part, KIB), timeout=40)
+        # The round of the second block fails after an eighth of the timeout.
+        return cache.part(part, join=5).store(prompts[part], blocks_of(prompts[part], part, KIB), timeout=100)
 
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(write, range(2))) == [1, 1]
     assert [load(cache, keys, part) for keys in prompts for part in range(2)] == [1] * 4
+
+
+def test_the_writers_of_a_join_share_a_handle_until_it_ends(guarded):
+    def handle(raw):
+        return locate(raw, keys, keep=True, parts=2, join=9)[0]
+
+    keys = chain(2)
+    with Raw(guarded, version=2) as second:
+        with Raw(guarded, version=2) as first:
+            shared = handle(first)
+            assert handle(second) == shared
+        testbed.wait_until(lambda: handle(second) not in (0, shared), "a new handle")
 
 
 def test_a_damaged_part_fails_its_own_writer_and_stores_no_block(guarded, connect):

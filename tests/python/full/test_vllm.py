@@ -122,6 +122,23 @@ def test_a_prefiller_responds_only_when_the_decoder_can_load_everything(own_node
         assert decoder.generate([prompt(1, 1000)]).cached == [992]
 
 
+@pytest.mark.parametrize("has_own_process", [False, True])
+def test_held_responses_keep_their_tokens_and_log_probabilities(own_node, model, alone, has_own_process):
+    def answer(llm):
+        from vllm import SamplingParams
+
+        # Those for one token are prefills.
+        sampling = [SamplingParams(max_tokens=tokens, temperature=0, logprobs=top) for tokens, top in ((1, 3), (6, 1), (1, None), (1, 0))]
+        outputs = llm.generate([{"prompt_token_ids": prompt(seed, 50)} for seed in range(4)], sampling, use_tqdm=False)
+        return [(list(it.outputs[0].token_ids), list(map(sorted, it.outputs[0].logprobs or ()))) for it in outputs]
+
+    producer = connector(own_node) | {"kv_role": "kv_producer"}
+    with Engine() as prefiller:
+        prefiller.run(lambda _: os.environ.update(VLLM_ENABLE_V1_MULTIPROCESSING=str(int(has_own_process))))
+        prefiller.run(lambda _: engine.start(model, producer))
+        assert prefiller.run(answer) == alone.run(answer)
+
+
 def test_a_prefiller_loads_the_last_turn_with_the_answer_of_a_larger_decoder(own_node, model, alone):
     with (
         Engine(model, connector(own_node) | {"kv_role": "kv_producer"}) as prefiller,

@@ -66,7 +66,7 @@ struct Table {
 }
 
 impl Table {
-    /// Makes a handle the last to be evicted.
+    /// Makes a handle the last to be evicted at the node's limit.
     fn touch(&mut self, handle: u64) {
         if let Some((age, _)) = self.chains.get_mut(&handle) {
             self.by_age.remove(age);
@@ -92,6 +92,10 @@ impl Handles {
             keys_max: keys.max(KEYS_MIN),
             ..Table::default()
         }))
+    }
+
+    pub(super) fn contains(&self, handle: u64) -> bool {
+        self.0.lock().chains.contains_key(&handle)
     }
 
     /// The chain of a handle, if it is of this namespace and has at least `kept` addresses.

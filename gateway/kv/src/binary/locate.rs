@@ -1,9 +1,10 @@
 //! `LOCATE`: where the blocks of a chain are, and where the missing ones belong.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::BufMut as _;
+use parking_lot::Mutex;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cluster::block::Location;
@@ -24,8 +25,8 @@ pub(super) struct Placement {
     target: Option<NodeId>,
     /// The nodes that may hold blocks, and did not respond.
     pub(super) silent: Vec<NodeId>,
-    /// The writers of a join also share one handle.
-    handle: Arc<OnceLock<u64>>,
+    /// The writers of a join also share one handle, for as long as it lasts.
+    handle: Arc<Mutex<u64>>,
 }
 
 impl Placement {
@@ -92,12 +93,13 @@ impl Session {
         let mut body = Vec::new();
         if self.version > 1 {
             locations.extend(found.target.map(located(false)));
-            let create = || {
-                self.handles
-                    .create(request.resolved(), &self.shared.entropy)
-            };
-            let handle = request.keep.then(|| *found.handle.get_or_init(create));
-            body.put_u64_le(handle.unwrap_or(0));
+            let mut handle = found.handle.lock();
+            if request.keep && !self.shared.handles.contains(*handle) {
+                *handle = self
+                    .handles
+                    .create(request.resolved(), &self.shared.entropy);
+            }
+            body.put_u64_le(if request.keep { *handle } else { 0 });
         } else if let Some(target) = found.target {
             // Version 1 also describes the blocks behind the first miss.
             let rest = request
