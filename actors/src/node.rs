@@ -329,7 +329,7 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
     children.extend(tier_actors(disk.clone(), &gpus));
 
     let placement = Placement::new(&plan.weights());
-    let limits = NodeLimits::new(plan.budget, plan.weights(), plan.page_bytes);
+    let limits = NodeLimits::new(plan.budget, plan.devices.len(), plan.page_bytes);
     let prefetch = PrefetchHandle::new(prefetch);
     let disk = disk.map(|disk| DiskTier::new(disk, plan.prefetch.config.read_ahead_blocks_max));
     let handle = CacheHandle::new(CacheParts {

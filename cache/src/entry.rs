@@ -8,6 +8,7 @@ mod leaves;
 mod listing;
 mod recency;
 mod records;
+mod sharing;
 mod table;
 
 use std::fmt;
@@ -18,6 +19,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub use self::domains::EntryTotals;
 pub use self::listing::EntryCount;
 pub(crate) use self::records::EntryId;
+pub use self::sharing::EntryUsage;
+pub(crate) use self::sharing::SharedBudget;
 pub(crate) use self::table::{Entries, Removal};
 use crate::time::Now;
 

@@ -116,7 +116,7 @@ pub use codec::Codec;
 pub use effect::{Effect, Lent, Listed, PinOutcome, PutRefusal, Shrinkable};
 pub use entry::{
     ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryCount, EntryFull, EntryPage,
-    EntryTotals, EntryValue, INTERNAL_PREFIX,
+    EntryTotals, EntryUsage, EntryValue, INTERNAL_PREFIX,
 };
 pub use event::{
     ArenaId, ContractId, Event, LeaseId, ListPage, Pin, Recast, ReservationId, ReserveBlock,

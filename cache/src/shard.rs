@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use crate::arena::Extents;
 use crate::budget::{Budget, Usage};
 use crate::effect::Effect;
-use crate::entry::Entries;
+use crate::entry::{Entries, SharedBudget};
 use crate::event::{Event, Pin, Term};
 use crate::forest::{BlockId, Forest};
 use crate::key::BlockKey;
@@ -41,6 +41,7 @@ mod orders;
 mod paging;
 mod quota;
 mod recast;
+mod sharing;
 mod status;
 mod store;
 mod upkeep;
@@ -177,6 +178,7 @@ pub struct Shard {
     demoting: demote::Demoting,
     reservations: Reservations,
     entries: Entries,
+    shared: SharedBudget,
     quotas: Quotas,
     working: orders::WorkingSet,
     /// The number of blocks that have a time to live.
@@ -234,6 +236,7 @@ impl Shard {
             demoting: demote::Demoting::default(),
             reservations: Reservations::default(),
             entries: Entries::default(),
+            shared: SharedBudget::default(),
             quotas: Quotas::default(),
             working: orders::WorkingSet::default(),
             timed_blocks: 0,

@@ -101,8 +101,8 @@ pub(crate) struct Refusal {
 const NAME_CHARS_MAX: usize = 63;
 /// The longest text or path; a longer one is probably a mistake.
 const TEXT_BYTES_MAX: usize = 4_096;
-/// The most shards that a node may have.
-pub(crate) const DEVICES_MAX: u64 = 1_024;
+/// The most shards that a node may have, which is the most that the metadata accepts.
+pub(crate) const DEVICES_MAX: u64 = 256;
 
 impl Kind {
     /// Returns whether a YAML file may give the value as a list.

@@ -17,7 +17,7 @@ use crate::shard::ShardMsg;
 #[derive(Debug)]
 pub(crate) struct NodeLimits {
     budget: Mutex<Budget>,
-    weights: Vec<u32>,
+    shards: usize,
     page_bytes: u32,
     bytes_at_start: u64,
     /// A lock that serializes changes of the node's budget and eviction policy.
@@ -25,10 +25,10 @@ pub(crate) struct NodeLimits {
 }
 
 impl NodeLimits {
-    pub(crate) fn new(budget: Budget, weights: Vec<u32>, page_bytes: u32) -> Self {
+    pub(crate) fn new(budget: Budget, shards: usize, page_bytes: u32) -> Self {
         Self {
             budget: Mutex::new(budget),
-            weights,
+            shards,
             page_bytes,
             bytes_at_start: budget.bytes_max,
             changing: tokio::sync::Mutex::default(),
@@ -153,7 +153,7 @@ impl CacheHandle {
         let limits = &self.inner.limits;
         let _changing = limits.changing.lock().await;
         limits.check(&budget)?;
-        let parts = budgets(&budget, &limits.weights, limits.page_bytes);
+        let parts = budgets(&budget, limits.shards, limits.page_bytes);
         let shards = || self.inner.shards.iter();
         // Check all shards before any of them evicts a block.
         let requests = shards().zip(&parts).map(|(shard, part)| async move {
@@ -221,7 +221,7 @@ impl CacheHandle {
 impl NodeLimits {
     fn check(&self, budget: &Budget) -> Result<(), BudgetError> {
         let (bytes, entry_bytes) = (budget.bytes_max, budget.entry_bytes_max);
-        let shards = u64::try_from(self.weights.len()).unwrap_or(u64::MAX);
+        let shards = u64::try_from(self.shards).unwrap_or(u64::MAX);
         let bytes_min = shards.saturating_mul(u64::from(self.page_bytes));
         let bytes_max = self.bytes_at_start.saturating_mul(GROWTH_MAX);
         if bytes < bytes_min {

@@ -20,6 +20,9 @@ pub use split::split;
 /// The minimum budget per shard when the shard count is `auto`.
 pub const SHARD_BYTES_MIN: u64 = 64 << 20;
 
+/// The most shards when their count is `auto`. Each has its own replication frames, and a record in the metadata.
+const AUTO_SHARDS_MAX: u64 = 16;
+
 /// The share of the budget that hard pins may take: half, so that a shard can always serve.
 const PIN_SHARE_DIVISOR: u64 = 2;
 
@@ -225,9 +228,10 @@ impl NodePlan {
             watermark_low: per_mille(settings.watermark_low),
             ..Budget::of_bytes(settings.bytes_max)
         };
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let shards = match settings.devices {
             Devices::Count(count) => count,
-            Devices::Auto => auto_shards(settings),
+            Devices::Auto => auto_shards(settings.bytes_max, cores),
         };
         let host = Self::host(budget, settings.page_bytes, shards);
         let is_on = settings.enabled && settings.prefetch;
@@ -267,7 +271,7 @@ impl NodePlan {
 
     /// Returns each shard's part of the node plan, in the devices' order.
     pub(crate) fn shards(&self) -> Vec<ShardPlan> {
-        let budgets = budgets(&self.budget, &self.weights(), self.page_bytes);
+        let budgets = budgets(&self.budget, self.devices.len(), self.page_bytes);
         let shard = |(index, budget): (usize, Budget)| ShardPlan {
             config: ShardConfig {
                 page_bytes: self.page_bytes,
@@ -286,10 +290,11 @@ impl NodePlan {
     }
 }
 
-/// Returns each shard's limits. The entry budget is split by weight, and the block shard gets all other limits.
-pub(crate) fn budgets(node: &Budget, weights: &[u32], page_bytes: u32) -> Vec<Budget> {
+/// Returns each shard's limits. Each may use the entry budget that they share, and the block shard gets all other limits.
+pub(crate) fn budgets(node: &Budget, shards: usize, page_bytes: u32) -> Vec<Budget> {
     let blocks_max = node.bytes_max / u64::from(page_bytes.max(BLOCK_SHARE_BYTES_MIN));
-    let budget = |(index, entry_bytes_max): (usize, u64)| match index {
+    let entry_bytes_max = node.entry_bytes_max.min(node.bytes_max);
+    let budget = |index: usize| match index {
         BLOCK_SHARD => Budget {
             entry_bytes_max,
             blocks_max: u32::try_from(blocks_max)
@@ -307,14 +312,13 @@ pub(crate) fn budgets(node: &Budget, weights: &[u32], page_bytes: u32) -> Vec<Bu
             ..Budget::default()
         },
     };
-    let entry_bytes = split(node.entry_bytes_max.min(node.bytes_max), weights);
-    entry_bytes.into_iter().enumerate().map(budget).collect()
+    (0..shards).map(budget).collect()
 }
 
-/// Returns the automatic shard count: one shard per core, or fewer for a small budget.
-fn auto_shards(settings: &CacheSettings) -> u32 {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let shards = (settings.bytes_max / SHARD_BYTES_MIN).clamp(1, u64::try_from(cores).unwrap_or(1));
+/// Returns the automatic shard count: one shard per core up to a limit, or fewer for a small budget.
+fn auto_shards(bytes_max: u64, cores: usize) -> u32 {
+    let shards_max = u64::try_from(cores).unwrap_or(1).min(AUTO_SHARDS_MAX);
+    let shards = (bytes_max / SHARD_BYTES_MIN).clamp(1, shards_max);
     u32::try_from(shards).unwrap_or(1)
 }
 
@@ -335,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_first_shard_may_use_the_whole_budget_and_entries_are_split(
+        fn the_first_shard_may_use_the_whole_budget_and_each_the_entry_budget(
             bytes in 0_u64..1 << 50,
             tokens in 0_u64..1 << 40,
             weights in prop::collection::vec(0_u32..100, 1..20),
@@ -353,27 +357,18 @@ mod tests {
             };
             prop_assert_eq!(shards[BLOCK_SHARD].config.budget.bytes_max, bytes);
             prop_assert_eq!(sum(|budget| budget.tokens_max.unwrap()), tokens);
-            prop_assert_eq!(sum(|budget| budget.entry_bytes_max), plan.budget.entry_bytes_max);
+            for shard in &shards {
+                prop_assert_eq!(shard.config.budget.entry_bytes_max, plan.budget.entry_bytes_max);
+            }
         }
     }
 
     #[test]
-    fn auto_respects_the_minimum_shard_size() {
-        let cores = std::thread::available_parallelism().unwrap().get();
-        let cores = u32::try_from(cores).unwrap();
-        let check = |bytes_max, expected: u32| {
-            let settings = CacheSettings {
-                bytes_max,
-                ..CacheSettings::default()
-            };
-            let plan = NodePlan::from_settings(&settings).unwrap();
-            let shards = u32::try_from(plan.devices.len()).unwrap();
-            assert_eq!(shards, expected.min(cores), "{settings:?}");
-        };
-        check(0, 1);
-        check(SHARD_BYTES_MIN, 1);
-        check(2 * SHARD_BYTES_MIN, 2);
-        check(u64::MAX, u32::MAX);
+    fn auto_follows_the_cores_and_the_budget_up_to_a_limit() {
+        assert_eq!(auto_shards(0, 384), 1);
+        assert_eq!(auto_shards(3 * SHARD_BYTES_MIN, 384), 3);
+        assert_eq!(auto_shards(2 << 40, 2), 2);
+        assert_eq!(auto_shards(2 << 40, 512), 16);
     }
 
     #[test]

@@ -180,9 +180,7 @@ fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             state.is_evicting = false;
             outcome
         }),
-        ShardMsg::MayShrinkTo(request) => respond(state, request, |state, budget| {
-            state.shard.may_shrink_to(state.budget_left(budget))
-        }),
+        ShardMsg::MayShrinkTo(request) => respond(state, request, ShardState::may_shrink_to),
         ShardMsg::Resize(request) => respond(state, request, |state, ()| state.settle_budget()),
         ShardMsg::Adopt(request) => respond(state, request, |state, ()| state.adopt()),
         ShardMsg::Paging(request) => respond(state, request, |state, ()| state.shard.paging()),

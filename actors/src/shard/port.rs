@@ -60,10 +60,10 @@ pub(crate) struct ShardPort {
     pub(super) released: Notify,
     /// Set when a writer timed out waiting for the disk tier, until the tier releases pages. Writers do not wait while it is set.
     pub(super) is_disk_stalled: AtomicBool,
-    /// The memory used by this shard's entries. Unused on the block shard.
+    /// The memory used by this shard's entries.
     pub(super) entries: EntryShare,
-    /// Set on the block shard when other shards' entries have changed what is left of a quota.
-    pub(super) are_quotas_stale: AtomicBool,
+    /// Set when a shard has published a change of its entries, which changes what is left of budgets and quotas.
+    pub(super) are_shares_stale: AtomicBool,
     /// Set on the block shard while hard pins take bytes that other shards' entries need too.
     pub(super) is_pinned_over: AtomicBool,
     /// The number of eviction steps run.
@@ -114,7 +114,7 @@ impl ShardPort {
             released: Notify::new(),
             is_disk_stalled: AtomicBool::new(false),
             entries: EntryShare::default(),
-            are_quotas_stale: AtomicBool::new(false),
+            are_shares_stale: AtomicBool::new(false),
             is_pinned_over: AtomicBool::new(false),
             #[cfg(test)]
             eviction_steps: std::sync::atomic::AtomicU64::new(0),

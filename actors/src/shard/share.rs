@@ -1,13 +1,14 @@
 //! How the shards of a node share its budget and its quotas.
 //!
 //! The first shard holds every block, so that the node has one prefix forest and one eviction order however many shards it has. It
-//! never touches a payload, so it is no bottleneck. Entries are spread over all shards. Each other shard publishes what its entries
-//! take, with some bytes to spare, and the first shard leaves that much of the budget and of each quota unused.
+//! never touches a payload, so it is no bottleneck. Entries are spread over all shards, and share one budget. Each shard
+//! publishes what its entries take. The first leaves that much of the node's budget unused, with some bytes to spare, and likewise
+//! of each quota.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use ultrakv_cache::{ArenaId, Budget, Demotion, Event, Quota, Shrink};
+use ultrakv_cache::{Budget, Demotion, EntryOwner, EntryUsage, Event, Quota, Shrink};
 
 use super::arenas::ShardQuotas;
 use super::budget::less_residue;
@@ -21,6 +22,8 @@ pub(crate) const BLOCK_SHARD: usize = 0;
 /// `SPARE_OF_QUOTA`.
 const SPARE_OF_BUDGET: u64 = 512;
 const SPARE_OF_QUOTA: u64 = 64;
+/// Between steps, the shards together leave at most the entry budget divided by this unpublished.
+const UNPUBLISHED_OF_ENTRY_BUDGET: u64 = 128;
 
 /// The memory used by one shard's entries.
 #[derive(Debug, Default)]
@@ -28,20 +31,21 @@ pub(super) struct EntryShare {
     used_bytes: AtomicU64,
     /// The bytes that the shard reserves for its entries: those in use plus a spare margin.
     reserved_bytes: AtomicU64,
-    /// The bytes that the shard's entries use in each domain that has a byte quota.
-    domains: Mutex<Vec<(ArenaId, u64)>>,
+    usage: Mutex<EntryUsage>,
+}
+
+/// What a shard last published about its entries.
+#[derive(Debug, Default)]
+pub(super) struct Published {
+    usage: EntryUsage,
+    /// The change in bytes above which it publishes again.
+    step_bytes: u64,
 }
 
 impl EntryShare {
     fn spare_bytes(&self) -> u64 {
         let reserved = self.reserved_bytes.load(Ordering::Relaxed);
         reserved.saturating_sub(self.used_bytes.load(Ordering::Relaxed))
-    }
-
-    fn of_domain(&self, arena: ArenaId) -> u64 {
-        let domains = self.domains.lock();
-        let own = domains.iter().find(|(at, _)| *at == arena);
-        own.map_or(0, |(_, bytes)| *bytes)
     }
 }
 
@@ -50,9 +54,9 @@ impl ShardState {
         self.link.port.index == BLOCK_SHARD
     }
 
-    fn entry_shards(&self) -> impl Iterator<Item = &ShardPort> {
-        let others = self.link.shards.iter().map(AsRef::as_ref);
-        others.filter(|port: &&ShardPort| port.index != BLOCK_SHARD)
+    fn other_shards(&self) -> impl Iterator<Item = &ShardPort> {
+        let all = self.link.shards.iter().map(AsRef::as_ref);
+        all.filter(|port: &&ShardPort| port.index != self.link.port.index)
     }
 
     fn shard_count(&self) -> u64 {
@@ -63,7 +67,7 @@ impl ShardState {
     pub(super) fn budget_left(&self, budget: Budget) -> Budget {
         let mut taken = self.link.port.residue_bytes();
         if self.holds_blocks() {
-            let reserved = self.entry_shards().map(|port| &port.entries.reserved_bytes);
+            let reserved = self.other_shards().map(|port| &port.entries.reserved_bytes);
             taken += reserved
                 .map(|bytes| bytes.load(Ordering::Relaxed))
                 .sum::<u64>();
@@ -84,7 +88,7 @@ impl ShardState {
     /// blocks until they are written, since lower limits would drop them.
     pub(super) fn demote_from_spare(&mut self, budget: Budget) -> Budget {
         let used = self.shard.stats().usage.bytes;
-        let spare = self.entry_shards().map(|port| port.entries.spare_bytes());
+        let spare = self.other_shards().map(|port| port.entries.spare_bytes());
         if !self.holds_blocks()
             || !(1..=spare.sum()).contains(&used.saturating_sub(budget.bytes_max))
             || self.set_demotion(Demotion::Background) == Demotion::Off
@@ -124,18 +128,15 @@ impl ShardState {
 
     /// This shard's part of the node's quotas.
     pub(super) fn quotas_left(&self) -> ShardQuotas {
-        let part = |arena: ArenaId, quota: &Quota| match quota.bytes_max {
+        let part = |owner: &EntryOwner, quota: &Quota| match quota.bytes_max {
             u64::MAX => u64::MAX,
             bytes if self.holds_blocks() => {
-                let taken = self
-                    .entry_shards()
-                    .map(|port| port.entries.of_domain(arena));
-                bytes.saturating_sub(taken.sum())
+                bytes.saturating_sub(self.shard.entry_bytes_elsewhere(owner))
             }
-            bytes => bytes / self.shard_count(),
+            bytes => self.shard.entry_quota_part(owner, bytes),
         };
         let quotas = self.quotas.iter().map(|(domain, quota)| {
-            let bytes_max = part(domain.arena, quota);
+            let bytes_max = part(&domain.owner, quota);
             (
                 *domain,
                 Quota {
@@ -147,39 +148,63 @@ impl ShardState {
         quotas.collect()
     }
 
-    /// Publishes the entries' memory use once half of the spare bytes are used or freed, or always with `is_exact`.
-    pub(super) fn publish_entries(&self, is_exact: bool) {
-        if self.holds_blocks() {
+    /// Tells the state machine what the other shards have published.
+    pub(super) fn follow_other_shards(&mut self) {
+        let mut others = EntryUsage::default();
+        for port in self.other_shards() {
+            others.merge(&port.entries.usage.lock());
+        }
+        let bytes_max = self.link.port.settings().budget.entry_bytes_max;
+        let shards = self.shard_count();
+        self.run(|shard, effects| shard.share_entry_budget(bytes_max, shards, others, effects));
+    }
+
+    /// Publishes the entries' memory use once it has changed by a step, or always with `is_exact`.
+    pub(super) fn publish_entries(&mut self, is_exact: bool) {
+        let changed_bytes = self.shard.entry_bytes_changed(&self.published.usage);
+        if !is_exact && changed_bytes <= self.published.step_bytes {
             return;
         }
-        let (port, used) = (&self.link.port, self.shard.stats().usage.bytes);
-        let published = port.entries.used_bytes.load(Ordering::Relaxed);
-        let reserved = port.entries.reserved_bytes.load(Ordering::Relaxed);
-        if !is_exact && used.abs_diff(published) <= port.entries.spare_bytes() / 2 {
-            return;
+        let usage = self.shard.entry_usage();
+        let previous = std::mem::replace(&mut *self.link.port.entries.usage.lock(), usage.clone());
+        if previous != usage {
+            for port in self.link.shards.iter() {
+                port.are_shares_stale.store(true, Ordering::SeqCst);
+            }
         }
-        let limited = || self.quotas.iter().filter(|(_, it)| it.bytes_max < u64::MAX);
-        let block_shard = self.link.block_shard();
-        let spare = limited().map(|(_, quota)| quota.bytes_max / SPARE_OF_QUOTA);
-        let spare = spare.fold(
-            block_shard.settings().budget.bytes_max / SPARE_OF_BUDGET,
-            u64::min,
-        );
-        let wanted = (used + spare / self.shard_count()).min(self.budget.bytes_max);
-        port.entries.used_bytes.store(used, Ordering::Relaxed);
-        port.entries.reserved_bytes.store(wanted, Ordering::Relaxed);
-        let domains =
-            limited().map(|(domain, _)| (domain.arena, self.shard.use_of(domain).entry_bytes));
-        let domains: Vec<_> = domains.collect();
-        if std::mem::replace(&mut *port.entries.domains.lock(), domains.clone()) != domains {
-            block_shard.are_quotas_stale.store(true, Ordering::SeqCst);
+        let budget = self.link.block_shard().settings().budget;
+        let spare = self
+            .quotas
+            .iter()
+            .map(|(_, it)| it.bytes_max / SPARE_OF_QUOTA);
+        let spare = spare.fold(budget.bytes_max / SPARE_OF_BUDGET, u64::min);
+        let unpublished = (spare / 2).min(budget.entry_bytes_max / UNPUBLISHED_OF_ENTRY_BUDGET);
+        self.published = Published {
+            usage,
+            step_bytes: unpublished / self.shard_count(),
+        };
+        if !self.holds_blocks() {
+            self.reserve_from_blocks(spare / self.shard_count());
         }
-        if wanted > reserved
-            && !block_shard
-                .is_pressure_signaled
-                .swap(true, Ordering::SeqCst)
-        {
+    }
+
+    /// Has the block shard leave the bytes of this shard's entries unused, and `spare_bytes` more.
+    fn reserve_from_blocks(&self, spare_bytes: u64) {
+        let share = &self.link.port.entries;
+        let used = self.shard.stats().usage.bytes;
+        let wanted = (used + spare_bytes).min(self.budget.bytes_max);
+        share.used_bytes.store(used, Ordering::Relaxed);
+        let reserved = share.reserved_bytes.swap(wanted, Ordering::Relaxed);
+        let is_signaled = &self.link.block_shard().is_pressure_signaled;
+        if wanted > reserved && !is_signaled.swap(true, Ordering::SeqCst) {
             self.link.eviction.pressure(BLOCK_SHARD);
         }
+    }
+
+    /// Whether the data that cannot be evicted fits these limits.
+    pub(super) fn may_shrink_to(&mut self, budget: Budget) -> bool {
+        self.follow_other_shards();
+        self.shard.kept_bytes_on_node() <= budget.entry_bytes_max
+            && self.shard.may_shrink_to(self.budget_left(budget))
     }
 }

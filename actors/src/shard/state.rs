@@ -20,7 +20,7 @@ use super::message::{BlockPage, ShardMsg};
 use super::meters::Meters;
 use super::port::{Incarnation, ShardPort};
 use super::report::{PolicyReport, ShardReport};
-use super::share::BLOCK_SHARD;
+use super::share::{BLOCK_SHARD, Published};
 use super::timed::TimedLeases;
 use super::writes::Writes;
 use crate::device::{Pages, Region, TierError};
@@ -84,6 +84,7 @@ pub(crate) struct ShardState {
     extension: Option<Box<dyn ShardExtension>>,
     /// The node's quotas. The state machine has this shard's part of them.
     pub(super) quotas: Arc<ShardQuotas>,
+    pub(super) published: Published,
     /// The memory of all domains' blocks, mapped at the first write.
     pool: Option<Arc<Region>>,
     effects: Vec<Effect>,
@@ -130,6 +131,7 @@ impl ShardState {
             is_in_step: true,
             extension: None,
             quotas: Arc::default(),
+            published: Published::default(),
             pool: None,
             effects: Vec::new(),
             last_ticket: 0,
@@ -156,19 +158,22 @@ impl ShardState {
         self.handle_event(event)
     }
 
-    /// Applies quotas that have changed since the last event.
+    /// Applies what has changed since the last event: the quotas, and the entries of other shards.
     pub(super) fn refresh_quotas(&mut self) {
-        let is_stale = &self.link.port.are_quotas_stale;
-        let is_stale = is_stale.load(Ordering::Relaxed) && is_stale.swap(false, Ordering::SeqCst);
-        match self.link.arenas.new_quotas(&self.quotas) {
+        let changed = &self.link.port.are_shares_stale;
+        let is_stale = changed.load(Ordering::Relaxed) && changed.swap(false, Ordering::SeqCst);
+        let new_quotas = self.link.arenas.new_quotas(&self.quotas);
+        let are_quotas_new = new_quotas.is_some();
+        match new_quotas {
             Some(quotas) => self.quotas = quotas,
             None if is_stale => {}
             None => return,
         }
+        self.follow_other_shards();
         self.handle_event(Event::Quotas {
             quotas: self.quotas_left(),
         });
-        self.publish_entries(true);
+        self.publish_entries(are_quotas_new);
     }
 
     fn handle_event(&mut self, event: Event) -> Option<Effect> {
@@ -391,6 +396,7 @@ impl ShardState {
     /// # Panics
     /// As [`ShardState::call`].
     pub(super) fn settle_budget(&mut self) -> Fit {
+        self.follow_other_shards();
         let budget = self.demote_from_spare(self.budget_left(self.link.port.settings().budget));
         if self.settled == Some(budget) {
             self.link

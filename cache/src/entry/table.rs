@@ -11,6 +11,7 @@ use super::leaves::Leaves;
 use super::listing::{EntryCount, Listing, position};
 use super::recency::{List, Recency};
 use super::records::{EntryId, Name, Record, Records, Value};
+use super::sharing::{Charges, EntryUsage};
 use super::{Entry, EntryBox, EntryClass, charge, hash};
 use crate::near;
 use crate::quota::EntryOwner;
@@ -401,6 +402,19 @@ impl Entries {
     /// Bytes charged for one owner's entries that are never evicted.
     pub(crate) fn kept_bytes_owned(&self, owner: &EntryOwner) -> u64 {
         self.owned.get(owner).map_or(0, |owned| owned.kept_bytes)
+    }
+
+    pub(crate) fn usage(&self) -> EntryUsage {
+        let mut usage = EntryUsage::default();
+        for (owner, owned) in &self.owned {
+            let charges = Charges {
+                bytes: owned.bytes,
+                kept_bytes: owned.kept_bytes,
+            };
+            usage.total = usage.total + charges;
+            usage.owners.insert(*owner, charges);
+        }
+        usage
     }
 
     /// Returns up to `keys_max` expired keys of a box, earliest expiry first.

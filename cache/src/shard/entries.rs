@@ -171,7 +171,7 @@ impl EntryTable<'_> {
         let replaced = self.shard.entries.find(at, key);
         let bytes = charge(key.len(), value_bytes).saturating_add(ahead_bytes);
         let has_capacity = self.shard.make_entry_quota_space(key, bytes, replaced)
-            && self.shard.make_entry_space(bytes, replaced);
+            && self.shard.admit_entry(bytes, replaced);
         if !has_capacity {
             self.shard.counters.refused += 1;
         }
@@ -189,7 +189,7 @@ impl EntryTable<'_> {
     ) -> bool {
         let replaced = self.shard.entries.find(at, key);
         let bytes = charge(key.len(), value_bytes).saturating_add(ahead_bytes);
-        let has_space = self.shard.make_entry_space(bytes, replaced);
+        let has_space = self.shard.admit_entry(bytes, replaced);
         self.settle();
         has_space
     }
@@ -204,7 +204,9 @@ impl EntryTable<'_> {
         let entries = &self.shard.entries;
         let replaced = entries.find(at, key).and_then(|id| entries.kept_length(id));
         let grows = replaced.is_none_or(|length| length < value_bytes);
-        let kept_bytes = entries.kept_bytes_owned(&EntryOwner::of(key));
+        let owner = EntryOwner::of(key);
+        let elsewhere = self.shard.shared.others.of(&owner).kept_bytes;
+        let kept_bytes = entries.kept_bytes_owned(&owner) + elsewhere;
         !grows || kept_bytes < self.bytes_left().saturating_mul(TIMES_FREE)
     }
 
@@ -219,7 +221,13 @@ impl EntryTable<'_> {
         let kept_bytes = self.shard.entries.kept_bytes();
         let of_all = budget.bytes_max.saturating_sub(usage.pin_bytes);
         let of_both = budget.entry_bytes_max.min(of_all);
-        of_both.saturating_sub(kept_bytes)
+        let of_node = self.shard.shared.kept_bytes_max();
+        of_both.min(of_node).saturating_sub(kept_bytes)
+    }
+
+    /// Whether the kept entries of all shards exceed the budget that they share.
+    pub fn is_overfull(&self) -> bool {
+        self.shard.kept_bytes_on_node() > self.shard.shared.bytes_max
     }
 
     /// Returns a page of a box's entries after the key `after` (or from the start), in key order. The page is charged at most
@@ -349,6 +357,19 @@ impl Shard {
         Ok(())
     }
 
+    /// The bytes of the kept entries if `bytes` more took the place of `replaced`.
+    fn kept_bytes_with(&self, bytes: u64, replaced: Option<EntryId>) -> u64 {
+        let kept = replaced.filter(|id| self.entries.kept_length(*id).is_some());
+        let freed = kept.map_or(0, |id| self.entries.bytes_of(id));
+        (self.entries.kept_bytes() - freed).saturating_add(bytes)
+    }
+
+    /// As [`Self::make_entry_space`], unless the entry would grow the node's kept entries beyond their budget.
+    fn admit_entry(&mut self, bytes: u64, replaced: Option<EntryId>) -> bool {
+        let limit = self.shared.kept_bytes_max().max(self.entries.kept_bytes());
+        self.kept_bytes_with(bytes, replaced) <= limit && self.make_entry_space(bytes, replaced)
+    }
+
     /// Evicts until `bytes` of entries fit in place of `replaced`: cached entries to meet the entry limit, then blocks to meet the
     /// total. Never evicts `replaced`, so a refused write leaves its key unchanged.
     fn make_entry_space(&mut self, bytes: u64, replaced: Option<EntryId>) -> bool {
@@ -356,12 +377,10 @@ impl Shard {
         if replaced.is_none() && self.entries.is_full() {
             return false;
         }
-        let kept = replaced.and_then(|id| self.entries.kept_length(id));
-        let freed_kept = kept.map_or(0, |_| freed);
-        let kept_bytes = self.entries.kept_bytes() - freed_kept;
-        if kept_bytes.saturating_add(bytes) > self.budget.entry_bytes_max {
+        if self.kept_bytes_with(bytes, replaced) > self.budget.entry_bytes_max {
             return false; // Even evicting every cached entry would not be enough.
         }
+        self.evict_to_entry_part(bytes.saturating_sub(freed), replaced);
         while (self.usage.entry_bytes - freed).saturating_add(bytes) > self.budget.entry_bytes_max {
             if self.evict_entry(replaced).is_none() {
                 return false;

@@ -55,14 +55,24 @@ impl Shard {
         found.is_some_and(|id| follows_head(id) || self.forest.parent(id).is_some_and(follows_head))
     }
 
+    /// The keys of a block's ancestors, nearest first, up to the first that only a lower tier has.
+    pub fn ancestors(&self, key: &BlockKey) -> impl Iterator<Item = BlockKey> + use<'_> {
+        let path = std::iter::successors(self.forest.find(key), |id| self.forest.parent(*id));
+        path.filter_map(|id| self.parent_key(id))
+    }
+
+    fn parent_key(&self, id: BlockId) -> Option<BlockKey> {
+        let parent = self.forest.parent(id).map(|it| self.forest.key(it));
+        parent.or_else(|| self.demoting.parents.get(&id.0)).copied()
+    }
+
     pub(super) fn listed(&self, id: BlockId) -> Listed {
         let record = &self.table.records[id.0];
-        let parent = self.forest.parent(id).map(|it| self.forest.key(it));
         Listed {
             key: *self.forest.key(id),
             slot: record.slot,
             run: self.run_of(id),
-            parent: parent.or_else(|| self.demoting.parents.get(&id.0)).copied(),
+            parent: self.parent_key(id),
             depth: self.forest.depth(id),
             arena: self.regions[record.arena].id,
             pin: record.pin(),

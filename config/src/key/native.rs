@@ -196,7 +196,7 @@ pub(super) const KEYS: &[Key] = &[
         "cache.devices",
         Kind::Devices,
         cache.devices,
-        "Number of host shards, which share the entries; `auto` is one per core, or fewer for a small budget, and adds a shard for each GPU."
+        "Number of host shards, which share the entries; `auto` is one per core up to 16, or fewer for a small budget, and adds a shard for each GPU."
     ),
     setting!(
         "cache.device",

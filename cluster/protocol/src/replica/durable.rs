@@ -196,6 +196,10 @@ impl Store for Logged<'_> {
         self.store.room_bytes()
     }
 
+    fn is_overfull(&self) -> bool {
+        self.store.is_overfull()
+    }
+
     fn page(&mut self, after: Option<&Key>, bytes_max: usize, now: Now) -> Page {
         self.store.page(after, bytes_max, now)
     }

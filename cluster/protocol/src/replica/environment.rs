@@ -59,6 +59,11 @@ pub trait Store {
     /// slots, minus a margin for writes already in flight.
     fn room_bytes(&self) -> u64;
 
+    /// Whether the node holds more kept entries than its budget, which [`Store::apply`] may allow. It then takes no new copy.
+    fn is_overfull(&self) -> bool {
+        false
+    }
+
     /// Returns the slot's entries after `after` (or from the start) in key order: at least one if any remain, and otherwise no more than
     /// fit in `bytes_max`.
     fn page(&mut self, after: Option<&Key>, bytes_max: usize, now: Now) -> Page;

@@ -391,5 +391,7 @@ fn store<'a>(
     let applied = world
         .store
         .apply(&entry.key, &change, entry.version, world.now);
-    applied.is_ok() && later.all(|it| it.apply_to(&entry.key, world.store, world.now).is_ok())
+    applied.is_ok()
+        && !world.store.is_overfull()
+        && later.all(|it| it.apply_to(&entry.key, world.store, world.now).is_ok())
 }

@@ -179,6 +179,10 @@ impl Store for BoxStore<'_, '_> {
         self.entries.bytes_left().saturating_sub(taken)
     }
 
+    fn is_overfull(&self) -> bool {
+        self.entries.is_overfull()
+    }
+
     fn page(&mut self, after: Option<&Key>, bytes_max: usize, now: Now) -> Page {
         let after = after.map(table_key);
         let page = self.entries.page(self.at, after.as_deref(), bytes_max);

@@ -257,15 +257,12 @@ fn copies(fixture: &Fixture) -> usize {
 async fn a_full_quota_refuses_kept_entries_and_loses_no_copy() {
     let small = |clock: &Clock| {
         let mut plan = node_plan(clock);
-        plan.budget.entry_bytes_max = 64 << 10;
+        plan.budget.entry_bytes_max = 32 << 10;
         plan
     };
     let fixture = Fixture::with(LENIENT_TIMING, 2, &[b"{a}"], small).await;
     let refused = fill(&fixture).await;
-    assert!(
-        (30..50).contains(&refused),
-        "{refused} of 64 refused by half a quota"
-    );
+    assert!((30..50).contains(&refused), "{refused} of 64 refused");
     // An overwrite of the same size, and a delete, always fit.
     fixture.put(0, b"{a}\0", &[9; 1_000]).await.unwrap();
     assert_eq!(
@@ -281,7 +278,7 @@ async fn follower_with_less_capacity_than_the_owner_keeps_its_copy() {
     let uneven = |clock: &Clock| {
         let mut plan = node_plan(clock);
         let is_owner = started.fetch_add(1, Ordering::SeqCst) == 0;
-        plan.budget.entry_bytes_max = if is_owner { 1 << 20 } else { 64 << 10 };
+        plan.budget.entry_bytes_max = if is_owner { 1 << 20 } else { 32 << 10 };
         plan
     };
     let fixture = Fixture::with(LENIENT_TIMING, 2, &[b"{a}"], uneven).await;
