@@ -17,7 +17,7 @@ secrets:
 # The nodes' settings file; see docs/configuration.md.
 settings:
   cache: {bytes_max: 1GiB}
-  persistence: {enabled: true}
+  persistence: {enabled: true, drain: false}
   log: {format: ecs}
   # Longer than Kubernetes takes to remove a stopping pod from its services.
   limits: {shutdown_delay: 5s}

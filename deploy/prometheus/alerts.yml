@@ -73,6 +73,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: A node cannot write to its disk.}
+      - alert: DiskFolderFailing
+        expr: ultrakv_disk_folder_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The block folder {{ $labels.folder }} is full, hung, read-only or absent."}
       - alert: DiskErrors
         expr: >-
           increase(ultrakv_disk_write_errors_total[30m]) > 0 or increase(ultrakv_disk_damaged_blocks_total[30m]) > 0

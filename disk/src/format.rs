@@ -37,6 +37,8 @@ pub(crate) enum File {
     Folders,
     /// The list of the blocks that are retained for clients.
     Retained,
+    /// The main folder's list of the mount points that block folders are on.
+    Mounts,
 }
 
 /// The result of checking a file's header.
@@ -57,6 +59,7 @@ impl File {
             Self::Id => "folder-id".to_owned(),
             Self::Folders => "folders".to_owned(),
             Self::Retained => "retained".to_owned(),
+            Self::Mounts => "mounts".to_owned(),
         }
     }
 
@@ -71,6 +74,7 @@ impl File {
             Self::Id,
             Self::Folders,
             Self::Retained,
+            Self::Mounts,
         ];
         candidates.into_iter().find(|file| file.name() == name)
     }
@@ -85,6 +89,7 @@ impl File {
             Self::Id => (b"UKVDIRID", 0),
             Self::Folders => (b"UKVDLIST", 0),
             Self::Retained => (b"UKVRETAI", 0),
+            Self::Mounts => (b"UKVMOUNT", 0),
         };
         let mut bytes = magic.to_vec();
         bytes.put_u32_le(version);

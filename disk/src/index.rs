@@ -115,7 +115,7 @@ impl Default for Index {
 }
 
 /// A key's table and hash. Keys are keyed digests, so their bytes are uniform and clients cannot choose them.
-fn locate(key: &BlockKey) -> (usize, u64) {
+pub(crate) fn locate(key: &BlockKey) -> (usize, u64) {
     let [.., table] = *key.as_bytes();
     let hash = u64::from_le_bytes(prefix(key.as_bytes().split_at(8).1));
     (usize::from(table), hash)
@@ -186,6 +186,12 @@ impl Index {
         self.order.pop_front();
         self.order.insert(self.order.len() - 1, first);
         true
+    }
+
+    pub(crate) fn mark_unscrubbed(&mut self, number: u32) {
+        if let Some(segment) = self.segments.get_mut(&number) {
+            segment.scrubbed_rows = None;
+        }
     }
 
     /// Counts bytes that were written to a segment.

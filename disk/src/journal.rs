@@ -5,6 +5,7 @@
 //! ```
 //! The synced length is written after each sync. It tells a torn tail, which was never acknowledged, from damage.
 
+mod compaction;
 mod replay;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+pub use compaction::Compaction;
 pub use replay::Damage;
 use replay::{PLAIN_RECORD_BYTES_MAX, locator, replay};
 
@@ -24,6 +26,8 @@ const MARK_BYTES: usize = 16;
 const SLACK_BYTES: u64 = 8 << 20;
 /// The bytes of records that are gathered for one write to the entry log.
 const WRITE_BYTES: usize = 1 << 20;
+/// A long write is synced in steps of this size, so that the syncs of other files do not wait behind all of it.
+const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
 const DRAFT: &str = "entries.new";
 
 /// The file of the entry log. Methods that return an I/O result block.
@@ -34,6 +38,8 @@ pub struct Journal {
     /// in doubt.
     length: Option<u64>,
     length_max: u64,
+    /// The number of times that the file was replaced.
+    generation: u64,
 }
 
 fn mark(length: u64) -> Vec<u8> {
@@ -46,6 +52,7 @@ impl Journal {
             storage,
             length: None,
             length_max: 0,
+            generation: 0,
         }
     }
 
@@ -123,8 +130,7 @@ impl Journal {
 
     fn contents(&self) -> io::Result<Option<Vec<u8>>> {
         let name = File::Entries.name();
-        let mut files = self.storage.list()?.into_iter();
-        let Some((_, length)) = files.find(|(file, _)| *file == name) else {
+        let Some(length) = self.storage.length(&name)? else {
             return Ok(None);
         };
         let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
@@ -138,7 +144,13 @@ impl Journal {
         self.length.unwrap_or(0)
     }
 
-    /// Whether the next write must be [`Journal::rewrite`]: at first, after an error, and when compaction is due.
+    /// Whether records can be appended. At first and after an error, that takes a [`Journal::rewrite`].
+    #[must_use]
+    pub const fn can_append(&self) -> bool {
+        self.length.is_some()
+    }
+
+    /// Whether the file cannot be appended to, or is due for compaction.
     #[must_use]
     pub fn needs_rewrite(&self) -> bool {
         self.length.is_none_or(|length| length > self.length_max)
@@ -151,7 +163,7 @@ impl Journal {
     pub fn append(&mut self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
         let name = File::Entries.name();
         let offset = self.length.take().ok_or(io::ErrorKind::InvalidInput)?;
-        let length = self.write(&name, offset, records)?;
+        let length = write(&*self.storage, &name, offset, records)?;
         self.storage.sync(&name)?;
         let pieces: [&[u8]; 1] = [&mark(length)];
         self.storage.write(&name, wide(HEADER_BYTES), &pieces)?;
@@ -165,44 +177,62 @@ impl Journal {
     /// If the old file may still be in place.
     pub fn rewrite(&mut self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
         self.length = None;
-        let length = self.replace(records).inspect_err(|_| {
+        self.replace(records).inspect_err(|_| {
             // This only frees space; the next attempt removes it too.
             let _ = self.storage.remove(DRAFT);
-        })?;
+        })
+    }
+
+    fn replace(&mut self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
+        self.storage.remove(compaction::DRAFT)?;
+        self.storage.remove(DRAFT)?;
+        let length = write(
+            &*self.storage,
+            DRAFT,
+            wide(HEADER_BYTES + MARK_BYTES),
+            records,
+        )?;
+        self.install(DRAFT, length)
+    }
+
+    /// Completes a draft whose records end at `length`, and puts it in the place of the file.
+    fn install(&mut self, draft: &str, length: u64) -> io::Result<()> {
+        self.storage
+            .write(draft, 0, &[&File::Entries.header(VERSION), &mark(length)])?;
+        self.storage.sync(draft)?;
+        self.length = None;
+        self.generation += 1;
+        self.storage.rename(draft, &File::Entries.name())?;
         self.length = Some(length);
         self.length_max = length.saturating_mul(2).saturating_add(SLACK_BYTES);
         Ok(())
     }
+}
 
-    fn replace(&self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<u64> {
-        self.storage.remove(DRAFT)?;
-        let length = self.write(DRAFT, wide(HEADER_BYTES + MARK_BYTES), records)?;
-        let (header, synced) = (File::Entries.header(VERSION), mark(length));
-        self.storage.write(DRAFT, 0, &[&header, &synced])?;
-        self.storage.sync(DRAFT)?;
-        self.storage.rename(DRAFT, &File::Entries.name())?;
-        Ok(length)
-    }
-
-    /// Writes records from an offset, and returns where they end.
-    fn write(
-        &self,
-        name: &str,
-        mut offset: u64,
-        records: impl Iterator<Item = Vec<u8>>,
-    ) -> io::Result<u64> {
-        let (mut records, mut buffer) = (records.peekable(), Vec::<u8>::new());
-        while let Some(record) = records.next() {
-            let length = u32::try_from(record.len()).map_err(io::Error::other)?;
-            let frame = [length.to_le_bytes().as_slice(), record.as_slice()].concat();
-            let seed = offset + wide(buffer.len());
-            buffer.extend(seal(frame, seed));
-            if buffer.len() >= WRITE_BYTES || records.peek().is_none() {
-                self.storage.write(name, offset, &[&buffer])?;
-                offset += wide(buffer.len());
-                buffer.clear();
-            }
+/// Writes records from an offset, and returns where they end.
+fn write(
+    storage: &dyn Storage,
+    name: &str,
+    mut offset: u64,
+    records: impl Iterator<Item = Vec<u8>>,
+) -> io::Result<u64> {
+    let mut records = records.peekable();
+    let mut buffer = Vec::<u8>::new();
+    let mut synced = offset;
+    while let Some(record) = records.next() {
+        let length = u32::try_from(record.len()).map_err(io::Error::other)?;
+        let frame = [length.to_le_bytes().as_slice(), record.as_slice()].concat();
+        let seed = offset + wide(buffer.len());
+        buffer.extend(seal(frame, seed));
+        if buffer.len() >= WRITE_BYTES || records.peek().is_none() {
+            storage.write(name, offset, &[&buffer])?;
+            offset += wide(buffer.len());
+            buffer.clear();
         }
-        Ok(offset)
+        if offset - synced >= UNSYNCED_BYTES_MAX {
+            storage.sync(name)?;
+            synced = offset;
+        }
     }
+    Ok(offset)
 }

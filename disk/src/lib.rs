@@ -16,6 +16,7 @@ mod direct;
 mod format;
 mod index;
 mod journal;
+mod mounts;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
 mod storage;
@@ -27,7 +28,8 @@ mod tests;
 
 pub use format::{Record, VERSION};
 pub use index::Summary;
-pub use journal::{Damage, Journal};
+pub use journal::{Compaction, Damage, Journal};
+pub use mounts::Mounts;
 pub use storage::{Folder, Storage};
 pub use store::{Observer, OpenError, Report, Status, Store};
-pub use stores::{Member, Stores};
+pub use stores::{Member, Stores, TierPlan};

@@ -20,6 +20,7 @@ pub struct Simulated {
 struct Disk {
     files: BTreeMap<String, Contents>,
     capacity_bytes: Option<u64>,
+    is_read_only: bool,
     /// Injected faults: the number of calls that still succeed, and the number that then fail.
     faults: (u32, u32),
 }
@@ -41,6 +42,13 @@ impl Disk {
             }
         }
         Err(rustix::io::Errno::IO.into())
+    }
+
+    fn check_writable(&self) -> io::Result<()> {
+        match self.is_read_only {
+            true => Err(rustix::io::Errno::ROFS.into()),
+            false => Ok(()),
+        }
     }
 
     fn file(&mut self, name: &str) -> io::Result<&mut Contents> {
@@ -67,6 +75,11 @@ impl Simulated {
     /// Sets the size of the disk.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.disk.lock().capacity_bytes = bytes;
+    }
+
+    /// Sets whether writes and removals are refused.
+    pub fn set_read_only(&self, is_read_only: bool) {
+        self.disk.lock().is_read_only = is_read_only;
     }
 
     /// Blocks all reads and writes until the result is dropped.
@@ -141,6 +154,7 @@ impl Storage for Simulated {
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
         self.wait_until_resumed();
         let (mut disk, mut bytes) = (self.disk.lock(), pieces.concat());
+        disk.check_writable()?;
         let length = disk
             .files
             .get(name)
@@ -164,6 +178,7 @@ impl Storage for Simulated {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut disk = self.disk.lock();
+        disk.check_writable()?;
         disk.call()?;
         disk.files.remove(name);
         Ok(())

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -16,7 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{
-    Advice, AtFlags, FallocateFlags, Mode, OFlags, fadvise, fallocate, openat, renameat, unlinkat,
+    Advice, AtFlags, Dir, FallocateFlags, Mode, OFlags, fadvise, fallocate, openat, renameat,
+    statat, unlinkat,
 };
 use rustix::io::Errno;
 
@@ -33,6 +34,17 @@ const CREATE: OFlags = OFlags::WRONLY.union(OFlags::CREATE);
 pub trait Storage: Debug + Send + Sync {
     /// The name and length of every file.
     fn list(&self) -> io::Result<Vec<(String, u64)>>;
+
+    /// As [`Storage::list`], and calls `progress` meanwhile.
+    fn list_with_progress(&self, _progress: &dyn Fn()) -> io::Result<Vec<(String, u64)>> {
+        self.list()
+    }
+
+    /// The length of a file; `None` if it does not exist.
+    fn length(&self, name: &str) -> io::Result<Option<u64>> {
+        let found = self.list()?.into_iter().find(|(file, _)| file == name);
+        Ok(found.map(|(_, length)| length))
+    }
 
     /// The bytes that can still be written.
     fn free_bytes(&self) -> io::Result<u64>;
@@ -64,6 +76,72 @@ pub trait Storage: Debug + Send + Sync {
 
     /// Durably renames `from` to `to`, replacing any file of that name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+}
+
+/// Whether an error means that there is no space.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
+/// Whether an operation was refused for a reason that may pass, and that says nothing about the file's contents.
+pub(crate) fn is_refusal(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(
+            Errno::ROFS
+                | Errno::ACCESS
+                | Errno::PERM
+                | Errno::MFILE
+                | Errno::NFILE
+                | Errno::NOMEM
+                | Errno::TIMEDOUT
+        )
+    )
+}
+
+/// Stands for a folder that is not open.
+#[derive(Debug)]
+pub(crate) struct Absent;
+
+fn not_open<T>() -> io::Result<T> {
+    Err(io::Error::other("the folder is not open"))
+}
+
+impl Storage for Absent {
+    fn list(&self) -> io::Result<Vec<(String, u64)>> {
+        not_open()
+    }
+
+    fn free_bytes(&self) -> io::Result<u64> {
+        not_open()
+    }
+
+    fn read(&self, _: &str, _: u64, _: &mut [u8]) -> io::Result<()> {
+        not_open()
+    }
+
+    fn read_ahead(&self, _: &str, _: u64, _: u32) -> io::Result<()> {
+        not_open()
+    }
+
+    fn write(&self, _: &str, _: u64, _: &[&[u8]]) -> io::Result<()> {
+        not_open()
+    }
+
+    fn sync(&self, _: &str) -> io::Result<()> {
+        not_open()
+    }
+
+    fn remove(&self, _: &str) -> io::Result<()> {
+        not_open()
+    }
+
+    fn rename(&self, _: &str, _: &str) -> io::Result<()> {
+        not_open()
+    }
 }
 
 /// A folder of the file system that one process uses at a time. New files and folders are accessible only to their owner.
@@ -164,12 +242,27 @@ fn write_zeros(storage: &(impl Storage + ?Sized), name: &str, range: Range<u64>)
 
 impl Storage for Folder {
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
-        let describe = |entry: io::Result<fs::DirEntry>| {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            Ok((name, entry.metadata()?.len()))
-        };
-        fs::read_dir(&self.path)?.map(describe).collect()
+        self.list_with_progress(&|| ())
+    }
+
+    fn list_with_progress(&self, progress: &dyn Fn()) -> io::Result<Vec<(String, u64)>> {
+        let mut files = Vec::new();
+        for entry in Dir::read_from(&self.directory)? {
+            progress();
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name != "." && name != ".." {
+                files.extend(self.length(&name)?.map(|length| (name, length)));
+            }
+        }
+        Ok(files)
+    }
+
+    fn length(&self, name: &str) -> io::Result<Option<u64>> {
+        match statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(found) => Ok(Some(found.st_size.unsigned_abs())),
+            Err(Errno::NOENT) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn free_bytes(&self) -> io::Result<u64> {

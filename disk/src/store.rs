@@ -6,6 +6,7 @@
 mod health;
 mod open;
 mod read;
+mod recover;
 mod scrub;
 mod write;
 
@@ -22,6 +23,7 @@ use ultrakv_cache::{BlockKey, Codec};
 use health::Calls;
 pub(crate) use health::Trust;
 pub use open::OpenError;
+use recover::Faults;
 use write::Writer;
 
 use crate::format::{PAYLOAD_BYTES_MAX, Position, Record, wide};
@@ -103,10 +105,8 @@ pub struct Report {
 #[derive(Debug)]
 pub struct Store {
     /// Used through [`Store::io`], which records the running calls.
-    storage: Arc<dyn Storage>,
+    storage: Mutex<Arc<dyn Storage>>,
     calls: Mutex<Calls>,
-    /// The disk tier's configured budget in bytes. The effective one is lower after the disk has filled up.
-    pub(crate) bytes_max: u64,
     /// Whether the store has been activated. It lets lookups return without the lock, which loading holds for a long time.
     is_active: AtomicBool,
     state: Mutex<State>,
@@ -132,10 +132,15 @@ struct State {
     observer: Option<Arc<dyn Observer>>,
     report: Report,
     trust: Trust,
+    /// Whether the index has every block of the folder.
+    is_loaded: bool,
+    /// Whether a scrub is still to be finished.
+    needs_scrub: bool,
     is_stalled: bool,
+    /// Whether the last error puts the disk's reads in doubt too, unlike a lack of space or of permission.
+    is_broken: bool,
     /// Whether the blocks are misses for now, and no new ones are accepted. Only one of several folders is ever hidden.
     is_hidden: bool,
-    hidden_since_ms: Option<u64>,
 }
 
 impl State {
@@ -216,6 +221,11 @@ impl Store {
     pub(crate) fn queue_length(&self) -> Option<usize> {
         let state = self.is_active().then(|| self.state.lock())?;
         (state.status() == Status::Ready).then(|| state.queued.len())
+    }
+
+    /// The budget in force.
+    pub(crate) fn limit_bytes(&self) -> u64 {
+        self.state.lock().report.limit_bytes
     }
 
     /// The block with this key, unless it has expired.

@@ -1,61 +1,36 @@
-//! The stores of several folders as one tier: sharing the budget, choosing a folder for each block, and keeping deletions safe.
+//! The stores of several folders as one tier.
 //!
-//! Folder 0 is the main one, which has the state file and the entry log. It also lists the ids of the other folders whose files hold no
-//! deleted block. A deletion that cannot reach a folder takes it off that list instead, and a start empties every folder that is not on
-//! it. So only the main folder must work for a deletion to succeed.
+//! Folder 0 is the main one, which has the state file and the entry log.
+
+mod budget;
+mod deletions;
+mod member;
+mod placement;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use ultrakv_cache::BlockKey;
-use ultrakv_wire::Entropy;
 
-use crate::format::{File, Record, index, wide};
+use deletions::FolderList;
+pub use member::Member;
+use placement::Placement;
+
+use crate::format::{Record, index};
 use crate::index::Summary;
-use crate::storage::Storage;
-use crate::store::{OpenError, Report, Status, Store, Trust};
+use crate::store::{Report, Status, Store, Trust};
 
-const ID_BYTES: usize = 16;
-/// A block goes to the shortest queue if that of its own folder is longer than twice that one, plus this.
-const QUEUE_SLACK_BLOCKS: usize = 2;
-
-/// One open folder of [`Stores`].
-#[derive(Debug)]
-pub struct Member {
-    name: String,
-    store: Store,
-    device: u64,
-    available_bytes: u64,
-    /// The id that was found in the folder.
-    saved_id: Option<Vec<u8>>,
-    id: Vec<u8>,
-}
-
-impl Member {
-    /// As [`Store::open`]. Folders with the same `device` share their free space. Calls `progress` for each file. Does blocking I/O.
-    ///
-    /// # Errors
-    /// [`OpenError`].
-    pub fn open(
-        name: String,
-        device: u64,
-        storage: Arc<dyn Storage>,
-        progress: impl Fn(),
-    ) -> Result<Self, OpenError> {
-        let (store, available_bytes) = Store::scan(storage, progress)?;
-        let id: [u8; ID_BYTES] = Entropy::machine().draw().map_err(io::Error::other)?;
-        Ok(Self {
-            name,
-            device,
-            available_bytes,
-            saved_id: store.saved(File::Id),
-            id: id.to_vec(),
-            store,
-        })
-    }
+/// How a tier uses its block folders.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct TierPlan {
+    /// The budget of all folders together. They share it in proportion to their available space.
+    pub bytes_max: u64,
+    /// The percentage of the available space to which the tier may grow, if that is limited.
+    pub available_percent: Option<u64>,
+    /// Whether each chain is spread over all folders, instead of staying in one.
+    pub is_striped: bool,
 }
 
 /// The blocks in all of a node's folders. Folders are numbered from 0, and other numbers stand for the main folder too.
@@ -65,17 +40,42 @@ pub struct Stores {
     /// Whether the main folder is a block folder. If not, its budget is 0.
     is_main_used: bool,
     others: Vec<Member>,
-    /// The reports of the folders that could not be opened.
-    unopened: BTreeMap<String, Report>,
-    /// The list of folders on disk; `None` if it is unknown.
-    saved_list: Mutex<Option<Vec<u8>>>,
-    /// Held while a block is offered, so that only one folder gets it.
-    offering: Mutex<()>,
+    plan: TierPlan,
+    list: FolderList,
+    /// Its lock is held while a block is offered, so that only one folder gets it.
+    placement: Mutex<Placement>,
 }
 
 impl Stores {
-    /// Combines folders; `unopened` has the name and the error of each block folder that could not be opened. `budget` receives the
-    /// available bytes of all block folders and returns their budget, which they share in proportion to those bytes. Does blocking I/O.
+    /// Combines folders. Call [`Stores::begin_deletion`] before each deletion.
+    pub fn with_plan(
+        main: Member,
+        is_main_used: bool,
+        others: Vec<Member>,
+        plan: TierPlan,
+    ) -> Self {
+        let stores = Self {
+            list: FolderList::of(&main),
+            main,
+            is_main_used,
+            others,
+            plan,
+            placement: Mutex::default(),
+        };
+        for member in stores.others.iter().filter(|member| member.is_open()) {
+            stores.list.identify(member);
+        }
+        for folder in 0..stores.count() {
+            stores
+                .get(folder)
+                .set_cursor_max(u32::MAX / stores.cursor_stride() - 1);
+            stores.apply_budget(folder);
+        }
+        stores
+    }
+
+    /// As [`Stores::with_plan`], with striped chains. `unopened` has the name and the error of each block folder that could not be
+    /// opened; a later start empties these. `budget` receives the available bytes of all block folders and returns their budget.
     pub fn new(
         main: Member,
         is_main_used: bool,
@@ -83,58 +83,27 @@ impl Stores {
         unopened: Vec<(String, String)>,
         budget: impl FnOnce(u64) -> u64,
     ) -> Self {
-        let list = main.store.saved(File::Folders).unwrap_or_default();
-        for member in &mut others {
-            let is_listed = |id: &Vec<u8>| list.chunks(ID_BYTES).any(|listed| listed == id);
-            match member.saved_id.take().filter(is_listed) {
-                Some(id) => member.id = id,
-                None => member.store.distrust(Trust::Stale),
-            }
-        }
-        let unopened = unopened.into_iter().map(|(name, error)| {
-            let report = Report {
-                status: Status::Failed,
-                last_error: Some(error),
-                ..Report::default()
-            };
-            (name, report)
-        });
-        let mut stores = Self {
-            main,
-            is_main_used,
-            others,
-            unopened: unopened.collect(),
-            saved_list: Mutex::default(),
-            offering: Mutex::default(),
-        };
-        stores.share(budget);
+        others.extend(
+            unopened
+                .into_iter()
+                .map(|(name, error)| Member::absent(name, error)),
+        );
+        let mut stores = Self::with_plan(main, is_main_used, others, TierPlan::default());
+        stores.plan.is_striped = true;
+        stores.plan.bytes_max = budget(stores.available_bytes());
+        stores.list.exclude_absent();
+        (0..stores.count()).for_each(|folder| stores.apply_budget(folder));
         stores
     }
 
-    fn share(&mut self, budget: impl FnOnce(u64) -> u64) {
-        let used: Vec<&Member> = self.block_folders().collect();
-        let space = |member: &&Member| {
-            let sharers = used.iter().filter(|other| other.device == member.device);
-            (member.available_bytes / wide(sharers.count())).max(1)
-        };
-        let spaces: Vec<u64> = used.iter().map(space).collect();
-        // A folder that could not be opened keeps an average share, so that the others are not overfilled.
-        let (opened, all) = (wide(used.len()), wide(used.len() + self.unopened.len()));
-        let sum = spaces.iter().copied().fold(0, u64::saturating_add);
-        let total = scale(sum, all, opened);
-        let bytes_max = budget(total);
-        let shares = spaces.iter().map(|space| scale(bytes_max, *space, total));
-        let shares = (!self.is_main_used).then_some(0).into_iter().chain(shares);
-        let cursor_max = u32::MAX / self.cursor_stride() - 1;
-        let members = std::iter::once(&mut self.main).chain(&mut self.others);
-        for (member, share) in members.zip(shares) {
-            member.store.set_limits(share, cursor_max);
-        }
+    /// The block folders, with their numbers.
+    fn block_folders(&self) -> impl Iterator<Item = (usize, &Member)> {
+        let all = std::iter::once(&self.main).chain(&self.others);
+        all.enumerate().skip((!self.is_main_used).into())
     }
 
-    fn block_folders(&self) -> impl Iterator<Item = &Member> {
-        let main = Some(&self.main).filter(|_| self.is_main_used);
-        main.into_iter().chain(&self.others)
+    fn member(&self, folder: usize) -> &Member {
+        self.other(folder).unwrap_or(&self.main)
     }
 
     fn other(&self, folder: usize) -> Option<&Member> {
@@ -145,14 +114,14 @@ impl Stores {
         self.is_main_used && self.others.is_empty()
     }
 
-    /// The number of open folders.
+    /// The number of folders.
     pub const fn count(&self) -> usize {
         1 + self.others.len()
     }
 
     /// The store of a folder.
     pub fn get(&self, folder: usize) -> &Store {
-        &self.other(folder).unwrap_or(&self.main).store
+        &self.member(folder).store
     }
 
     /// The store of each folder, in order.
@@ -163,7 +132,7 @@ impl Stores {
     /// Whether a folder accepts blocks.
     pub fn is_writable(&self) -> bool {
         self.block_folders()
-            .any(|member| member.store.is_writable())
+            .any(|(_, member)| member.store.is_writable())
     }
 
     /// The block with this key, and its folder.
@@ -194,7 +163,7 @@ impl Stores {
 
     /// As [`Store::offer`]. Returns the folder that has the block to write, if any.
     pub fn offer(&self, record: Record, payload: Vec<Bytes>, now_unix_ms: u64) -> Option<usize> {
-        let _offering = self.offering.lock();
+        let mut placement = self.placement.lock();
         let known = self.find(&record.key, now_unix_ms);
         if known.is_some_and(|(_, known)| known.has_checksum(record.header.checksum)) {
             // Its successors left memory just before it, and it must outlast them.
@@ -202,38 +171,28 @@ impl Stores {
             return None;
         }
         self.forget(&record.key, now_unix_ms);
-        let folder = self.choose(&record).unwrap_or(0);
+        let folder = placement.choose(self, &record, now_unix_ms).unwrap_or(0);
         self.get(folder).offer(record, payload, now_unix_ms);
         Some(folder)
     }
 
-    /// Stripes each chain over the writable folders in proportion to their budgets, but passes over a folder that falls behind.
-    fn choose(&self, record: &Record) -> Option<usize> {
-        let stores = self.iter().enumerate().skip((!self.is_main_used).into());
-        let stores = stores
-            .filter_map(|(folder, store)| Some((store.queue_length()?, folder, store.bytes_max)));
-        let writable: Vec<(usize, usize, u64)> = stores.collect();
-        let (shortest, idlest, _) = writable.iter().copied().min()?;
-        // With their bits reversed, consecutive numbers are spread evenly over the range.
-        let fraction = record.slot.wrapping_add(record.depth).reverse_bits();
-        let total = writable.iter().map(|(.., bytes)| bytes).sum();
-        let (point, mut end) = (scale(total, 2 * u64::from(fraction) + 1, 1 << 17), 0);
-        let own = writable.into_iter().find(|(.., bytes)| {
-            end += bytes;
-            point < end
-        });
-        let own = own.filter(|(queued, ..)| *queued <= 2 * shortest + QUEUE_SLACK_BLOCKS);
-        Some(own.map_or(idlest, |(_, folder, _)| folder))
-    }
-
-    /// Loads a folder's index without the `deleted` blocks; `None` deletes all. Returns whether none of them can return. Does blocking
-    /// I/O.
+    /// Loads a folder's index without the `deleted` blocks; `None` deletes all. Returns whether none of them can return, once the list
+    /// of folders is saved. Does blocking I/O.
     pub fn load(&self, folder: usize, deleted: Option<&[BlockKey]>, now_unix_ms: u64) -> bool {
-        let (store, other) = (self.get(folder), self.other(folder));
-        store.load(now_unix_ms);
-        if let Some(member) = other {
-            store.renew(&member.id, now_unix_ms);
+        if deleted.is_none_or(|keys| !keys.is_empty()) {
+            self.list.exclude_absent();
         }
+        let member = self.member(folder);
+        if !member.is_open() {
+            return true;
+        }
+        let store = &member.store;
+        store.load(now_unix_ms);
+        if !store.is_loaded() {
+            return false;
+        }
+        member.renew(now_unix_ms);
+        self.apply_budget(folder);
         let is_clean = deleted.map_or_else(
             || store.clear(),
             |keys| {
@@ -242,80 +201,64 @@ impl Stores {
             },
         );
         // A segment that could be neither read nor removed has unknown blocks.
-        is_clean && !(other.is_some() && store.has_unremoved_segments())
+        if folder > 0 && store.has_unremoved_segments() {
+            self.abandon(folder);
+            return false;
+        }
+        is_clean
     }
 
-    /// Records that a folder other than the main one has erasures pending. [`Stores::save_list`] then makes those deletions durable.
-    pub fn mark_behind(&self, folder: usize) {
-        if let Some(member) = self.other(folder) {
-            member.store.distrust(Trust::Behind);
+    /// Opens and loads a folder without which the tier was activated, and returns whether it did. Does blocking I/O.
+    pub fn load_late(&self, folder: usize, now_unix_ms: u64) -> bool {
+        let member = self.member(folder);
+        if !member.store.is_active() || member.store.is_loaded() {
+            return false;
         }
-    }
-
-    /// As [`Stores::mark_behind`], but all of the folder's blocks are deleted.
-    pub fn abandon(&self, folder: usize) {
-        if let Some(member) = self.other(folder) {
-            member.store.distrust(Trust::Stale);
-        }
-    }
-
-    /// Saves the list of folders if it has changed, or else removes it. Returns whether one of the two succeeded. Does blocking I/O.
-    pub fn save_list(&self) -> bool {
-        let (mut saved, main) = (self.saved_list.lock(), &self.main.store);
-        let current = self
-            .others
-            .iter()
-            .filter(|member| member.store.trust() == Trust::Current);
-        let list: Vec<u8> = current.flat_map(|member| &member.id).copied().collect();
-        if saved.as_ref() == Some(&list) {
-            return true;
-        }
-        // After a removal this is a retry, whose error was reported.
-        let is_retry = saved.take().is_some_and(|saved| saved.is_empty());
-        if !list.is_empty() {
-            match main.save(File::Folders, &list) {
-                Ok(()) => *saved = Some(list),
-                Err(_) if is_retry => {}
-                Err(error) => main.record_error("failed to save the list of block folders", &error),
+        if !member.is_open() {
+            if !member.reopen() {
+                return false;
             }
+            self.list.identify(member);
         }
-        if saved.is_none() && main.io().remove(&File::Folders.name()).is_ok() {
-            *saved = Some(Vec::new());
-        }
-        saved.is_some()
+        self.load(folder, Some(&[]), now_unix_ms)
     }
 
-    /// As [`Store::maintain`], and takes a folder that works again back into use. `now_ms` is monotonic. Does blocking I/O.
+    /// As [`Store::maintain`]. It also follows the available space, and takes a folder that works again back into use. `now_ms` is
+    /// monotonic. Does blocking I/O.
     pub fn maintain(&self, folder: usize, now_unix_ms: u64, now_ms: u64) {
-        let (store, other) = (self.get(folder), self.other(folder));
-        store.maintain(now_unix_ms);
+        let member = self.member(folder);
+        let store = &member.store;
+        if store.is_loaded() {
+            member.measure();
+            self.apply_budget(folder);
+            store.maintain(now_unix_ms);
+            store.resume_scrub();
+        }
         if self.has_only_main() {
             return;
         }
         store.restore(now_ms);
-        match other {
-            _ if !store.is_active() => {}
-            Some(member) => store.renew(&member.id, now_unix_ms),
-            None => {
-                let others = self.iter().skip(1);
-                let stale: Vec<&Store> = others.filter(|it| it.trust() == Trust::Stale).collect();
-                // Deletions stop reaching a block that the directory does not list, so first make sure that it cannot return.
-                if self.save_list() {
-                    stale.into_iter().for_each(Store::drop_stale_blocks);
-                }
+        if !store.is_active() {
+            return;
+        }
+        member.renew(now_unix_ms);
+        if folder == 0 {
+            let stale: Vec<&Store> = self
+                .iter()
+                .filter(|it| it.trust() == Trust::Stale)
+                .collect();
+            // Deletions stop reaching a block that the index does not have, so first make sure that it cannot return.
+            if self.save_list() {
+                stale.into_iter().for_each(Store::drop_stale_blocks);
             }
         }
     }
 
-    /// Hides the blocks of one of several folders if its disk has failed or stalled, abandons it if that lasts, and returns whether it is
-    /// stalled. To be called about once a second, also during I/O.
+    /// Hides the blocks of one of several folders while its disk has failed or stalled, and returns whether it is stalled. To be called
+    /// about once a second, also during I/O.
     pub fn watch(&self, folder: usize, now_ms: u64) -> bool {
-        let member = self.other(folder).unwrap_or(&self.main);
-        let is_stalled = !self.has_only_main() && member.store.watch(&member.name, now_ms);
-        if member.store.is_lost(now_ms) {
-            self.abandon(folder);
-        }
-        is_stalled
+        let member = self.member(folder);
+        !self.has_only_main() && member.store.watch(&member.name, now_ms)
     }
 
     fn cursor_stride(&self) -> u32 {
@@ -338,15 +281,18 @@ impl Stores {
     /// The sums over all folders. The tier has failed only if every block folder has.
     pub fn report(&self) -> Report {
         let mut sum = self.main.store.report();
-        if self.has_only_main() && self.unopened.is_empty() {
+        if self.has_only_main() {
             return sum;
         }
-        let mut folders = self.unopened.clone();
+        let mut folders = BTreeMap::new();
         if self.is_main_used {
             folders.insert(self.main.name.clone(), sum.clone());
         }
         for member in &self.others {
-            let report = member.store.report();
+            let mut report = member.store.report();
+            if !member.is_open() {
+                report.status = Status::Failed;
+            }
             sum.add(&report);
             folders.insert(member.name.clone(), report);
         }

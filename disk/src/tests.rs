@@ -4,6 +4,7 @@ mod faults;
 mod fuzz;
 mod reclaim;
 mod several;
+mod sick;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

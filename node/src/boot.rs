@@ -129,9 +129,8 @@ fn disk(settings: &Settings, clock: &Clock) -> Result<Option<Disk>, Failure> {
     let Some(path) = settings.persistence_path() else {
         return Ok(None);
     };
-    let (bytes_max, folder) = (settings.persistence.bytes_max, path.display());
-    let (block_paths, memory_bytes) = (&settings.persistence.block_paths, settings.cache.bytes_max);
-    match Disk::open_folders(&path, block_paths, bytes_max, memory_bytes, clock.clone()) {
+    let folder = path.display();
+    match Disk::from_settings(&path, &settings.persistence, settings.cache.bytes_max, clock.clone()) {
         Ok(disk) => Ok(Some(disk)),
         Err(error @ DiskError::SameFolder { .. }) => {
             Err(Failure::caused("opening persistence.block_paths", &error)
@@ -145,7 +144,7 @@ fn disk(settings: &Settings, clock: &Clock) -> Result<Option<Disk>, Failure> {
         }
         Err(error) => Err(Failure::caused(&format!("opening {folder}"), &error)
             .code("persistence_unavailable")
-            .hint("stop the node that uses the folder, make it writable for this user, or correct persistence.path")),
+            .hint("stop the node that uses the folder, free space or make it writable for this user, or correct persistence.path")),
     }
 }
 

@@ -49,6 +49,7 @@ SYMPTOMS = [
     ("DiskTierFailing", 11, "ultrakv_disk_ready", "0x30"),
     ("DiskTierFailing", 11, "ultrakv_disk_folders_failed", "1x30"),
     ("DiskTierFailing", 11, "ultrakv_entry_log_ready", "0x30"),
+    ("DiskFolderFailing", 11, 'ultrakv_disk_folder_ready{folder="/mnt/nvme0"}', "0x30"),
     ("BackupFailing", 25, 'ultrakv_scheduled_backups_total{outcome="failed"}', "0x5 1x9 2x15"),
     ("DiskErrors", 10, "ultrakv_disk_write_errors_total", "0x5 1x25"),
     ("DiskErrors", 10, "ultrakv_disk_damaged_blocks_total", "0x5 1x25"),

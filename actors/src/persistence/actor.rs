@@ -213,9 +213,14 @@ impl Actor for PersistenceActor {
             }
             PersistenceMsg::Run(job) => port.work(move |stores| job(stores.get(folder))).await?,
             PersistenceMsg::Tick => {
-                let monotonic_ms = port.clock.now().0;
-                port.work(move |stores| stores.maintain(folder, now, monotonic_ms))
-                    .await?;
+                let tier = disk.clone();
+                let maintain = move |stores: &Stores| {
+                    if stores.load_late(folder, now) {
+                        tier.drop_ended_domains();
+                    }
+                    stores.maintain(folder, now, tier.inner.clock.now().0);
+                };
+                port.work(maintain).await?;
                 port.watch();
                 disk.expire_read_aheads();
                 myself.send_after(TICK, || PersistenceMsg::Tick);

@@ -83,7 +83,13 @@ const GAUGES: [Metric; 6] = [
     ),
 ];
 
+const FOLDER_READY: &str = "ultrakv_disk_folder_ready";
+
 pub(super) fn describe() {
+    describe_gauge!(
+        FOLDER_READY,
+        "1 if a folder of persistence.block_paths is loaded and can be written"
+    );
     for (name, help, _) in COUNTERS {
         describe_counter!(name, help);
     }
@@ -93,6 +99,10 @@ pub(super) fn describe() {
 }
 
 pub(super) fn publish(report: &Report) {
+    for (path, folder) in &report.folders {
+        let is_ready = folder.status == Status::Ready;
+        gauge!(FOLDER_READY, "folder" => path.clone()).set(float(is_ready.into()));
+    }
     for (name, _, value) in COUNTERS {
         counter!(name).absolute(value(report));
     }

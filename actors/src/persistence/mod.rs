@@ -23,7 +23,10 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use futures::future::join_all;
 use tokio::sync::watch;
 use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin};
-use ultrakv_disk::{Journal, Observer, OpenError, Record, Report, Store, Stores, Summary};
+use ultrakv_config::PersistenceSettings;
+use ultrakv_disk::{
+    Journal, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
+};
 
 use actor::FolderPort;
 pub(crate) use actor::PersistenceActor;
@@ -41,6 +44,7 @@ const AVAILABLE_PERCENT: u64 = 80;
 #[derive(Clone, Debug)]
 pub struct Disk {
     inner: Arc<Inner>,
+    moves_in_drain: bool,
 }
 
 #[derive(Debug)]
@@ -120,14 +124,42 @@ impl Disk {
         memory_bytes: u64,
         clock: Clock,
     ) -> Result<Self, OpenError> {
+        let mut settings = PersistenceSettings::default();
+        settings.block_paths = block_paths.to_vec();
+        settings.bytes_max = bytes_max;
+        Self::from_settings(path, &settings, memory_bytes, clock)
+    }
+
+    /// As [`Disk::open_folders`], with all settings of the disk tier.
+    ///
+    /// # Errors
+    /// As that function.
+    pub fn from_settings(
+        path: &Path,
+        settings: &PersistenceSettings,
+        memory_bytes: u64,
+        clock: Clock,
+    ) -> Result<Self, OpenError> {
         // If the folder cannot be used, these values remain and show the tier as not ready.
         meters::describe();
         meters::publish(&Report::default());
-        let stores = open::stores(path, block_paths, |available_bytes| {
-            let wanted = memory_bytes.saturating_mul(MEMORY_MULTIPLE);
-            bytes_max.unwrap_or(wanted.min(available_bytes / 100 * AVAILABLE_PERCENT))
-        })?;
-        Ok(Self::on(stores, clock))
+        let mut plan = TierPlan::default();
+        plan.bytes_max = settings
+            .bytes_max
+            .unwrap_or(memory_bytes.saturating_mul(MEMORY_MULTIPLE));
+        plan.available_percent = settings.bytes_max.is_none().then_some(AVAILABLE_PERCENT);
+        plan.is_striped = settings.stripe;
+        let stores = open::stores(path, &settings.block_paths, plan)?;
+        Ok(Self {
+            moves_in_drain: settings.drain,
+            ..Self::on(stores, clock)
+        })
+    }
+
+    /// Whether a drain hands over the blocks that are only on disk.
+    #[must_use]
+    pub const fn moves_in_drain(&self) -> bool {
+        self.moves_in_drain
     }
 
     pub(crate) fn on(stores: Stores, clock: Clock) -> Self {
@@ -146,6 +178,7 @@ impl Disk {
         };
         Self {
             inner: Arc::new(inner),
+            moves_in_drain: true,
         }
     }
 
@@ -173,15 +206,22 @@ impl Disk {
     /// Loads the disk tier's index, and makes the blocks visible except for those `deleted` while this node was away; `None` deletes all
     /// blocks. Returns whether it succeeded; if not, nothing is visible and the call can be repeated.
     pub async fn load(&self, deleted: Option<Vec<BlockKey>>) -> bool {
-        let (watch, deleted) = (self.inner.clock.stopwatch(), Arc::new(deleted));
+        let watch = self.inner.clock.stopwatch();
+        let distrust: fn(&Stores, usize) = match deleted.as_deref() {
+            // A slow folder misses nothing, and is used once it is loaded.
+            Some([]) => |_, _| (),
+            _ => Stores::abandon,
+        };
+        let deleted = Arc::new(deleted);
         let disk = self.clone();
-        let load =
-            move |folder, _: &Store| disk.store().load(folder, deleted.as_deref(), disk.now());
-        if self
-            .delete(Deadline::NEVER, load, Stores::abandon)
-            .await
-            .is_err()
-        {
+        let load = move |folder, _: &Store| {
+            let is_clean = disk.store().load(folder, deleted.as_deref(), disk.now());
+            if disk.store().get(folder).is_active() {
+                disk.drop_ended_domains();
+            }
+            is_clean
+        };
+        if self.delete(Deadline::NEVER, load, distrust).await.is_err() {
             return false;
         }
         let disk = self.clone();
@@ -189,7 +229,7 @@ impl Disk {
             if let Some(saved) = main.saved_retained() {
                 disk.inner.retention.restore(&saved);
             }
-            // A folder that is absent now will miss deletions.
+            // New folders have their ids now.
             let is_saved = disk.store().save_list();
             if is_saved {
                 disk.activate();
@@ -281,13 +321,14 @@ impl Disk {
         let _busy = self.inner.main.run(deadline, save).await;
     }
 
-    /// The keys of the blocks that match.
+    /// The keys of the blocks that match, for their deletion.
     pub(crate) async fn keys_where(
         &self,
         is_match: impl Fn(&BlockKey) -> bool + Send + 'static,
         deadline: Deadline,
     ) -> Result<Vec<BlockKey>, RequestError> {
         self.loaded(deadline).await?;
+        self.store().begin_deletion();
         let stores = Arc::clone(&self.inner.stores);
         let scan = move || {
             stores
@@ -299,14 +340,16 @@ impl Disk {
         keys.map_err(|_| RequestError::Stopped)
     }
 
-    /// Removes the bytes of deleted blocks from the files. A folder other than the main one in which that fails is emptied.
+    /// Removes the bytes of deleted blocks from the files. A folder other than the main one in which that fails or stalls catches up later.
     pub(crate) async fn scrub(&self) -> Result<(), RequestError> {
         let scrub = |_, store: &Store| store.scrub();
-        self.delete(Deadline::NEVER, scrub, Stores::abandon).await
+        self.delete(Deadline::NEVER, scrub, Stores::mark_unscrubbed)
+            .await
     }
 
     /// Removes all blocks from the disk tier, and returns whether it succeeded.
     pub async fn clear(&self, deadline: Deadline) -> bool {
+        self.store().begin_deletion();
         let clear = |_, store: &Store| store.clear();
         self.delete(deadline, clear, Stores::abandon).await.is_ok()
     }
@@ -349,6 +392,20 @@ impl Disk {
         std::iter::once(&self.inner.main).chain(&self.inner.others)
     }
 
+    /// The ports of all folders but those that are loaded late, which nothing waits for.
+    fn ports_in_use(&self) -> Vec<&FolderPort> {
+        let is_late = |store: &Store| store.is_active() && !store.is_loaded();
+        self.ports()
+            .filter(|port| !is_late(self.store().get(port.folder)))
+            .collect()
+    }
+
+    /// Chooses the folder for a block that is about to be demoted, given its `ancestors`, nearest first.
+    pub(crate) fn place(&self, block: &Listed, ancestors: impl Iterator<Item = BlockKey>) {
+        self.store()
+            .place(&block.key, block.payload_bytes, ancestors, self.now());
+    }
+
     /// Queues a shard's block for writing, and holds its lease until it is written. Never waits.
     pub(crate) fn demote(&self, block: &Listed, lease: BlockLease) {
         let Some(domain) = self.inner.domains.load().get(&block.arena).copied() else {
@@ -389,6 +446,9 @@ impl Disk {
     /// # Errors
     /// If one of them could still return.
     pub async fn erase(&self, keys: Vec<BlockKey>, deadline: Deadline) -> Result<(), RequestError> {
+        if !keys.is_empty() {
+            self.store().begin_deletion();
+        }
         if !self.inner.others.is_empty() {
             // The caller did not find the blocks of a folder that is out of use.
             keys.iter().for_each(|key| self.forget(key));
@@ -405,22 +465,21 @@ impl Disk {
         job: impl Fn(usize, &Store) -> bool + Clone + Send + 'static,
         distrust: fn(&Stores, usize),
     ) -> Result<(), RequestError> {
+        let ports = self.ports_in_use();
         let mut runs = Vec::new();
-        for port in self.ports() {
+        for port in &ports {
             let (job, folder) = (job.clone(), port.folder);
             runs.push(port.run(deadline, move |store| job(folder, store)));
         }
         let mut failed = Vec::new();
-        for (folder, outcome) in join_all(runs).await.into_iter().enumerate() {
+        let outcomes = join_all(runs).await;
+        for (&FolderPort { folder, .. }, outcome) in ports.into_iter().zip(outcomes) {
             match outcome {
                 Ok(true) => {}
                 Ok(false) | Err(RequestError::Stopped) if folder > 0 => failed.push(folder),
                 Ok(false) => return Err(RequestError::Stopped),
                 Err(error) => return Err(error),
             }
-        }
-        if failed.is_empty() {
-            return Ok(());
         }
         let stores = Arc::clone(&self.inner.stores);
         let record = move |_: &Store| {
@@ -445,7 +504,7 @@ impl Disk {
     /// Waits until the queued blocks are written to disk, and with `sync` until they are durable.
     pub(crate) async fn flush(&self, sync: bool, deadline: Deadline) -> Result<(), RequestError> {
         let mut flushes = Vec::new();
-        for port in self.ports() {
+        for port in self.ports_in_use() {
             flushes.push(port.flush(sync, deadline));
         }
         join_all(flushes).await.into_iter().collect()

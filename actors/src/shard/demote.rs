@@ -70,8 +70,22 @@ impl ShardState {
         if dropped > 0 {
             disk.store().count_dropped(dropped);
         }
+        // Parents left the forest after their children, and only the last of a chain still leads into it.
+        for Demoted { block, .. } in demoted.iter().rev() {
+            self.place_on_disk(block);
+        }
         for Demoted { block, lent } in demoted {
             self.lend_to_disk(&block, lent);
+        }
+    }
+
+    fn place_on_disk(&self, block: &Listed) {
+        if let Some(disk) = &self.link.disk {
+            let earlier = block
+                .parent
+                .iter()
+                .flat_map(|parent| self.shard.ancestors(parent));
+            disk.place(block, block.parent.into_iter().chain(earlier));
         }
     }
 
@@ -103,6 +117,7 @@ impl ShardState {
             unreachable!("{effect:?} does not answer a Get")
         };
         for (block, lent) in listed.iter().zip(blocks) {
+            self.place_on_disk(block);
             lent.into_iter()
                 .for_each(|lent| self.lend_to_disk(block, lent));
         }

@@ -252,7 +252,7 @@ async fn a_hung_disk_holds_up_neither_writes_reads_nor_deletions_and_brings_no_b
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn real_folders_share_a_chain_without_one_that_cannot_be_opened() {
+async fn a_chain_stays_in_one_of_the_real_folders_that_can_be_opened() {
     let root = tempfile::tempdir().unwrap();
     let paths = ["main", "a", "file/b"].map(|name| root.path().join(name));
     std::fs::write(root.path().join("file"), "").unwrap();
@@ -264,7 +264,10 @@ async fn real_folders_share_a_chain_without_one_that_cannot_be_opened() {
     let report = disk.report();
     assert_eq!(report.status, DiskStatus::Ready);
     let folders = paths.map(|path| &report.folders[path.to_str().unwrap()]);
-    assert!(folders[0].blocks > 0 && folders[1].blocks > 0);
+    assert!(
+        folders[0].blocks > 0 && folders[1].blocks == 0,
+        "{report:?}"
+    );
     assert_eq!(folders[2].status, DiskStatus::Failed);
     assert!(report.limit_bytes <= 41 << 20, "{report:?}");
 }

@@ -15,7 +15,7 @@
 //! A chain is copied whole: a block goes to the nodes that have its parent, behind any ancestors that those lack.
 //!
 //! Blocks that are only on disk are cold, and copying them would push out warmer ones again and again. Only a drain copies them,
-//! once.
+//! once, and only with `persistence.drain`.
 
 mod plan;
 
@@ -29,7 +29,9 @@ use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
 use ultrakv_actors::clock::{Clock, Now};
-use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, DomainTag, LeasedBlock, RequestError};
+use ultrakv_actors::{
+    BlockPut, CacheHandle, ChildSpec, Disk, DomainTag, LeasedBlock, RequestError,
+};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed, TTL_ADMITTED};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
@@ -277,7 +279,7 @@ impl Inner {
         let mut round = self.round.lock();
         let is_draining = self.progress.borrow().is_draining;
         let with_other_tiers = is_draining && !round.drain.is_copied;
-        let disk = parts.cache.disk().map(|disk| disk.report().blocks);
+        let disk = self.drained_disk().map(|disk| disk.report().blocks);
         let blocks = stats.iter().map(|shard| shard.blocks_visible);
         let gpus = parts.cache.gpu_report().devices;
         let others = gpus.iter().map(|gpu| gpu.blocks).chain(disk);
@@ -304,6 +306,10 @@ impl Inner {
             progress.total_blocks = total_blocks;
         });
         true
+    }
+
+    fn drained_disk(&self) -> Option<&Disk> {
+        self.parts.cache.disk().filter(|disk| disk.moves_in_drain())
     }
 
     fn is_unavailable(&self, node: NodeId) -> bool {
@@ -370,7 +376,10 @@ impl Inner {
         } else {
             let with_other_tiers = round.is_for_drain && !round.drain.is_copied;
             let part = self.parts.cache.next_part(shard, with_other_tiers);
-            part.map(|part| (part, Some(0)))
+            // The disk comes last, and has the number after the last shard's.
+            let is_wanted =
+                |part: &usize| *part != self.parts.cache.shards() || self.drained_disk().is_some();
+            part.filter(is_wanted).map(|part| (part, Some(0)))
         };
         if round.at.is_none() {
             self.end(&mut round, now);

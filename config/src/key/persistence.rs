@@ -24,6 +24,18 @@ pub(super) const KEYS: &[Key] = &[
         persistence.block_paths,
         "Folders for the blocks, one on each disk. Entries stay in persistence.path, which may be one of them. Default: persistence.path."
     ),
+    setting!(
+        "persistence.stripe",
+        Kind::Flag,
+        persistence.stripe,
+        "Spread each prompt over all of persistence.block_paths. One prompt then loads faster, but a lost disk cuts every prompt."
+    ),
+    setting!(
+        "persistence.drain",
+        Kind::Flag,
+        persistence.drain,
+        "Also hand over the blocks that are only on disk when this node is drained. Otherwise a drain moves memory and kept prompts."
+    ),
     Key {
         path: "persistence.bytes_max",
         kind: Kind::Bytes {

@@ -15,6 +15,10 @@ pub struct PersistenceSettings {
     pub path: Option<PathBuf>,
     /// The folders for blocks; if there are none, blocks are in the disk tier's folder.
     pub block_paths: Vec<PathBuf>,
+    /// Whether each chain is spread over all block folders, instead of staying in one.
+    pub stripe: bool,
+    /// Whether a drain also hands over the blocks that are only on disk.
+    pub drain: bool,
     /// The disk tier's configured size limit, if any.
     pub bytes_max: Option<u64>,
     /// `cluster.forget_after`. It is here because programs build [`super::ClusterSettings`] field by field, so that cannot gain one.
@@ -35,6 +39,8 @@ impl Default for PersistenceSettings {
             enabled: false,
             path: None,
             block_paths: Vec::new(),
+            stripe: false,
+            drain: true,
             bytes_max: None,
             forget_members_after: Duration::from_hours(24),
             embedding: EmbeddingSettings::default(),

@@ -7,8 +7,8 @@ use super::MARK_BYTES;
 use crate::format::{File, HEADER_BYTES, Header, index, repair, repair_within, unseal, wide};
 
 /// Framing bytes per record: the length before it and the checksum after it.
-const FRAME_BYTES: usize = 12;
-const LENGTH_BYTES: usize = size_of::<u32>();
+pub(super) const FRAME_BYTES: usize = 12;
+pub(super) const LENGTH_BYTES: usize = size_of::<u32>();
 /// A record longer than this gets a locator: four extra bytes that identify the chunk in which a bit has flipped.
 pub(super) const PLAIN_RECORD_BYTES_MAX: usize = 8 << 10;
 const LOCATOR_BYTES: usize = size_of::<u32>();

@@ -1,5 +1,6 @@
 //! Tests of the entry log's file on simulated storage.
 
+use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -169,4 +170,55 @@ fn version_1_is_read_and_written_as_its_golden_file() {
     let golden = std::fs::read(path).unwrap();
     storage.damage(NAME, |bytes| assert_eq!(*bytes, golden));
     assert_eq!(load(&storage), Some(all));
+}
+
+/// Compacts the records 1 and 2 into 3, and calls `meanwhile` while the snapshot is being written.
+fn compact(storage: &Arc<Simulated>, mut meanwhile: impl FnMut(&mut Journal)) -> (Journal, bool) {
+    let mut journal = open(storage);
+    journal.rewrite([vec![1], vec![2]].into_iter()).unwrap();
+    let compaction = journal.begin_compaction().unwrap();
+    let journal = Mutex::new(journal);
+    let snapshot = std::iter::once(vec![3]).inspect(|_| meanwhile(&mut journal.lock()));
+    let is_compacted = compaction.run(snapshot, &journal).is_ok();
+    (journal.into_inner(), is_compacted)
+}
+
+#[test]
+fn a_compaction_keeps_what_is_appended_meanwhile_wherever_it_fails() {
+    let later = [vec![4; 5 << 20], vec![], vec![5; 9]];
+    for calls in 0.. {
+        let storage = Arc::new(Simulated::default());
+        let (mut journal, is_compacted) = compact(&storage, |journal| {
+            journal.append(later.iter().cloned()).unwrap();
+            storage.fail(calls, 1);
+        });
+        storage.fail(0, 0);
+        let mut expected = if is_compacted {
+            vec![vec![3]]
+        } else {
+            vec![vec![1], vec![2]]
+        };
+        expected.extend(later.clone());
+        if journal.append([vec![6]].into_iter()).is_ok() {
+            expected.push(vec![6]);
+        }
+        storage.cut_power(|| false);
+        assert!(load(&storage) == Some(expected), "after {calls} calls");
+        assert_eq!(storage.list().unwrap().len(), 1);
+        if is_compacted {
+            assert!(calls > 5 && journal.can_append());
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_compaction_does_not_undo_a_rewrite() {
+    let storage = Arc::new(Simulated::default());
+    let rewritten = [vec![8], vec![9]];
+    let (_, is_compacted) = compact(&storage, |it| {
+        it.rewrite(rewritten.iter().cloned()).unwrap()
+    });
+    assert!(!is_compacted);
+    assert_eq!(load(&storage).unwrap(), rewritten);
 }

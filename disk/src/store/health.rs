@@ -1,9 +1,10 @@
 //! The health of one of several folders: noticing a disk that hangs, hiding its blocks, and taking it back into use.
 //!
-//! The observer is not notified of hiding. A block that may return must stay in a cluster's directory, which routes its deletion.
+//! Hiding deletes nothing, however long it lasts, and the observer is not notified of it.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use super::{State, Status, Store};
 use crate::format::File;
@@ -11,8 +12,6 @@ use crate::storage::Storage;
 
 /// A disk is stalled when one call has been running for this long.
 const STALL_MS: u64 = 5_000;
-/// A folder that has been hidden for this long is given up, so that the directory stops listing its blocks.
-const HIDDEN_MS_MAX: u64 = 60_000;
 
 /// Whether a folder's files could bring a deleted block back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,20 +43,24 @@ impl Calls {
     }
 }
 
-/// Access to the storage, which counts as a running call until it is dropped.
-pub(crate) struct Call<'a>(&'a Store, u64);
+/// Access to the storage, which counts as a running call until it is dropped. Take one for each operation.
+pub(crate) struct Call<'a> {
+    store: &'a Store,
+    storage: Arc<dyn Storage>,
+    number: u64,
+}
 
 impl Deref for Call<'_> {
     type Target = dyn Storage;
 
     fn deref(&self) -> &Self::Target {
-        &*self.0.storage
+        &*self.storage
     }
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        self.0.calls.lock().running.remove(&self.1);
+        self.store.calls.lock().running.remove(&self.number);
     }
 }
 
@@ -66,7 +69,11 @@ impl Store {
         let calls = &mut *self.calls.lock();
         calls.started += 1;
         calls.running.insert(calls.started);
-        Call(self, calls.started)
+        Call {
+            store: self,
+            storage: Arc::clone(&self.storage.lock()),
+            number: calls.started,
+        }
     }
 
     /// Hides the blocks of a disk that has failed or stalled, and returns whether it is stalled. That lasts until [`Store::restore`].
@@ -82,15 +89,7 @@ impl Store {
             state.report.last_error = Some("the disk does not respond".to_owned());
         }
         state.update_visibility();
-        state.hidden_since_ms = state
-            .is_hidden
-            .then(|| state.hidden_since_ms.unwrap_or(now_ms));
         state.is_stalled
-    }
-
-    pub(crate) fn is_lost(&self, now_ms: u64) -> bool {
-        let since_ms = self.state.lock().hidden_since_ms;
-        since_ms.is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= HIDDEN_MS_MAX)
     }
 
     /// Takes the blocks of a stale folder out of the index, without waiting for its disk.
@@ -125,7 +124,7 @@ impl Store {
             return;
         }
         self.load(now_unix_ms);
-        if !self.clear() {
+        if !self.is_loaded() || !self.clear() {
             return;
         }
         let (saved, mut state) = (self.save(File::Id, id), self.state.lock());
@@ -143,7 +142,7 @@ impl Store {
         let is_stuck = self.calls.lock().is_stalled(now_ms);
         let mut state = self.state.lock();
         state.is_stalled &= is_stuck;
-        if state.trust == Trust::Behind && state.erasures.is_empty() {
+        if state.trust == Trust::Behind && state.erasures.is_empty() && !state.needs_scrub {
             state.trust = Trust::Current;
         }
         state.update_visibility();
@@ -151,12 +150,12 @@ impl Store {
 }
 
 impl State {
-    fn update_visibility(&mut self) {
-        let is_failed = self.report.status == Status::Failed;
-        self.is_hidden = is_failed || self.is_stalled || self.trust == Trust::Stale;
-        match self.is_hidden {
-            true => self.drop_queue(),
-            false => self.hidden_since_ms = None,
+    pub(super) fn update_visibility(&mut self) {
+        let is_failed = self.report.status == Status::Failed && self.is_broken;
+        let is_unknown = !self.is_loaded || self.trust == Trust::Stale;
+        self.is_hidden = is_failed || self.is_stalled || is_unknown;
+        if self.is_hidden {
+            self.drop_queue();
         }
     }
 }

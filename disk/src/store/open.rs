@@ -8,13 +8,13 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 
-use super::{Report, State, Store, Writer};
+use super::{State, Store, Trust, Writer};
 use crate::format::{
     File, HEADER_BYTES, Header, Position, ROW_BYTES, Record, VERSION, repair, seal, unseal, wide,
 };
 use crate::index::Summary;
 use crate::journal::Journal;
-use crate::storage::Storage;
+use crate::storage::{Absent, Storage, is_full, is_refusal};
 
 /// The longest index or state file that is read; none that this build writes comes close.
 const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -63,19 +63,40 @@ impl Store {
         storage: Arc<dyn Storage>,
         budget: impl FnOnce(u64) -> u64,
     ) -> Result<Self, OpenError> {
-        let (mut store, available_bytes) = Self::scan(storage, || ())?;
-        store.set_limits(budget(available_bytes), u32::MAX);
+        let store = Self::unopened();
+        let used_bytes = store.scan(storage, &|| ())?;
+        let free_bytes = store.io().free_bytes()?;
+        store.set_budget(budget(free_bytes.saturating_add(used_bytes)), 0);
         Ok(store)
     }
 
-    /// Returns a store without a budget, and the available bytes. Calls `progress` for each file.
+    /// A store without a folder or a budget.
+    pub(crate) fn unopened() -> Self {
+        Self {
+            storage: Mutex::new(Arc::new(Absent)),
+            calls: Mutex::default(),
+            is_active: AtomicBool::new(false),
+            state: Mutex::default(),
+            writer: Mutex::default(),
+        }
+    }
+
+    /// Lets go of a folder that could not be opened, and reports this reason.
+    pub(crate) fn set_absent(&self, reason: String) {
+        *self.storage.lock() = Arc::new(Absent);
+        let mut state = self.state.lock();
+        state.report.last_error = Some(reason);
+        state.update_visibility();
+    }
+
+    /// Finds the segments of a folder, and returns their bytes. Calls `progress` for each file.
     pub(crate) fn scan(
+        &self,
         storage: Arc<dyn Storage>,
-        progress: impl Fn(),
-    ) -> Result<(Self, u64), OpenError> {
+        progress: &dyn Fn(),
+    ) -> Result<u64, OpenError> {
         let mut found = BTreeMap::<u32, Found>::new();
-        let mut available_bytes = storage.free_bytes()?;
-        for (name, length) in storage.list()? {
+        for (name, length) in storage.list_with_progress(progress)? {
             progress();
             let Some(file) = File::parse(&name) else {
                 continue;
@@ -86,42 +107,40 @@ impl Store {
             {
                 return Err(OpenError::Newer { file: name, found });
             }
-            available_bytes = available_bytes.saturating_add(length);
             match file {
                 File::Blocks(number) => found.entry(number).or_default().blocks_bytes = length,
                 File::Index(number) => found.entry(number).or_default().index_bytes = length,
-                File::State | File::Entries | File::Id | File::Folders | File::Retained => {}
+                File::State
+                | File::Entries
+                | File::Id
+                | File::Folders
+                | File::Retained
+                | File::Mounts => {}
             }
         }
-        let report = Report {
-            segments_found: wide(found.len()),
-            ..Report::default()
-        };
-        let store = Self {
-            storage,
-            calls: Mutex::default(),
-            bytes_max: 0,
-            is_active: AtomicBool::new(false),
-            state: Mutex::new(State {
-                report,
-                ..State::default()
-            }),
-            writer: Mutex::new(Writer::new(found)),
-        };
-        Ok((store, available_bytes))
+        let lengths = found
+            .values()
+            .flat_map(|it| [it.blocks_bytes, it.index_bytes]);
+        let used_bytes = lengths.fold(0, u64::saturating_add);
+        self.state.lock().report.segments_found = wide(found.len());
+        *self.writer.lock() = Writer::new(found);
+        *self.storage.lock() = storage;
+        Ok(used_bytes)
     }
 
-    /// Sets the budget, and the largest paging cursor.
-    pub(crate) fn set_limits(&mut self, bytes_max: u64, cursor_max: u32) {
-        let state = self.state.get_mut();
-        (self.bytes_max, state.report.limit_bytes) = (bytes_max, bytes_max);
-        state.index.cursor_max = cursor_max;
-        self.writer.get_mut().set_budget(bytes_max);
+    /// Sets the largest paging cursor.
+    pub(crate) fn set_cursor_max(&self, cursor_max: u32) {
+        self.state.lock().index.cursor_max = cursor_max;
+    }
+
+    /// Whether [`Store::load`] has finished. It stops early if the disk refuses an operation, and can then be called again.
+    pub fn is_loaded(&self) -> bool {
+        self.state.lock().is_loaded
     }
 
     /// The entry log in the same folder. Only one may be in use.
     pub fn journal(&self) -> Journal {
-        Journal::new(Arc::clone(&self.storage))
+        Journal::new(Arc::clone(&self.storage.lock()))
     }
 
     /// Reads the index of every segment that is not loaded yet; payloads are checked when they are read. Does blocking I/O.
@@ -130,6 +149,16 @@ impl Store {
         while let Some((number, found)) = writer.unloaded.pop_first() {
             let is_loaded = self.load_segment(number, found, now_unix_ms);
             let mut state = self.state.lock();
+            if let Err(error) = &is_loaded
+                && (is_refusal(error) || is_full(error))
+            {
+                state.sweep(number, |_| true);
+                state.index.remove_segment(number);
+                state.report.last_error = Some(error.to_string());
+                state.update_visibility();
+                writer.unloaded.insert(number, found);
+                return;
+            }
             state.report.segments_loaded += 1;
             // Credits are not stored, but a segment that has outlasted a later one was most likely in use.
             let last = writer.unloaded.keys().next_back().unwrap_or(&number);
@@ -146,9 +175,17 @@ impl Store {
                 self.retire(&mut writer, number);
             }
         }
+        let mut state = self.state.lock();
+        state.is_loaded = true;
+        state.update_visibility();
     }
 
     fn load_segment(&self, segment: u32, found: Found, now_unix_ms: u64) -> io::Result<()> {
+        // A stale folder is about to be emptied.
+        if self.trust() == Trust::Stale {
+            self.state.lock().index.add_segment(segment, 0);
+            return Ok(());
+        }
         let (file, mut next) = (File::Index(segment), Position { segment, row: 0 });
         let length = self.body_length(file, found.index_bytes)?;
         let mut state = self.state.lock();
@@ -188,12 +225,12 @@ impl Store {
 
     /// Returns the bytes last passed to [`Store::save_state`], if they are intact or can be repaired. Does blocking I/O.
     pub fn saved_state(&self) -> Option<Vec<u8>> {
-        self.saved(File::State)
+        self.saved(File::State).ok()?
     }
 
     /// Returns the bytes last passed to [`Store::save_retained`], if they are intact. Does blocking I/O.
     pub fn saved_retained(&self) -> Option<Vec<u8>> {
-        self.saved(File::Retained)
+        self.saved(File::Retained).ok()?
     }
 
     /// Replaces the list of retained blocks atomically, and returns whether that succeeded. Does blocking I/O.
@@ -205,32 +242,36 @@ impl Store {
     }
 
     /// The body last passed to [`Store::save`], if it is intact or can be repaired.
-    pub(crate) fn saved(&self, file: File) -> Option<Vec<u8>> {
-        let contents = self.contents(file)?;
+    pub(crate) fn saved(&self, file: File) -> io::Result<Option<Vec<u8>>> {
+        let Some(contents) = self.contents(file)? else {
+            return Ok(None);
+        };
         let sealed = contents.get(HEADER_BYTES..).unwrap_or_default();
         let body = unseal(sealed, 0).map(<[u8]>::to_vec);
         if body.is_none() {
             tracing::warn!("the {} file of the disk tier is damaged", file.name());
         }
-        body.or_else(|| repair(sealed, 0))
+        Ok(body.or_else(|| repair(sealed, 0)))
     }
 
     /// Replaces a small file atomically.
     pub(crate) fn save(&self, file: File, body: &[u8]) -> io::Result<()> {
-        let (storage, draft) = (self.io(), format!("{}.new", file.name()));
-        storage.remove(&draft)?;
-        storage.write(&draft, 0, &[&file.header(VERSION), &seal(body.to_vec(), 0)])?;
-        storage.sync(&draft)?;
-        storage.rename(&draft, &file.name())
+        let draft = format!("{}.new", file.name());
+        self.io().remove(&draft)?;
+        self.io()
+            .write(&draft, 0, &[&file.header(VERSION), &seal(body.to_vec(), 0)])?;
+        self.io().sync(&draft)?;
+        self.io().rename(&draft, &file.name())
     }
 
-    fn contents(&self, file: File) -> Option<Vec<u8>> {
-        let (name, mut files) = (file.name(), self.io().list().ok()?.into_iter());
-        let (_, length) =
-            files.find(|(file, length)| *file == name && *length <= FILE_BYTES_MAX)?;
-        let mut bytes = vec![0; usize::try_from(length).ok()?];
-        self.io().read(&name, 0, &mut bytes).ok()?;
-        Some(bytes)
+    fn contents(&self, file: File) -> io::Result<Option<Vec<u8>>> {
+        let length = self.io().length(&file.name())?;
+        let Some(length) = length.filter(|length| *length <= FILE_BYTES_MAX) else {
+            return Ok(None);
+        };
+        let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
+        self.io().read(&file.name(), 0, &mut bytes)?;
+        Ok(Some(bytes))
     }
 
     /// Replaces the state file atomically. If that fails, the old one is removed, so that it is never taken for the current one, unless an
@@ -239,15 +280,14 @@ impl Store {
     /// # Errors
     /// If the old file is still in place.
     pub fn save_state(&self, state: &[u8]) -> io::Result<()> {
-        let (_writer, storage) = (self.writer.lock(), self.io());
+        let _writer = self.writer.lock();
         let (header, body) = (File::State.header(VERSION), seal(state.to_vec(), 0));
         // A start on a full disk must not lose the secrets by saving them again.
-        if self.contents(File::State) == Some([header.as_slice(), &body].concat()) {
+        if self.contents(File::State).ok().flatten() == Some([header.as_slice(), &body].concat()) {
             return Ok(());
         }
         self.save(File::State, state).or_else(|error| {
-            let files = storage.list()?;
-            if files.iter().any(|(name, _)| *name == File::Entries.name()) {
+            if self.io().length(&File::Entries.name())?.is_some() {
                 self.record_error("failed to save the state file", &error);
                 return Err(error);
             }
@@ -255,7 +295,7 @@ impl Store {
                 "failed to save the state file; the next start will be cold",
                 &error,
             );
-            storage.remove(&File::State.name())
+            self.io().remove(&File::State.name())
         })
     }
 }
@@ -283,6 +323,10 @@ impl State {
             position,
             current.map(|(record, offset)| Summary::new(&record, offset, 0)),
         );
+        // A folder that is loaded late has missed the announcement of the others' blocks.
+        if let (Some((record, _)), Some(observer)) = (&current, &self.observer) {
+            observer.added(&record.key, record.slot, record.header.codec);
+        }
         current.is_some()
     }
 }

@@ -1,5 +1,6 @@
 //! Reads. Any number of threads read at once, beside the writer, and hold no lock during I/O.
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use ultrakv_cache::BlockKey;
 use super::Store;
 use crate::format::{File, Position, ROW_BYTES, Record};
 use crate::index::Summary;
+use crate::storage::is_refusal;
 
 impl Store {
     /// A block with its verified payload. A damaged one is counted and removed. Does blocking I/O.
@@ -43,11 +45,13 @@ impl Store {
     pub(super) fn read_at(&self, position: Position, summary: &Summary) -> Option<(Record, Bytes)> {
         let block = self.read_row(position).and_then(|record| {
             let (name, offset) = (File::Blocks(position.segment).name(), summary.offset.into());
-            let payload = self.io().read_payload(&name, offset, summary.length).ok()?;
+            let payload = self.io().read_payload(&name, offset, summary.length)?;
             let is_intact = record.header.verify(&summary.key, &payload);
-            is_intact.then_some((record, payload))
+            is_intact
+                .then_some((record, payload))
+                .ok_or(io::ErrorKind::InvalidData.into())
         });
-        if block.is_none() {
+        if block.as_ref().is_err_and(|error| !is_refusal(error)) {
             let mut state = self.state.lock();
             if state.index.get(position).is_some() {
                 tracing::debug!(
@@ -59,7 +63,7 @@ impl Store {
                 state.discard(position);
             }
         }
-        block
+        block.ok()
     }
 
     /// A block's record, without reading its payload. Does blocking I/O.
@@ -68,13 +72,14 @@ impl Store {
         let queued = state.queued.get(key).map(|block| block.record);
         let indexed = state.index.find(key);
         drop(state);
-        queued.or_else(|| self.read_row(indexed?.0))
+        queued.or_else(|| self.read_row(indexed?.0).ok())
     }
 
-    fn read_row(&self, position: Position) -> Option<Record> {
+    fn read_row(&self, position: Position) -> io::Result<Record> {
         let (name, mut row) = (File::Index(position.segment).name(), [0; ROW_BYTES]);
-        self.io().read(&name, position.offset(), &mut row).ok()?;
-        Some(Record::decode(&row, position)?.0)
+        self.io().read(&name, position.offset(), &mut row)?;
+        let (record, _) = Record::decode(&row, position).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(record)
     }
 
     /// Has the operating system read these blocks into its cache, in order and up to `bytes_max`. That does not help blocks that are
@@ -109,7 +114,7 @@ impl Store {
         drop(state);
         records.extend(
             rows.iter()
-                .filter_map(|(position, _)| self.read_row(*position)),
+                .filter_map(|(position, _)| self.read_row(*position).ok()),
         );
         (records, next)
     }

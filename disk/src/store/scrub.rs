@@ -1,14 +1,14 @@
 //! Scrubbing: removing the payload bytes that deleted blocks have left in their segments.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
 use ultrakv_cache::BlockKey;
 
-use super::Store;
-use crate::format::{File, HEADER_BYTES, wide};
+use super::{Status, Store};
+use crate::format::{File, HEADER_BYTES, index, wide};
 use crate::index::Segment;
+use crate::storage::is_full;
 
 impl Store {
     /// The keys of the blocks that match, hidden ones too.
@@ -32,30 +32,54 @@ impl Store {
     pub fn scrub(&self) -> bool {
         let writer = &mut *self.writer.lock();
         self.erase_rows(writer);
-        let scrubbed = self.io().list().and_then(|files| {
-            let lengths = BTreeMap::from_iter(files);
-            self.segments().into_iter().try_for_each(|number| {
-                let name = File::Blocks(number).name();
-                self.scrub_segment(number, &name, lengths.get(&name).copied().unwrap_or(0))
-            })
-        });
-        if let Err(error) = &scrubbed {
-            self.record_error("failed to scrub a segment", error);
+        for number in self.segments() {
+            let Err(error) = self.scrub_segment(number) else {
+                continue;
+            };
+            if is_full(&error) {
+                self.count_fault(writer, &error);
+                return false;
+            }
+            if !self.recover(writer, number, &error) {
+                return false;
+            }
         }
-        scrubbed.is_ok() && writer.unremoved.is_empty()
+        writer.unremoved.is_empty()
     }
 
-    fn scrub_segment(&self, number: u32, name: &str, length: u64) -> io::Result<()> {
+    /// Has [`Store::resume_scrub`] do a scrub that failed or was not waited for.
+    pub(crate) fn defer_scrub(&self) {
+        self.state.lock().needs_scrub = true;
+    }
+
+    /// Does a deferred scrub if the disk can be written. Does blocking I/O.
+    pub(crate) fn resume_scrub(&self) {
+        let mut state = self.state.lock();
+        if !state.needs_scrub || state.report.status == Status::Failed {
+            return;
+        }
+        state.needs_scrub = false;
+        drop(state);
+        if !self.scrub() {
+            self.defer_scrub();
+        }
+    }
+
+    fn scrub_segment(&self, number: u32) -> io::Result<()> {
         let state = self.state.lock();
         let Some(segment) = state.index.segments.get(&number) else {
             return Ok(());
         };
-        let dead_rows = Some(segment.rows.iter().filter(|row| row.is_none()).count());
+        let dead_rows = Some(segment.rows.len() - index(segment.live_rows));
         if segment.scrubbed_rows == dead_rows {
             return Ok(());
         }
-        let gaps = segment.gaps(length);
+        let (mut gaps, end) = segment.gaps();
         drop(state);
+        let name = &File::Blocks(number).name();
+        // A crash or a failed write can leave payloads behind the last row.
+        gaps.push(end..self.io().length(name)?.unwrap_or(0));
+        gaps.retain(|gap| !gap.is_empty());
         for gap in &gaps {
             self.io().zero(name, gap.clone())?;
         }
@@ -70,8 +94,8 @@ impl Store {
 }
 
 impl Segment {
-    /// The ranges of a blocks file of this length that may hold payloads without a block. A crash can leave some behind the last row.
-    fn gaps(&self, length: u64) -> Vec<Range<u64>> {
+    /// The ranges between blocks that may hold payloads without a block, and where the last block ends.
+    fn gaps(&self) -> (Vec<Range<u64>>, u64) {
         let (mut gaps, mut end, mut is_gap) = (Vec::new(), wide(HEADER_BYTES), false);
         for row in &self.rows {
             if let Some(row) = row {
@@ -80,8 +104,6 @@ impl Segment {
             }
             is_gap = row.is_none();
         }
-        gaps.push(end..length);
-        gaps.retain(|gap| !gap.is_empty());
-        gaps
+        (gaps, end)
     }
 }

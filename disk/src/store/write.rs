@@ -1,7 +1,7 @@
-//! Writes: appending queued blocks, reclaiming segments, erasing rows, and recovering from I/O errors.
+//! Writes: appending queued blocks, reclaiming segments, and erasing rows.
 //!
 //! The invariant: a valid row on disk is in the index, waits in `erasures`, or can never be requested again because it expired or
-//! its domain ended. A file whose write or sync failed has unknown contents, so its segment is *retired*: removed permanently.
+//! its domain ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,38 +11,41 @@ use ultrakv_cache::BlockKey;
 use ultrakv_wire::DomainTag;
 
 use super::open::Found;
-use super::{Block, CREDITS_MAX, State, Status, Store};
+use super::{Block, CREDITS_MAX, Faults, State, Status, Store};
 use crate::direct;
 use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION, wide};
 use crate::index::Summary;
 
-/// A segment's size is the budget divided by this, within the bounds below. Reclaiming a segment stalls the queue, so segments are
-/// small.
-const SEGMENTS: u64 = 64;
+/// A segment's size is the budget divided by this, up to `SEGMENT_BYTES`. Reclaiming a segment stalls the queue, so segments are small.
+const SEGMENTS_MIN: u64 = 64;
+/// Segments grow beyond `SEGMENT_BYTES` so that a folder has no more than this many, since a start opens each file.
+const SEGMENTS_MAX: u64 = 1 << 15;
 const SEGMENT_BYTES_MIN: u64 = 16 << 10;
-const SEGMENT_BYTES_MAX: u64 = 64 << 20;
+const SEGMENT_BYTES: u64 = 64 << 20;
+/// With the largest payload after it, an offset still has 32 bits.
+const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// A segment of small blocks is closed at this many rows, which bounds its index file.
+const SEGMENT_ROWS_MAX: u32 = 1 << 18;
 /// Size limit of a batch of blocks written to disk, which is also limited to a quarter of a segment. A batch has at least one block.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// With more unsynced segments than this, the writer syncs the oldest itself, which throttles it to the speed of the disk.
 const UNSYNCED_SEGMENTS_MAX: usize = 4;
-/// The store fails after this many errors without a successful sync between them.
-const ERRORS_MAX: u32 = 3;
-const PROBE: &str = "probe";
-const PROBE_BYTES: usize = 1 << 20;
-const PROBE_EVERY_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Writer {
     pub(super) unloaded: BTreeMap<u32, Found>,
-    segment_bytes: u64,
+    /// The budget, unless the disk is full.
+    pub(super) budget_bytes: u64,
+    /// The budget that the store has filled at some time, as far as it may keep that.
+    held_bytes: u64,
+    pub(super) segment_bytes: u64,
     last_number: u32,
     /// The next row of the open segment, and the length of its blocks file. A restart never appends to an old segment.
     open: Option<(Position, u64)>,
     unsynced: BTreeSet<u32>,
     /// Segments that are out of use, but whose files could not be removed.
     pub(super) unremoved: BTreeSet<u32>,
-    errors: u32,
-    probe_at_unix_ms: u64,
+    pub(super) faults: Faults,
 }
 
 impl Writer {
@@ -54,8 +57,9 @@ impl Writer {
         }
     }
 
-    pub(super) fn set_budget(&mut self, bytes_max: u64) {
-        self.segment_bytes = (bytes_max / SEGMENTS).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
+    /// The part of the budget that stays free for the blocks that the next reclamation keeps.
+    const fn spare_bytes(&self) -> u64 {
+        self.segment_bytes * 3 / 2
     }
 
     fn is_open(&self, segment: u32) -> bool {
@@ -63,7 +67,23 @@ impl Writer {
     }
 }
 
+fn segment_bytes(budget_bytes: u64) -> u64 {
+    let largest = (budget_bytes / SEGMENTS_MAX).clamp(SEGMENT_BYTES, SEGMENT_BYTES_MAX);
+    (budget_bytes / SEGMENTS_MIN).clamp(SEGMENT_BYTES_MIN, largest)
+}
+
 impl Store {
+    /// Sets the budget to `share_bytes`. A store that has filled a larger one keeps that, up to `ceiling_bytes`. Waits for the writer.
+    pub(crate) fn set_budget(&self, share_bytes: u64, ceiling_bytes: u64) {
+        let writer = &mut *self.writer.lock();
+        let used_bytes = self.state.lock().index.bytes;
+        writer.segment_bytes = segment_bytes(share_bytes.max(used_bytes.min(ceiling_bytes)));
+        let needed_bytes = used_bytes + writer.spare_bytes();
+        writer.held_bytes = writer.held_bytes.max(needed_bytes).min(ceiling_bytes);
+        writer.budget_bytes = share_bytes.max(writer.held_bytes);
+        self.update_limit(writer);
+    }
+
     /// Writes one batch of queued blocks, and returns whether there was one. Does blocking I/O.
     pub fn write_queued(&self, now_unix_ms: u64) -> bool {
         let writer = &mut *self.writer.lock();
@@ -94,6 +114,15 @@ impl Store {
         true
     }
 
+    fn begin_segment(&self, writer: &mut Writer) -> Position {
+        writer.last_number = writer.last_number.wrapping_add(1);
+        self.state.lock().index.add_segment(writer.last_number, 0);
+        Position {
+            segment: writer.last_number,
+            row: 0,
+        }
+    }
+
     /// Appends blocks to the open segment. `claim` then returns each block's reclamation credits, or `None` if it was forgotten
     /// meanwhile.
     fn append(
@@ -102,17 +131,10 @@ impl Store {
         blocks: &[Arc<Block>],
         claim: impl Fn(&mut State, &Arc<Block>) -> Option<u8>,
     ) -> bool {
-        let (first, start) = writer.open.unwrap_or_else(|| {
-            writer.last_number = writer.last_number.wrapping_add(1);
-            self.state.lock().index.add_segment(writer.last_number, 0);
-            (
-                Position {
-                    segment: writer.last_number,
-                    row: 0,
-                },
-                0,
-            )
-        });
+        let (first, start) = writer
+            .open
+            .take()
+            .unwrap_or_else(|| (self.begin_segment(writer), 0));
         let (blocks_file, index_file) = (File::Blocks(first.segment), File::Index(first.segment));
         let header = |file: File| {
             Some(file.header(VERSION))
@@ -136,9 +158,14 @@ impl Store {
             end += block.record.header.payload_bytes;
             next.row += 1;
         }
+        // A failed write leaves payloads without a row.
+        self.state.lock().index.mark_unscrubbed(first.segment);
         let written = self.io().write(&blocks_file.name(), start, &pieces);
-        let written =
-            written.and_then(|()| self.io().write(&index_file.name(), rows_start, &[&rows]));
+        if let Err(error) = written {
+            self.recover_from_payloads(writer, first, &error);
+            return false;
+        }
+        let written = self.io().write(&index_file.name(), rows_start, &[&rows]);
         if let Err(error) = written {
             // Some of the rows may be on disk, and the segment may be impossible to remove.
             let rows = appended
@@ -148,7 +175,8 @@ impl Store {
             self.recover(writer, first.segment, &error);
             return false;
         }
-        writer.open = Some((next, end)).filter(|_| end + next.offset() < writer.segment_bytes);
+        let has_room = end + next.offset() < writer.segment_bytes && next.row < SEGMENT_ROWS_MAX;
+        writer.open = has_room.then_some((next, end));
         writer.unsynced.insert(first.segment);
         let (state, bytes) = (&mut *self.state.lock(), end - start + wide(rows.len()));
         state.index.grow(first.segment, bytes);
@@ -176,8 +204,7 @@ impl Store {
             let mut state = self.state.lock();
             let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
             let oldest = state.index.order.front().copied();
-            let Some(oldest) = oldest.filter(|_| spare < bytes + writer.segment_bytes * 3 / 2)
-            else {
+            let Some(oldest) = oldest.filter(|_| spare < bytes + writer.spare_bytes()) else {
                 return;
             };
             if keeps_used && state.index.defer_first() {
@@ -197,6 +224,12 @@ impl Store {
                 .partition(|(_, row)| is_retained(&row.key));
             used.retain(|(_, row)| row.credits > 0 && keeps_used);
             self.keep(writer, &retained, &used, spare);
+            // A retained block that could not be copied, as on a full disk, keeps its segment.
+            let is_uncopied =
+                |(at, _): &(Position, Summary)| self.state.lock().index.get(*at).is_some();
+            if retained.iter().any(is_uncopied) {
+                return;
+            }
             if !used.is_empty() {
                 newest = writer.last_number;
             }
@@ -306,38 +339,9 @@ impl Store {
 
     fn record_sync(&self, writer: &mut Writer, segment: u32, outcome: io::Result<()>) {
         match outcome {
-            Ok(()) => writer.errors = 0,
-            Err(error) => self.recover(writer, segment, &error),
+            Ok(()) => writer.faults.errors = 0,
+            Err(error) => _ = self.recover(writer, segment, &error),
         }
-    }
-
-    /// Retires a segment after an I/O error. A full disk lowers the budget; repeated errors fail the store.
-    fn recover(&self, writer: &mut Writer, segment: u32, error: &io::Error) {
-        self.record_error("a write to disk failed; discarding its segment", error);
-        let lost = self.retire(writer, segment);
-        writer.errors += 1;
-        let state = &mut *self.state.lock();
-        state.report.dropped += lost;
-        if matches!(
-            error.kind(),
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-        ) {
-            state.report.limit_bytes = state.report.limit_bytes.min(state.index.bytes);
-        }
-        let is_unusable =
-            writer.errors >= ERRORS_MAX || state.report.limit_bytes < 4 * writer.segment_bytes;
-        if is_unusable && state.report.status == Status::Ready {
-            tracing::error!(%error, "the disk cannot be written; it takes no new blocks");
-            state.report.status = Status::Failed;
-            state.drop_queue();
-        }
-    }
-
-    pub(crate) fn record_error(&self, message: &str, error: &io::Error) {
-        tracing::warn!(%error, "{message}");
-        let report = &mut self.state.lock().report;
-        report.write_errors += 1;
-        report.last_error = Some(error.to_string());
     }
 
     /// Overwrites the rows in `erasures`, with one sync for each segment.
@@ -352,17 +356,16 @@ impl Store {
             }
             let name = File::Index(segment).name();
             let erase = |row: &Position| self.io().write(&name, row.offset(), &[&[0; ROW_BYTES]]);
-            match rows
-                .iter()
-                .try_for_each(erase)
-                .and_then(|()| self.io().sync(&name))
-            {
-                Ok(()) => {
-                    let erasures = &mut self.state.lock().erasures;
-                    rows.iter().for_each(|row| _ = erasures.remove(row));
+            let erased = rows.iter().try_for_each(erase);
+            if let Err(error) = erased.and_then(|()| self.io().sync(&name)) {
+                // The other rows wait for a disk that can be changed.
+                if !self.recover(writer, segment, &error) {
+                    return;
                 }
-                Err(error) => self.recover(writer, segment, &error),
+                continue;
             }
+            let erasures = &mut self.state.lock().erasures;
+            rows.iter().for_each(|row| _ = erasures.remove(row));
         }
     }
 
@@ -422,35 +425,17 @@ impl Store {
                 self.retire(writer, number);
             }
         }
-        self.erase_rows(writer);
+        self.check_recovery(writer, now_unix_ms);
+        let status = self.state.lock().report.status;
+        if status != Status::Failed {
+            self.erase_rows(writer);
+        }
         while !writer.unsynced.is_empty() {
             self.sync_oldest(writer);
         }
-        let status = self.state.lock().report.status;
-        match status {
-            // The budget can be lower than at the last start.
-            Status::Ready => self.reclaim(writer, 0, now_unix_ms),
-            Status::Failed if writer.probe_at_unix_ms <= now_unix_ms => {
-                writer.probe_at_unix_ms = now_unix_ms + PROBE_EVERY_MS;
-                self.probe(writer);
-            }
-            Status::Failed | Status::Loading => {}
-        }
-    }
-
-    fn probe(&self, writer: &mut Writer) {
-        let written = self.io().write(PROBE, 0, &[&vec![0; PROBE_BYTES]]);
-        let synced = written.and_then(|()| self.io().sync(PROBE));
-        let has_space = self
-            .io()
-            .free_bytes()
-            .is_ok_and(|free| free >= 8 * writer.segment_bytes);
-        if self.io().remove(PROBE).is_ok() && synced.is_ok() && has_space {
-            tracing::info!("the disk can be written again");
-            writer.errors = 0;
-            let report = &mut self.state.lock().report;
-            report.status = Status::Ready;
-            report.limit_bytes = self.bytes_max;
+        if status == Status::Ready {
+            // The budget may have been lowered.
+            self.reclaim(writer, 0, now_unix_ms);
         }
     }
 
@@ -491,5 +476,17 @@ impl State {
             segment.expires_unix_ms = expiries.min().unwrap_or(u64::MAX);
         }
         wide(dead.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn segments_grow_with_the_budget() {
+        let budgets = [0, 64 << 20, 1 << 40, 8 << 40, 1 << 50];
+        let expected = [16 << 10, 1 << 20, 64 << 20, 256 << 20, 1 << 30];
+        assert_eq!(budgets.map(segment_bytes), expected);
     }
 }

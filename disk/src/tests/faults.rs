@@ -25,6 +25,7 @@ enum Step {
         count: u32,
     },
     Capacity(Option<u64>),
+    ReadOnly(bool),
     Flip(usize),
     Truncate(usize),
     Kill,
@@ -42,6 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => Just(Step::Maintain),
         3 => (0..12_u32, 1..8_u32).prop_map(|(after, count)| Step::Fail { after, count }),
         1 => prop::option::of(BUDGET / 2..BUDGET).prop_map(Step::Capacity),
+        2 => prop::bool::weighted(0.3).prop_map(Step::ReadOnly),
         1 => any::<usize>().prop_map(Step::Flip),
         1 => any::<usize>().prop_map(Step::Truncate),
         2 => Just(Step::Kill),
@@ -75,6 +77,7 @@ struct World {
 impl World {
     fn restart(&mut self) {
         self.storage.fail(0, 0);
+        self.storage.set_read_only(false);
         (self.store, self.listed) = (start(&self.storage, BUDGET), Arc::default());
         self.store
             .activate(Some(Arc::<Listed>::clone(&self.listed)));
@@ -131,6 +134,7 @@ impl World {
             Step::Maintain => self.store.maintain(NOW),
             Step::Fail { after, count } => self.storage.fail(after, count),
             Step::Capacity(bytes) => self.storage.set_capacity(bytes),
+            Step::ReadOnly(is_read_only) => self.storage.set_read_only(is_read_only),
             Step::Flip(choice) => self.damage(choice, |bytes, at| bytes[at] ^= 4),
             Step::Truncate(choice) => self.damage(choice, Vec::truncate),
             Step::Kill => self.restart(),

@@ -6,7 +6,7 @@ use super::faults::Listed;
 use super::*;
 use crate::{Member, Stores};
 
-type Disks = [Arc<Simulated>; 5];
+pub(super) type Disks = [Arc<Simulated>; 5];
 
 /// Disk 0 has the main folder, and `numbers` are the disks of the block folders.
 fn open(disks: &Disks, numbers: &[usize]) -> Stores {
@@ -69,7 +69,7 @@ fn outside(folders: &[usize], folder: usize) -> Vec<u32> {
     numbers.map(|(number, _)| number).collect()
 }
 
-fn maintain(stores: &Stores, now_unix_ms: u64) {
+pub(super) fn maintain(stores: &Stores, now_unix_ms: u64) {
     for folder in (0..stores.count()).rev() {
         stores.maintain(folder, now_unix_ms, 0);
         stores.watch(folder, 0);
@@ -98,9 +98,8 @@ fn a_chain_is_striped_over_the_folders_and_paging_covers_them_all() {
 
 #[test]
 fn paging_continues_when_its_cursor_wraps() {
-    let (mut store, _) = Store::scan(Arc::new(Simulated::default()), || ()).unwrap();
-    store.set_limits(MIB / 8, 40);
-    store.activate(None);
+    let store = start(&Arc::new(Simulated::default()), MIB / 8);
+    store.set_cursor_max(40);
     for number in 0..100 {
         write(&store, block(number, 0, 4_000));
         let (mut listed, mut cursor) = (0, Some(0));
@@ -233,7 +232,7 @@ fn a_failed_or_stalled_folder_is_hidden_until_it_works_again() {
 }
 
 #[test]
-fn a_folder_that_stays_hidden_leaves_the_directory_and_its_blocks_never_return() {
+fn a_hung_folder_keeps_its_blocks_until_it_is_abandoned() {
     let (disks, listed) = (Disks::default(), Arc::new(Listed::default()));
     let stores = start_several(&disks, &[1, 2]);
     stores
@@ -241,11 +240,13 @@ fn a_folder_that_stays_hidden_leaves_the_directory_and_its_blocks_never_return()
         .for_each(|store| store.activate(Some(Arc::<Listed>::clone(&listed))));
     let kept = outside(&write_chain(&stores, 0..100), 1);
     let _call = stores.get(1).io();
-    for now_ms in [0, 5_000, 65_000] {
-        assert_eq!(listed.0.lock().len(), 100);
+    for now_ms in [0, 5_000, 86_400_000] {
         stores.watch(1, now_ms);
         stores.maintain(0, NOW, now_ms);
+        assert_eq!(listed.0.lock().len(), 100);
     }
+    stores.abandon(1);
+    stores.maintain(0, NOW, 0);
     assert_eq!(*listed.0.lock(), kept.iter().copied().map(key).collect());
     assert_eq!(readable(&start_several(&disks, &[1, 2])), kept);
 }

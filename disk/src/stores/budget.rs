@@ -1,0 +1,70 @@
+//! How the block folders share the tier's budget.
+//!
+//! Shares follow the available space, which other programs change. So a folder above its share evicts only for its own new blocks, or
+//! when the whole tier exceeds its budget.
+
+use std::collections::BTreeMap;
+
+use super::member::Space;
+use super::{Stores, scale};
+use crate::format::wide;
+
+/// The space of each open block folder, by its number.
+struct Spaces {
+    open: BTreeMap<usize, Space>,
+    /// The number of block folders, with the absent ones.
+    count: usize,
+}
+
+impl Spaces {
+    /// A folder's part of what its device has for the tier.
+    fn available_in(&self, folder: &Space) -> u64 {
+        let sharers = || self.open.values().filter(|it| it.device == folder.device);
+        let free_bytes = sharers().map(|it| it.free_bytes).max().unwrap_or(0);
+        let bytes = sharers()
+            .map(|it| it.used_bytes)
+            .fold(free_bytes, u64::saturating_add);
+        (bytes / wide(sharers().count())).max(1)
+    }
+
+    /// An absent folder counts as an average one, so that the others are not overfilled.
+    fn available(&self) -> u64 {
+        let each = self.open.values().map(|space| self.available_in(space));
+        let sum = each.fold(0, u64::saturating_add);
+        scale(sum, wide(self.count), wide(self.open.len()))
+    }
+}
+
+impl Stores {
+    fn spaces(&self) -> Spaces {
+        let folders = self.block_folders();
+        let open = folders.filter_map(|(folder, member)| Some((folder, (*member.space.lock())?)));
+        Spaces {
+            open: open.collect(),
+            count: self.block_folders().count(),
+        }
+    }
+
+    /// The free bytes of all block folders, and those that they use.
+    pub(super) fn available_bytes(&self) -> u64 {
+        self.spaces().available()
+    }
+
+    /// Sets a folder's budget from the last measurements. Waits for its writer.
+    pub(super) fn apply_budget(&self, folder: usize) {
+        let spaces = self.spaces();
+        let Some(own) = spaces.open.get(&folder) else {
+            self.get(folder).set_budget(0, 0);
+            return;
+        };
+        let available = spaces.available();
+        let percent = self.plan.available_percent;
+        let allowed = percent.map_or(u64::MAX, |percent| scale(available, percent, 100));
+        let budget = self.plan.bytes_max.min(allowed);
+        let share = scale(budget, spaces.available_in(own), available);
+        let others = spaces.open.iter().filter(|(other, _)| **other != folder);
+        let used_by_others = others.map(|(_, space)| space.used_bytes);
+        let ceiling = used_by_others.fold(self.plan.bytes_max, u64::saturating_sub);
+        self.get(folder).set_budget(share, ceiling);
+    }
+}
