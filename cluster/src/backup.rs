@@ -52,8 +52,8 @@ impl ClusterHandle {
         !until.passed(self.clock().now())
     }
 
-    /// The current metadata, if every member can take part.
-    async fn backup_view(&self) -> Result<View, BackupError> {
+    /// The current metadata, if the cluster has backups.
+    async fn current_view(&self) -> Result<View, BackupError> {
         let consensus = &self.inner.reconciler.consensus;
         let read = consensus.read_point(self.clock().deadline(RETRY_FOR)).await;
         read.map_err(|error| BackupError::Unavailable(error.to_string()))?;
@@ -62,6 +62,12 @@ impl ClusterHandle {
             let reason = "not every member has been upgraded to a version with backups";
             return Err(BackupError::Unavailable(reason.to_owned()));
         }
+        Ok(view)
+    }
+
+    /// As [`Self::current_view`], if every member can take part.
+    async fn backup_view(&self) -> Result<View, BackupError> {
+        let view = self.current_view().await?;
         let members = view.members();
         let down = members.present().find(|(node, _)| !members.is_alive(*node));
         if let Some((node, member)) = down {

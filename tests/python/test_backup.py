@@ -217,3 +217,17 @@ def test_a_restore_into_a_cluster_keeps_each_chain_on_one_node(binary, own_node,
         wait_until(lambda: sum(testbed.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 606, "the metrics")
         chains_held = [testbed.metric(node, "ultrakv_blocks") / 101 for node in cluster.nodes]
         assert all(count % 1 == 0 for count in chains_held) and max(chains_held) < 6, chains_held
+
+
+def test_a_backup_without_blocks_has_every_entry_while_a_member_is_down(binary, start, tmp_path):
+    path = tmp_path / "entries.ukvb"
+    with testbed.start_cluster(binary, 3, SERVICES) as cluster:
+        first, _, dead = cluster.nodes
+        names = fill(first, 40)
+        testbed.kill(dead)
+        wait_until(lambda: "down" in [it["state"] for it in persistence.status(first)["cluster"]["members"]], "the failover")
+        backup(binary, "create", path, "--no-blocks", node=first)
+    target = start()
+    restored = backup(binary, "restore", path, node=target)["restored"]
+    assert (restored["blocks"], restored["entries"]) == (0, 40)
+    assert equal(target, names) == (0, 40)

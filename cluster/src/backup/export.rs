@@ -91,8 +91,37 @@ impl ClusterHandle {
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<(u64, Chunks), BackupError> {
         let view = self.backup_view().await?;
-        let (manifest, domains) = manifest(&view, service, self.clock().unix().0)?;
+        let mut export = self.begin_export(&view, service, guarded)?;
         let members: Vec<NodeId> = view.members().present().map(|(node, _)| node).collect();
+        export.list_blocks(members).await?;
+        let bytes = export.blocks.iter().map(|block| block.bytes).sum();
+        Ok((
+            bytes,
+            stream::try_unfold(export, Export::next_chunk).boxed(),
+        ))
+    }
+
+    /// As [`Self::export_with`], but without blocks. Members may be down, as long as each slot has an owner that is not.
+    ///
+    /// # Errors
+    /// As [`Self::export`].
+    pub async fn export_without_blocks(
+        &self,
+        service: Option<&str>,
+        guarded: Option<Arc<dyn GuardedValues>>,
+    ) -> Result<Chunks, BackupError> {
+        let view = self.current_view().await?;
+        let export = self.begin_export(&view, service, guarded)?;
+        Ok(stream::try_unfold(export, Export::next_chunk).boxed())
+    }
+
+    fn begin_export(
+        &self,
+        view: &View,
+        service: Option<&str>,
+        guarded: Option<Arc<dyn GuardedValues>>,
+    ) -> Result<Export, BackupError> {
+        let (manifest, domains) = manifest(view, service, self.clock().unix().0)?;
         let internal =
             |(_, service): &(usize, String)| Some(guarded.as_ref()?.internal_domains(service));
         let mut export = Export {
@@ -110,12 +139,7 @@ impl ClusterHandle {
         export
             .encoder
             .write(&Record::Manifest(Box::new(manifest)), &[], Bytes::new())?;
-        export.list_blocks(members).await?;
-        let bytes: u64 = export.blocks.iter().map(|block| block.bytes).sum();
-        Ok((
-            bytes,
-            stream::try_unfold(export, Export::next_chunk).boxed(),
-        ))
+        Ok(export)
     }
 }
 

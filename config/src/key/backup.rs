@@ -28,6 +28,12 @@ pub(super) const KEYS: &[Key] = &[
         "Folder or s3://BUCKET/PREFIX for scheduled backups and the admin API."
     ),
     setting!(
+        "backup.blocks",
+        Kind::Flag,
+        backup.blocks,
+        "Whether scheduled backups hold the blocks, and not only entries and metadata."
+    ),
+    setting!(
         "backup.interval",
         TIME,
         backup.interval,

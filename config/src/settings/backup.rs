@@ -11,6 +11,8 @@ pub struct BackupSettings {
     pub enabled: bool,
     /// A folder, or `s3://BUCKET/PREFIX`.
     pub target: Option<String>,
+    /// Whether scheduled backups hold the blocks.
+    pub blocks: bool,
     /// The time between scheduled backups.
     pub interval: Duration,
     /// The age at which an archive is pruned.
@@ -26,6 +28,7 @@ impl Default for BackupSettings {
         Self {
             enabled: false,
             target: None,
+            blocks: true,
             interval: Duration::from_hours(6),
             retention: Duration::from_hours(30 * 24),
             keep: 3,

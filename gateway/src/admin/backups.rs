@@ -40,6 +40,14 @@ struct Selection {
     service: Option<String>,
 }
 
+/// What a new backup holds.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Contents {
+    service: Option<String>,
+    blocks: Option<bool>,
+}
+
 /// Archives in `backup.target`.
 #[derive(Debug, Serialize, ToSchema)]
 struct BackupList {
@@ -77,7 +85,10 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<Progress
 
 /// Streams a backup to the caller. It holds secrets. If a member fails meanwhile, the response is aborted.
 #[utoipa::path(post, path = "/v1/backups/export", tag = "backups",
-    params(("service" = Option<String>, Query, description = "Back up only this service.")),
+    params(
+        ("service" = Option<String>, Query, description = "Back up only this service."),
+        ("blocks" = Option<bool>, Query, description = "With false, back up only entries and metadata."),
+    ),
     responses(
         (status = 200, description = "The archive.", content_type = "application/octet-stream", body = Vec<u8>),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
@@ -89,10 +100,13 @@ async fn export(
     State(state): State<AppState>,
     _caller: Caller,
     Extension(timer): Extension<RequestTimer>,
-    Params(selection): Params<Selection>,
+    Params(Contents { service, blocks }): Params<Contents>,
 ) -> Result<Response, Problem> {
     timer.set(BACKUP_TIME_MAX);
-    let chunks = state.backups.export(selection.service.as_deref()).await;
+    let chunks = state
+        .backups
+        .export(service.as_deref(), blocks.unwrap_or(true))
+        .await;
     // A caller that uploads the archive reads nothing while it sends a part.
     timer.set(PART_TIME_MAX);
     let chunks = chunks?
@@ -156,7 +170,10 @@ async fn list(State(state): State<AppState>, _caller: Caller) -> Result<Json<Bac
 
 /// Writes a backup to `backup.target`.
 #[utoipa::path(post, path = "/v1/backups", tag = "backups",
-    params(("service" = Option<String>, Query, description = "Back up only this service.")),
+    params(
+        ("service" = Option<String>, Query, description = "Back up only this service."),
+        ("blocks" = Option<bool>, Query, description = "With false, back up only entries and metadata."),
+    ),
     responses(
         (status = 200, description = "The new archive.", body = BackupResponse),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
@@ -168,10 +185,13 @@ async fn create(
     State(state): State<AppState>,
     _caller: Caller,
     Extension(timer): Extension<RequestTimer>,
-    Params(selection): Params<Selection>,
+    Params(Contents { service, blocks }): Params<Contents>,
 ) -> Result<Json<BackupResponse>, Problem> {
     timer.set(BACKUP_TIME_MAX);
-    let (name, contents) = state.backups.create(selection.service.as_deref()).await?;
+    let (name, contents) = state
+        .backups
+        .create(service.as_deref(), blocks.unwrap_or(true))
+        .await?;
     Ok(Json(BackupResponse { name, contents }))
 }
 

@@ -115,10 +115,22 @@ impl Backups {
     }
 
     /// The archive of the cluster, or of one service.
-    pub(crate) async fn export(&self, service: Option<&str>) -> Result<Chunks, BackupError> {
+    pub(crate) async fn export(
+        &self,
+        service: Option<&str>,
+        with_blocks: bool,
+    ) -> Result<Chunks, BackupError> {
         let running = self.begin()?;
         let kv = Arc::new(self.kv.clone());
-        let (bytes, chunks) = self.cluster.export_with(service, Some(kv)).await?;
+        let (bytes, chunks) = match with_blocks {
+            true => self.cluster.export_with(service, Some(kv)).await?,
+            false => (
+                0,
+                self.cluster
+                    .export_without_blocks(service, Some(kv))
+                    .await?,
+            ),
+        };
         Ok(running.meter("exporting", bytes, chunks))
     }
 
@@ -126,10 +138,11 @@ impl Backups {
     pub(crate) async fn create(
         &self,
         service: Option<&str>,
+        with_blocks: bool,
     ) -> Result<(String, Summary), BackupError> {
         let name = Archive::name_for(self.cluster.clock().unix(), service);
         let location = self.target()?.join(&name);
-        let chunks = self.export(service).await?;
+        let chunks = self.export(service, with_blocks).await?;
         let summary = location.write(chunks).await?;
         tracing::info!(%name, bytes = summary.bytes, "a backup was created");
         Ok((name, summary))

@@ -63,7 +63,7 @@ async fn back_up_if_due(backups: &Backups, interval: Duration) -> Result<(), Bac
         archive.service.is_none() && distance < interval
     });
     if !is_fresh {
-        backups.create(None).await?;
+        backups.create(None, backups.settings.backup.blocks).await?;
         counter!(SCHEDULED, "outcome" => "done").increment(1);
         backups.prune().await?;
     }

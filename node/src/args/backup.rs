@@ -13,9 +13,10 @@ pub(crate) enum BackupCommand {
     #[command(after_help = "\
 Examples:
   ultrakv backup create cache.ukvb                 a file on this machine
+  ultrakv backup create cache.ukvb --no-blocks     only entries and metadata
   ultrakv backup create backups/ --service bul     a new, dated archive in a folder
   ultrakv backup create s3://bucket/ultrakv/       the same on S3, configured by the AWS_* variables")]
-    Create(TransferArguments),
+    Create(CreateArguments),
     /// List the archives in a folder.
     List(LocationArguments),
     /// Check every byte of an archive, and print what it holds.
@@ -24,6 +25,17 @@ Examples:
     Restore(TransferArguments),
     /// Delete old archives from a folder.
     Prune(PruneArguments),
+}
+
+/// `ultrakv backup create`.
+#[derive(Debug, Args)]
+pub(crate) struct CreateArguments {
+    /// Leave out the blocks, which engines can compute again.
+    #[arg(long)]
+    pub(crate) no_blocks: bool,
+    /// The archive, and how to reach the cluster.
+    #[command(flatten)]
+    pub(crate) transfer: TransferArguments,
 }
 
 /// `ultrakv backup create` and `restore`.

@@ -35,7 +35,7 @@ struct RestoreResponse {
 
 pub(super) async fn run(command: &BackupCommand) -> Result<(), Failure> {
     match command {
-        BackupCommand::Create(arguments) => create(arguments).await,
+        BackupCommand::Create(arguments) => create(&arguments.transfer, !arguments.no_blocks).await,
         BackupCommand::Restore(arguments) => restore(arguments).await,
         BackupCommand::Verify(arguments) => verify(arguments).await,
         BackupCommand::List(arguments) => {
@@ -68,7 +68,7 @@ fn failure(error: BackupError) -> Failure {
         .hint(error.hint())
 }
 
-async fn create(arguments: &TransferArguments) -> Result<(), Failure> {
+async fn create(arguments: &TransferArguments, with_blocks: bool) -> Result<(), Failure> {
     let (mut name, service) = (arguments.location.clone(), arguments.service.as_deref());
     let is_bucket = name
         .strip_prefix("s3://")
@@ -79,8 +79,12 @@ async fn create(arguments: &TransferArguments) -> Result<(), Failure> {
     }
     let location = Location::parse(&name).map_err(failure)?;
     let client = client(&arguments.reach)?;
+    let path = match with_blocks {
+        true => "/v1/backups/export",
+        false => "/v1/backups/export?blocks=false",
+    };
     let download = async {
-        let response = client.download("/v1/backups/export", service).await?;
+        let response = client.download(path, service).await?;
         let chunks = backup::received(response.bytes_stream());
         location.write(chunks).await.map_err(failure)
     };
