@@ -336,11 +336,18 @@ impl ClusterHandle {
         self.inner.entries.with_ack(ack)
     }
 
-    /// [`EntryAck::Disk`] if every member has an entry log that works, and otherwise [`EntryAck::All`].
+    /// [`EntryAck::Disk`] if every member has an entry log that works or has given up its entries, and otherwise [`EntryAck::All`].
     #[must_use]
     pub fn strongest_entry_ack(&self) -> EntryAck {
         let view = self.inner.reconciler.consensus.view();
-        let has_log = |node| view.entry_log(node).is_some_and(|log| !log.is_failing);
+        let has_given_up = |node| {
+            let counts = view.slots().counts().get(&node);
+            counts.is_none_or(|it| it.owned + it.following == 0) && view.may_give_up_entries(node)
+        };
+        let has_log = |node| {
+            view.entry_log(node)
+                .is_some_and(|log| !log.is_failing || has_given_up(node))
+        };
         // A member reports its log before its shards.
         let mut members = view.members().present();
         let are_all_logging = members.all(|(node, it)| has_log(node) || it.shards.is_empty());
@@ -351,14 +358,16 @@ impl ClusterHandle {
         }
     }
 
-    /// Whether this node has an entry log that cannot be written, or could not be used after a restart.
+    /// Whether this node has an entry log that cannot be written, lags, or could not be used after a restart.
     #[must_use]
     pub fn is_entry_log_failing(&self) -> bool {
         let reconciler = &self.inner.reconciler;
         let report_source = reconciler.consensus.view().entry_log(reconciler.me);
         let log = reconciler.host.log();
         log.is_some_and(|log| {
-            log.status().is_failing || report_source.is_some_and(|it| it.is_failing)
+            log.status().is_failing
+                || log.is_lagging()
+                || report_source.is_some_and(|it| it.is_failing)
         })
     }
 
@@ -530,12 +539,16 @@ impl ClusterHandle {
         &self.inner.reconciler.clock
     }
 
-    /// Waits until Raft has stopped permanently on this node, and returns the reason: a full or failing disk, or a log written by a
+    /// Waits until Raft has stopped permanently on this node, and returns the reason: its removal, a full or failing disk, or a log of a
     /// newer build. The node must then exit, since it gets no more metadata and restarting its actors does not help.
     pub async fn failed(&self) -> ControlError {
         let mut fatal = self.inner.reconciler.consensus.fatal();
-        let reason = fatal.wait_for(Option::is_some).await;
-        let reason = reason.ok().and_then(|reason| reason.clone());
+        let reason = tokio::select! {
+            reason = fatal.wait_for(Option::is_some) => reason.ok().and_then(|reason| reason.clone()),
+            () = self.inner.reconciler.forgotten() => {
+                Some("the cluster removed this node while it was down; after a restart it joins again".to_owned())
+            }
+        };
         ControlError::Fatal {
             reason: reason.unwrap_or_default(),
         }

@@ -121,6 +121,8 @@ struct Reconciler {
     shared: Arc<ReconcilerShared>,
     /// The slots that were last passed to the host of this node's replicas, and a checksum of the members at that time.
     published: Option<(Slots, u64)>,
+    /// The sick members at that time.
+    sick: BTreeSet<NodeId>,
     live_members: Option<LiveMembers>,
     resolved_ms: Option<u64>,
     /// The task that resolves host names; at most one runs at a time.
@@ -143,6 +145,7 @@ pub(crate) async fn run(shared: Arc<ReconcilerShared>) -> Failed {
     let mut reconciler = Reconciler {
         shared,
         published: None,
+        sick: BTreeSet::new(),
         live_members: None,
         resolved_ms: None,
         resolving: None,
@@ -303,6 +306,11 @@ impl Reconciler {
             shared.host.set_roll(live_members.clone());
             self.live_members = Some(live_members);
         }
+        let sick = view.sick_members();
+        if sick != self.sick {
+            self.sick = sick;
+            self.published = None;
+        }
         let updated_slots: Vec<u16> = match &self.published {
             Some((published, published_state)) if *published_state == state => {
                 let changed = Slots::changed(published, view.slots());
@@ -311,7 +319,9 @@ impl Reconciler {
             _ => (0..SLOT_COUNT).collect(),
         };
         for part in updated_slots.chunks(SLOT_BATCH_MAX) {
-            let slot_states = part.iter().filter_map(|slot| slot_state(*slot, view));
+            let slot_states = part
+                .iter()
+                .filter_map(|slot| slot_state(*slot, view, &self.sick));
             shared.host.learn(slot_states);
             if part.len() == SLOT_BATCH_MAX {
                 tokio::task::yield_now().await;
@@ -445,12 +455,12 @@ impl Reconciler {
 }
 
 /// Returns a slot's committed ownership and its target in the plan.
-fn slot_state(slot: u16, view: &View) -> Option<SlotState> {
+fn slot_state(slot: u16, view: &View, sick: &BTreeSet<NodeId>) -> Option<SlotState> {
     let record = view.slots().get(slot)?;
     Some(SlotState {
         slot,
         ownership: record.ownership.clone(),
-        wish: record.target(view.members()),
+        wish: view.entry_target(slot, sick)?,
     })
 }
 

@@ -126,7 +126,7 @@ impl ClusterStartError {
             Self::Consensus(error) => error.hint(),
             Self::Threads(_) => "raise the thread or memory limit",
             Self::Data { .. } => {
-                "set node.data to a folder that this user can write and no other node uses"
+                "set node.data to a folder with free space, which this user can write and no other node uses"
             }
             Self::Panicked => "report it with the log",
             Self::Occupied => "start only one cluster per node",

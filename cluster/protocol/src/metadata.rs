@@ -41,9 +41,9 @@ pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Versions 4 to 8 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
-/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], and [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`].
-pub const COMMANDS_VERSION: u16 = 8;
+/// ([`Command::since`]). Versions 4 to 9 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
+/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`], and `SICK_MEMBERS_SINCE`.
+pub const COMMANDS_VERSION: u16 = 9;
 
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
 pub const BRANCHES_SINCE: u16 = 6;
@@ -53,6 +53,9 @@ pub const EMPTY_MOVES_SINCE: u16 = 7;
 
 /// The version from which the keys of a user's blocks have a mark, and can be erased by it.
 pub const ERASURES_SINCE: u16 = 8;
+
+/// The version from which a member whose entry log fails gives up its entries. An older owner would give them back.
+const SICK_MEMBERS_SINCE: u16 = 9;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -69,7 +69,7 @@ pub struct RebalancerContext<'a> {
 pub struct Rebalancer {
     rules: RebalancerRules,
     upkeep: Option<Upkeep>,
-    /// When this rebalancer first saw each incarnation not up.
+    /// When this rebalancer first saw each incarnation not up, or sick.
     away: BTreeMap<Incarnation, Now>,
     /// When this rebalancer first saw each incarnation down.
     down: BTreeMap<Incarnation, Now>,
@@ -119,11 +119,14 @@ impl Rebalancer {
             let members = members.filter(|(_, record)| predicate(record.state));
             members.map(incarnation_of).collect()
         };
-        track_since(
-            &mut self.away,
-            &incarnations(|state| state != MemberState::Up),
-            now,
+        let mut away = incarnations(|state| state != MemberState::Up);
+        let members = view.members().present();
+        away.extend(
+            members
+                .filter(|(node, _)| view.is_sick(*node))
+                .map(incarnation_of),
         );
+        track_since(&mut self.away, &away, now);
         track_since(
             &mut self.down,
             &incarnations(|state| state == MemberState::Down),
@@ -145,16 +148,11 @@ impl Rebalancer {
             MemberState::Up if view.emptied(node).is_some() || view.leaving(node).is_some() => {
                 Share::Nothing
             }
-            MemberState::Up => Share::Full,
-            MemberState::Joining | MemberState::Draining | MemberState::Down => {
-                let since = self.away.get(&incarnation_of((node, record)));
-                let since = since.copied().unwrap_or(now);
-                if now.since_ms(since) < self.rules.grace_ms {
-                    Share::Present
-                } else {
-                    Share::Nothing
-                }
-            }
+            _ => match self.away.get(&incarnation_of((node, record))) {
+                None => Share::Full,
+                Some(since) if now.since_ms(*since) < self.rules.grace_ms => Share::Present,
+                Some(_) => Share::Nothing,
+            },
         }
     }
 

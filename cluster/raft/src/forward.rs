@@ -1,5 +1,5 @@
 //! Forwards proposals, linearizable reads and joins from any node to the leader. A founding node also uses it to ask any other
-//! node whether that is in a cluster.
+//! node whether that is in a cluster, and a member whether it was removed.
 //!
 //! It looks for the leader again until the deadline, and never resends a request that may have been applied.
 
@@ -13,8 +13,8 @@ use ultrakv_cluster_protocol::metadata::{
     ClusterId, Command, MemberJoin, MemberStart, Outcome, Refusal,
 };
 use ultrakv_cluster_transport::peer::{PeerError, PeerMessage, Refused};
-use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
+use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::control::ControlError;
 use super::handle::Consensus;
@@ -56,6 +56,12 @@ enum ForwardRequest {
     JoinStatus,
     /// As `Propose`, for [`Consensus::propose_batched`].
     ProposeBatched,
+    /// Return whether the sender's incarnation, which was a member at this log index, is none any more. Any node may receive this.
+    WasRemoved {
+        cluster: ClusterId,
+        boot: BootId,
+        index: u64,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -76,6 +82,7 @@ enum Reply {
     #[serde(rename = "Standing")]
     JoinStatus(JoinStatus),
     Failed(ControlError),
+    WasRemoved(bool),
 }
 
 /// The result of a join.
@@ -369,6 +376,33 @@ impl Consensus {
         }
     }
 
+    /// Asks a peer whether this incarnation, which is a member in its own view, has been removed since. False if that is unknown.
+    pub(crate) async fn was_removed(
+        &self,
+        me: Incarnation,
+        peer: NodeId,
+        deadline: Deadline,
+    ) -> bool {
+        let view = self.view();
+        let Some(cluster) = view.cluster().filter(|_| view.members().is_present(me)) else {
+            return false;
+        };
+        let request = ForwardRequest::WasRemoved {
+            cluster,
+            boot: me.boot,
+            index: view.applied_index(),
+        };
+        let reply = self.forward(peer, request, Bytes::new(), deadline).await;
+        matches!(reply, Ok((Reply::WasRemoved(true), _)))
+    }
+
+    fn has_removed(&self, member: Incarnation, cluster: ClusterId, index: u64) -> bool {
+        let view = self.view();
+        view.cluster() == Some(cluster)
+            && view.applied_index() > index
+            && !view.members().is_present(member)
+    }
+
     /// The earlier name of [`Self::join_status`].
     ///
     /// # Errors
@@ -521,6 +555,14 @@ impl Consensus {
                     index.map_or_else(Reply::Failed, Reply::ReadPoint),
                     Bytes::new(),
                 )
+            }
+            ForwardRequest::WasRemoved {
+                cluster,
+                boot,
+                index,
+            } => {
+                let is_removed = self.has_removed(Incarnation { node: peer, boot }, cluster, index);
+                (Reply::WasRemoved(is_removed), Bytes::new())
             }
             ForwardRequest::JoinStatus => (
                 Reply::JoinStatus(self.own_membership_status()),

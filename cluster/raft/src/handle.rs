@@ -107,13 +107,13 @@ impl ConsensusError {
         match self {
             Self::Log(error) => error.hint(),
             Self::Snapshot(_) => {
-                "run the build that wrote it, or run `ultrakv storage discard`, empty node.data and join again"
+                "check that node.data has free space and can be written, and run the build that wrote it; for damage, see docs/operations.md"
             }
             Self::Timing { .. } => {
                 "choose values with heartbeat < shortest election timeout < longest"
             }
             Self::Restore { .. } => {
-                "run the build that wrote it, or run `ultrakv storage discard`, empty node.data and join again"
+                "check that node.data has free space and can be written, and run the build that wrote it; for damage, see docs/operations.md"
             }
         }
     }

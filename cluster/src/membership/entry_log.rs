@@ -10,8 +10,11 @@ impl ReconcilerShared {
     pub(super) async fn entry_log_commands(&self, view: &View) -> Vec<Command> {
         let log = self.host.log();
         let is_reachable = log.is_none() || self.save_secrets(view).await;
+        // Where the others cannot take over, waiting for a slow disk is better than refusing writes.
+        let should_leave =
+            log.is_some_and(|log| log.is_lagging()) && view.may_give_up_entries(self.me);
         let state = log.map(|log| log.status()).map(|state| EntryLogState {
-            is_failing: state.is_failing || !is_reachable,
+            is_failing: state.is_failing || !is_reachable || should_leave,
             ..state
         });
         let incarnation = self.incarnation();

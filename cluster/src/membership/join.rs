@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use ultrakv_cluster_protocol::metadata::{
-    COMMANDS_VERSION, ClusterId, Command, Found, MemberState, Outcome, Secret, ServiceSet, Sharing,
-    View,
+    COMMANDS_VERSION, ClusterId, Command, Found, JobKind, MemberState, Outcome, Secret, ServiceSet,
+    Sharing, View,
 };
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
@@ -83,6 +83,28 @@ impl ReconcilerShared {
             tracing::warn!(reason, "this node has not joined its cluster yet; retrying");
             self.set_phase(Phase::Entering { reason });
         }
+    }
+
+    /// Waits until this node learns that it was removed without a drain. It then has blocks, and hears of no more deletions.
+    pub(crate) async fn forgotten(&self) {
+        let mut phase = self.phase.subscribe();
+        // The sender lives as long as `self`.
+        let _ = phase
+            .wait_for(|phase| *phase == Phase::Left && !self.was_drained())
+            .await;
+    }
+
+    fn was_drained(&self) -> bool {
+        let view = self.consensus.view();
+        let started_unix_ms = view
+            .members()
+            .get(self.me)
+            .map_or(0, |me| me.started_unix_ms);
+        let mut jobs = view
+            .jobs()
+            .iter()
+            .filter(|job| job.created_unix_ms >= started_unix_ms);
+        jobs.any(|job| matches!(job.kind, JobKind::Drain { node, .. } if node == self.me))
     }
 
     fn set_phase(&self, phase: Phase) {

@@ -87,7 +87,7 @@ fn describe_disk(disk: Option<&DiskReport>) -> String {
     let Some(disk) = disk else {
         return "memory only: the folder could not be opened".to_owned();
     };
-    match disk.status {
+    let mut detail = match disk.status {
         DiskStatus::Loading => format!(
             "loading: {} of {} segments",
             disk.segments_loaded, disk.segments_found
@@ -100,7 +100,13 @@ fn describe_disk(disk: Option<&DiskReport>) -> String {
             "memory only: the disk cannot be written: {}",
             disk.last_error.as_deref().unwrap_or_default()
         ),
+    };
+    for (path, folder) in &disk.folders {
+        if folder.status == DiskStatus::Failed {
+            detail += &format!("; {path} is out of use");
+        }
     }
+    detail
 }
 
 impl StatsSnapshot {
@@ -127,7 +133,11 @@ impl StatsSnapshot {
             // A node without its disk still serves, so this check only informs.
             let mut detail = describe_disk(disk.as_ref());
             if is_log_failing {
-                detail.push_str("; entries are in memory only: their log cannot be written");
+                let path = sources.settings.persistence_path().unwrap_or_default();
+                detail += &format!(
+                    "; entries are in memory only: their log cannot be written to {}, or that disk hangs",
+                    path.display()
+                );
             }
             checks.push(Check {
                 name: "persistence",

@@ -175,7 +175,7 @@ pub(crate) struct NodeLeaveArguments {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Do not use this for a member that will restart. Entries that only it held are lost, unless another
-member has a current log of them. It can return only as a new member, with an empty node.data.")]
+member has a current log of them. If it runs again, it joins as a new member, without its blocks.")]
 pub(crate) struct NodeForgetArguments {
     /// The member's id or unique name.
     #[arg(value_name = "NODE")]

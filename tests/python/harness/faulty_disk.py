@@ -26,9 +26,11 @@ class FaultyDisk:
 
     def fill(self) -> None:
         """ENOSPC."""
-        with contextlib.suppress(OSError), self.filler.open("wb", buffering=0) as file:
-            while True:
-                file.write(bytes(1 << 20))
+        with self.filler.open("wb") as file:
+            for step in (1 << 24, 1 << 17, 1 << 10):
+                with contextlib.suppress(OSError):
+                    while True:
+                        os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step)
 
     def fail(self) -> None:
         """EIO from now on, and the loss of what was not synced."""
@@ -44,6 +46,32 @@ class FaultyDisk:
             yield
         finally:
             common.output("fsfreeze", "--unfreeze", self.root)
+
+    @contextlib.contextmanager
+    def full(self) -> Iterator[None]:
+        self.fill()
+        try:
+            yield
+        finally:
+            self.filler.unlink()
+
+    @contextlib.contextmanager
+    def read_only(self) -> Iterator[None]:
+        """Writes fail with EPERM. A file system with open files cannot be mounted read-only."""
+        common.output("chattr", "-R", "+i", self.root)
+        try:
+            yield
+        finally:
+            common.output("chattr", "-R", "-i", self.root)
+
+    @contextlib.contextmanager
+    def unmounted(self) -> Iterator[None]:
+        """The mount point is an empty, writable folder. Enter it while no node runs."""
+        common.output("umount", self.root)
+        try:
+            yield
+        finally:
+            self.mount()
 
     def segment_files(self) -> list[pathlib.Path]:
         return sorted(self.cache.glob("0*"))

@@ -5,25 +5,28 @@
 //! write. The *last* replica has every other write too, so only its log may restore the slot. If that log is lost or its node is
 //! forgotten, any current log may. The slot starts empty only when there is none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
+use super::SICK_MEMBERS_SINCE;
 use super::command::{SlotChange, SlotClaim};
 use super::deletions::Deletions;
+use super::member::MemberState;
 use super::outcome::{Done, FieldName, Outcome, Refusal};
 use super::state::{Core, View};
 use crate::Epoch;
+use crate::replica::SlotTarget;
 
 /// What a member reports about its entry log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryLogState {
     /// The entry log's id, which changes whenever the log starts empty.
     pub id: BootId,
-    /// Whether the entry log cannot be written at the moment.
+    /// Whether the entry log cannot be written at the moment, or lags.
     pub is_failing: bool,
 }
 
@@ -103,6 +106,52 @@ impl View {
     #[must_use]
     pub fn entry_log(&self, node: NodeId) -> Option<EntryLogState> {
         self.core.disks.logs.get(&node).map(|log| log.state)
+    }
+
+    /// The members that give up their entries because their logs fail, as if they were about to stop.
+    #[must_use]
+    pub fn sick_members(&self) -> BTreeSet<NodeId> {
+        let nodes = self.core.disks.logs.keys().copied();
+        nodes.filter(|node| self.is_sick(*node)).collect()
+    }
+
+    /// Whether a member is one of the [`Self::sick_members`].
+    #[must_use]
+    pub fn is_sick(&self, node: NodeId) -> bool {
+        self.has_failing_log(node) && self.may_give_up_entries(node)
+    }
+
+    /// Whether a majority of the members is up and healthy without this one. No more copies are then given up than the cluster may
+    /// lose to members that are down.
+    #[must_use]
+    pub fn may_give_up_entries(&self, node: NodeId) -> bool {
+        let healthy = self.members().present().filter(|(other, record)| {
+            *other != node && record.state == MemberState::Up && !self.has_failing_log(*other)
+        });
+        self.version() >= SICK_MEMBERS_SINCE
+            && 2 * healthy.count() > self.members().present().count()
+    }
+
+    fn has_failing_log(&self, node: NodeId) -> bool {
+        self.entry_log(node).is_some_and(|log| log.is_failing)
+    }
+
+    /// The nodes that should hold a slot's entries, given the [`Self::sick_members`]. One of those still starts a slot that has no
+    /// replica, and keeps one that no other planned node can take.
+    #[must_use]
+    pub fn entry_target(&self, slot: u16, sick: &BTreeSet<NodeId>) -> Option<SlotTarget> {
+        let record = self.slots().get(slot)?;
+        let is_healthy = |node: &NodeId| {
+            let member = self.members().get(*node).filter(|_| !sick.contains(node));
+            member.is_some_and(|member| member.state == MemberState::Up)
+        };
+        let may_leave = !sick.is_empty()
+            && !record.ownership.in_sync.is_empty()
+            && record.targets.iter().any(is_healthy);
+        Some(match may_leave {
+            true => SlotTarget::new(&record.targets, is_healthy),
+            false => record.target(self.members()),
+        })
     }
 
     /// Whether a slot must not start empty, because some log can restore it.

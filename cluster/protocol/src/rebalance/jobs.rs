@@ -101,7 +101,7 @@ impl Rebalancer {
                 || was_emptied(view, node, record.started_unix_ms)
                 || view.leaving(node).is_some();
             let is_new = record.state == MemberState::Up && !has_slots && !has_job;
-            if is_new && !is_left_out {
+            if is_new && !is_left_out && !view.is_sick(node) {
                 commands.push(Command::JobCreate(JobCreate {
                     id: (context.draw)(),
                     kind: JobKind::Join { node },

@@ -79,6 +79,10 @@ impl SledDisk {
     /// # Errors
     /// When the folder cannot be used, or sled finds it damaged.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
+        remove_unfinished_snapshots(path).map_err(|source| DiskError {
+            doing: "remove the store's unfinished snapshots",
+            source,
+        })?;
         let tree = sled::Config::new()
             .path(path)
             .segment_size(SEGMENT_BYTES)
@@ -177,4 +181,23 @@ fn sync_folder(path: &Path) -> io::Result<()> {
         let _ = File::open(above).and_then(|folder| folder.sync_all());
     }
     Ok(())
+}
+
+/// Removes what a start on a full disk, or a crash during one, left of sled's snapshot. sled 0.34 would take such a file for its newest
+/// snapshot, and never open the store again. It removes the previous snapshot only after a complete one.
+fn remove_unfinished_snapshots(path: &Path) -> io::Result<()> {
+    let Ok(database) = File::open(path.join("db")) else {
+        return Ok(());
+    };
+    // Another process has the store open, which sled reports.
+    if database.try_lock().is_err() {
+        return Ok(());
+    }
+    for entry in fs::read_dir(path)? {
+        let file = entry?.path();
+        if file.extension().is_some_and(|it| it == "generating") {
+            fs::remove_file(file)?;
+        }
+    }
+    database.unlock()
 }

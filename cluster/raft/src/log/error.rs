@@ -44,7 +44,7 @@ impl LogError {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Disk(_) => {
-                "check the disk; if it is lost, run `ultrakv storage discard`, empty node.data and join again"
+                "free space for node.data, or mount it and make it writable, and start again; for a damaged disk, see docs/operations.md"
             }
             Self::Corrupt { .. } => {
                 "if the other members run, run `ultrakv storage discard`, empty node.data and join again"

@@ -1,6 +1,6 @@
 //! Each node's tenure service: renews the tenure in time, publishes it, and asks to be marked up again after being marked down.
 //!
-//! It also tracks how stale this node's metadata may be.
+//! It also tracks how stale this node's metadata may be, and stops a node that was removed while it was out of reach.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,8 +26,11 @@ use crate::{Consensus, Loops, micros};
 
 /// Maximum tenure requests in flight. A tenure survives two lost requests.
 const REQUESTS_IN_FLIGHT_MAX: usize = 4;
-/// Most read indexes from tenure responses that are remembered until this node has applied them. The oldest is dropped first.
+/// Most read indexes from tenure responses that are remembered until this node has applied them. Beyond that, the newest is replaced.
 const POINTS_MAX: usize = 64;
+
+/// The interval at which a node with stale metadata asks a peer whether it was removed, and the timeout of that.
+const REMOVAL_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Settings for tenure renewal.
 #[derive(Clone, Copy, Debug)]
@@ -112,6 +115,10 @@ impl Tenures {
         loops.supervise("tenure-holder", move || {
             Arc::clone(&holder_shared).renew_loop()
         });
+        let watching = Arc::clone(&shared);
+        loops.supervise("removal-check", move || {
+            Arc::clone(&watching).stop_when_removed()
+        });
         Self { shared, loops }
     }
 
@@ -125,8 +132,7 @@ impl Tenures {
     /// contact with a majority.
     #[must_use]
     pub fn metadata_fresh(&self) -> bool {
-        let age_us = self.metadata_age_us();
-        age_us.is_some_and(|age_us| age_us < micros(self.shared.plan.metadata_lease))
+        self.shared.is_fresh()
     }
 
     /// How long metadata is trusted after it was last confirmed.
@@ -138,9 +144,7 @@ impl Tenures {
     /// Upper bound on the age of this node's metadata, in microseconds. `None` if it was never confirmed.
     #[must_use]
     pub fn metadata_age_us(&self) -> Option<u64> {
-        let fresh_us = self.shared.fresh_us.load(Ordering::SeqCst);
-        let now_us = self.shared.consensus.clock().boot_us();
-        (fresh_us > 0).then(|| now_us.saturating_sub(fresh_us))
+        self.shared.age_us()
     }
 
     /// Handles another node's [`Kind::Tenure`] request, waiting for the round that decides it.
@@ -184,6 +188,49 @@ impl Tenures {
 }
 
 impl Shared {
+    fn age_us(&self) -> Option<u64> {
+        let fresh_us = self.fresh_us.load(Ordering::SeqCst);
+        let now_us = self.consensus.clock().boot_us();
+        (fresh_us > 0).then(|| now_us.saturating_sub(fresh_us))
+    }
+
+    fn is_fresh(&self) -> bool {
+        self.age_us()
+            .is_some_and(|age_us| age_us < micros(self.plan.metadata_lease))
+    }
+
+    /// A removed node gets no more log entries, and would go on serving blocks that were deleted. So it asks its peers in turn.
+    async fn stop_when_removed(self: Arc<Self>) {
+        let me = self.plan.me;
+        let mut peers = Vec::new();
+        loop {
+            tokio::time::sleep(REMOVAL_CHECK_EVERY).await;
+            if self.is_fresh() {
+                continue;
+            }
+            if peers.is_empty() {
+                peers.extend(
+                    self.consensus
+                        .view()
+                        .members()
+                        .present()
+                        .map(|(node, _)| node),
+                );
+                peers.retain(|node| *node != me.node);
+            }
+            let deadline = self.consensus.clock().deadline(REMOVAL_CHECK_EVERY);
+            if let Some(peer) = peers.pop()
+                && self.consensus.was_removed(me, peer, deadline).await
+            {
+                let reason = "the cluster removed this node while it was out of reach; after a restart it joins again";
+                self.consensus
+                    .inner
+                    .fatal
+                    .send_replace(Some(reason.to_owned()));
+            }
+        }
+    }
+
     async fn renew_loop(self: Arc<Self>) {
         let mut tick = tokio::time::interval(self.plan.ask_every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -195,7 +242,7 @@ impl Shared {
         let mut granted_by = None;
         loop {
             tokio::select! {
-                _ = tick.tick() => {
+                _ = tick.tick() => if !self.is_left_behind(&points) {
                     if in_flight.len() < REQUESTS_IN_FLIGHT_MAX
                         && let Some(leader) = self.consensus.leader()
                         && (granted_by != Some(leader) || self.is_renewal_due(tick.period()))
@@ -207,21 +254,29 @@ impl Shared {
                         mark_up_after_us = now_us.saturating_add(micros(self.plan.back_every));
                         marking_up.push(Arc::clone(&self).mark_up());
                     }
-                }
+                },
                 Some((leader, sent_us, response)) = in_flight.next() => {
                     granted_by = response.and_then(|it| it.grant).map(|_| leader);
                     if let Some(response) = response {
                         self.on_response(response);
+                        points.truncate(POINTS_MAX - 1);
                         points.push_back((sent_us, response.read_index));
-                        if points.len() > POINTS_MAX {
-                            points.pop_front();
-                        }
                     }
                 }
                 Some(()) = marking_up.next() => {}
             }
             self.update_freshness(&mut points);
         }
+    }
+
+    /// Whether a node that was current has not applied a read point for a whole metadata lease, as when its disk hangs. It then lets its
+    /// tenure run out, so that the others take over its slots.
+    fn is_left_behind(&self, points: &VecDeque<(u64, u64)>) -> bool {
+        let limit = self.plan.metadata_lease + self.consensus.timing().election_max;
+        let now_us = self.consensus.clock().boot_us();
+        let is_overdue =
+            |(sent_us, _): &(u64, u64)| now_us.saturating_sub(*sent_us) > micros(limit);
+        self.fresh_us.load(Ordering::SeqCst) > 0 && points.front().is_some_and(is_overdue)
     }
 
     /// Whether a quarter of the tenure or of the metadata lease has passed. With long timeouts, not every tick needs a request.

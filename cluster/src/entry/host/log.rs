@@ -1,19 +1,18 @@
 //! The node's entry log at run time. Shards append to its image and its queue under a short lock, and one writer syncs them in
 //! groups.
 //!
-//! The image is always current. So a full queue, an I/O error and compaction have one remedy: the file is rewritten from it.
+//! The image is always current. So a full queue and an I/O error have one remedy: the file is rewritten from it. Compaction
+//! writes a copy of the image too, but beside the writer.
 
-use std::collections::BTreeSet;
+mod tasks;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
-use tokio::task::spawn_blocking;
-use ultrakv_actors::Deadline;
-use ultrakv_actors::{BootId, DomainTag, Journal};
+use tokio::sync::Notify;
+use ultrakv_actors::{BootId, Deadline, DomainTag, Journal};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::metadata::{EntryLogState, View};
@@ -21,24 +20,15 @@ use ultrakv_cluster_protocol::replica::{LogImage, LogRecord, Record};
 use ultrakv_wire::NodeId;
 
 use super::EntryHost;
-use super::extension::ExtensionMsg;
-use crate::membership::worker::Failed;
 use crate::storage::Marker;
 
 const READY: &str = "ultrakv_entry_log_ready";
 const KIBIBYTES: &str = "ultrakv_entry_log_kibibytes";
 const ERRORS: &str = "ultrakv_entry_log_errors_total";
 
-/// The most bytes of entry log records that may wait for the writer. Beyond that the queue is dropped, and the file is rewritten.
-const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The interval between searches for the entry log's slot copies and entries that are no longer needed.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between attempts to write to a failing disk.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// A log is compacted again this long after an erasure or a start, when a node that has returned has caught up with the deletions.
-const COMPACT_AGAIN: Duration = Duration::from_mins(5);
-/// The timeout for the last sync of a clean stop.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The records that wait for the writer may take this many bytes, or half of the file if that is more. Beyond that the queue is dropped,
+/// and the file is rewritten.
+const QUEUE_BYTES: usize = 64 << 20;
 
 /// The entry log of a node.
 pub(crate) struct EntryLog {
@@ -46,8 +36,12 @@ pub(crate) struct EntryLog {
     state: Mutex<State>,
     /// The entry log's file. Its lock is held during I/O, and never by a shard.
     journal: Mutex<Journal>,
+    /// Held during a compaction.
+    compacting: Mutex<()>,
     synced: AtomicU64,
     is_failing: AtomicBool,
+    /// Whether the disk hangs, or is too slow for writes to wait for it.
+    is_lagging: AtomicBool,
     /// Whether some slot could not be restored, because its entries exceed `cache.entry_bytes_max`.
     pub(crate) is_over_budget: AtomicBool,
     appended: Notify,
@@ -59,12 +53,18 @@ struct State {
     /// The records that wait to be appended; `None` if the file must be rewritten instead.
     queue: Option<Vec<LogRecord>>,
     queued_bytes: usize,
+    /// The length of the file after its last write.
+    file_bytes: usize,
+    /// Whether the file has grown enough to be compacted.
+    is_oversized: bool,
+    /// Whether a compaction was requested that has not begun, or has failed.
+    is_compaction_requested: bool,
     /// The entry log's position: the number of records appended so far.
     position: u64,
     /// The entry log's position of the last reservation of an epoch.
     reserved_at: u64,
     has_held_entries: bool,
-    /// When the file is rewritten next, whatever its size.
+    /// When the file is compacted next, whatever its size.
     compact_at: Option<Deadline>,
     /// The marker file, which is still to be written once the log has held an entry; `None` after that.
     marker: Option<Marker>,
@@ -81,7 +81,7 @@ impl EntryLog {
         member: Option<NodeId>,
         new_id: BootId,
     ) -> Self {
-        describe_gauge!(READY, "1 if the entry log can be written");
+        describe_gauge!(READY, "1 if the entry log can be written and keeps up");
         describe_gauge!(KIBIBYTES, "Size of the entry log");
         describe_counter!(ERRORS, "Failed writes of the entry log, and damaged files");
         if id.is_none() {
@@ -97,7 +97,9 @@ impl EntryLog {
                 ..State::default()
             }),
             journal: Mutex::new(journal),
+            compacting: Mutex::default(),
             synced: AtomicU64::new(0),
+            is_lagging: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
             is_over_budget: AtomicBool::new(false),
             appended: Notify::new(),
@@ -121,6 +123,30 @@ impl EntryLog {
             id: self.id,
             is_failing: self.is_failing.load(Ordering::SeqCst),
         }
+    }
+
+    /// Whether the disk hangs, or is too slow for writes to wait for it.
+    pub(crate) fn is_lagging(&self) -> bool {
+        self.is_lagging.load(Ordering::SeqCst)
+    }
+
+    fn set_lagging(&self, is_lagging: bool) {
+        match (
+            self.is_lagging.swap(is_lagging, Ordering::SeqCst),
+            is_lagging,
+        ) {
+            (false, true) => tracing::error!(
+                "the disk of persistence.path hangs, or is too slow for the entry log"
+            ),
+            (true, false) => tracing::info!("the entry log keeps up again"),
+            _ => return,
+        }
+        self.publish_readiness();
+    }
+
+    fn publish_readiness(&self) {
+        let is_ready = !self.status().is_failing && !self.is_lagging();
+        gauge!(READY).set(f64::from(u8::from(is_ready)));
     }
 
     /// The highest epoch that this node may have used.
@@ -164,7 +190,7 @@ impl EntryLog {
         state.has_held_entries |= matches!(record, LogRecord::Write { .. });
         state.position += 1;
         state.queued_bytes = state.queued_bytes.saturating_add(bytes);
-        if state.queued_bytes > QUEUE_BYTES_MAX {
+        if state.queued_bytes > QUEUE_BYTES.max(state.file_bytes / 2) {
             state.queue = None;
         }
         if let Some(queue) = &mut state.queue {
@@ -179,18 +205,53 @@ impl EntryLog {
         let mut journal = self.journal.lock();
         let was_failing = self.status().is_failing;
         // The first error only retires the file.
-        let is_synced = self.write(&mut journal) || (!was_failing && self.write(&mut journal));
+        let is_synced =
+            self.write(&mut journal, |_| ()) || (!was_failing && self.write(&mut journal, |_| ()));
         self.is_failing.store(!is_synced, Ordering::SeqCst);
         let kibibytes = u32::try_from(journal.bytes() >> 10).unwrap_or(u32::MAX);
         gauge!(KIBIBYTES).set(f64::from(kibibytes));
-        gauge!(READY).set(f64::from(u8::from(is_synced)));
+        self.publish_readiness();
         is_synced
     }
 
-    fn write(&self, journal: &mut Journal) -> bool {
+    /// Compacts the file if that is still due after any running compaction. Returns whether it succeeded. Does blocking I/O.
+    fn compact_if_due(&self) -> bool {
+        let _alone = self.compacting.lock();
         let mut state = self.state.lock();
+        let is_requested = std::mem::take(&mut state.is_compaction_requested);
+        let is_due = is_requested || state.is_oversized;
+        drop(state);
+        let is_done = !is_due || self.compact();
+        self.state.lock().is_compaction_requested |= is_requested && !is_done;
+        is_done
+    }
+
+    /// Replaces the file with one that lacks the values which were deleted or overwritten so far.
+    fn compact(&self) -> bool {
+        let mut journal = self.journal.lock();
+        let mut snapshot = LogImage::default();
+        self.write(&mut journal, |image| snapshot.clone_from(image));
+        let Some(compaction) = journal.begin_compaction() else {
+            return false;
+        };
+        drop(journal);
+        let fits = compaction.check_space(snapshot.entries().map(Record::bytes).sum());
+        let records = snapshot.records().map(Self::encode);
+        if let Err(error) = fits.and_then(|()| compaction.run(records, &self.journal)) {
+            counter!(ERRORS).increment(1);
+            tracing::warn!(%error, "failed to compact the entry log");
+            return false;
+        }
+        self.state.lock().is_oversized = false;
+        true
+    }
+
+    /// Brings the file up to the image, which it passes to `inspect`. Returns whether it succeeded.
+    fn write(&self, journal: &mut Journal, inspect: impl FnOnce(&LogImage)) -> bool {
+        let mut state = self.state.lock();
+        inspect(&state.image);
         let queue = state.queue.replace(Vec::new());
-        let queue = queue.filter(|_| !journal.needs_rewrite());
+        let queue = queue.filter(|_| journal.can_append());
         let image = queue.is_none().then(|| state.image.clone());
         let position = state.position;
         let marker = state.marker.clone().filter(|_| state.has_held_entries);
@@ -198,7 +259,8 @@ impl EntryLog {
         drop(state);
         let written = match (image, queue.unwrap_or_default()) {
             (Some(image), _) => journal.rewrite(image.records().map(Self::encode)),
-            (None, queue) if queue.is_empty() => Ok(()),
+            // Only a sync shows whether a lagging disk is fast again.
+            (None, queue) if queue.is_empty() && !self.is_lagging() => Ok(()),
             (None, queue) => journal.append(queue.into_iter().map(Self::encode)),
         };
         if let Some(marker) = marker.filter(|_| written.is_ok()) {
@@ -208,7 +270,12 @@ impl EntryLog {
             }
         }
         match &written {
-            Ok(()) => self.synced.store(position, Ordering::SeqCst),
+            Ok(()) => {
+                self.synced.store(position, Ordering::SeqCst);
+                let mut state = self.state.lock();
+                state.file_bytes = usize::try_from(journal.bytes()).unwrap_or(usize::MAX);
+                state.is_oversized = journal.needs_rewrite();
+            }
             Err(error) => {
                 counter!(ERRORS).increment(1);
                 tracing::error!(%error, "failed to write the entry log");
@@ -245,88 +312,8 @@ impl EntryHost {
         self.shared.log.get()
     }
 
-    /// Rewrites the entry log without the values of deleted entries, and returns whether it succeeded.
-    pub(crate) async fn compact_log(&self) -> bool {
-        let Some(log) = self.log().map(Arc::clone) else {
-            return true;
-        };
-        let again = self.shared.links.clock.deadline(COMPACT_AGAIN);
-        let compact = move || {
-            let mut state = log.state.lock();
-            (state.queue, state.compact_at) = (None, Some(again));
-            drop(state);
-            log.flush()
-        };
-        spawn_blocking(compact).await.unwrap_or(false)
-    }
-
     /// Sets the latest metadata. Call it before applying the slot states that come from it.
     pub(crate) fn set_view(&self, view: &View) {
         self.shared.view.store(Arc::new(view.clone()));
-    }
-
-    /// Runs the entry log's writer, which syncs what the shards append, and wakes them afterwards.
-    pub(crate) async fn write_log(self, log: Arc<EntryLog>) -> Failed {
-        let (shared, clock) = (&self.shared, &self.shared.links.clock);
-        let (mut cleanup_at, mut purged) = (
-            clock.deadline(CLEANUP_INTERVAL),
-            BTreeSet::<DomainTag>::new(),
-        );
-        log.state.lock().compact_at = Some(clock.deadline(COMPACT_AGAIN));
-        loop {
-            let _idle = tokio::time::timeout(CLEANUP_INTERVAL, log.appended.notified()).await;
-            let mut cleanup = None;
-            if cleanup_at.passed(clock.now()) {
-                cleanup_at = clock.deadline(CLEANUP_INTERVAL);
-                let mut state = log.state.lock();
-                if state
-                    .compact_at
-                    .take_if(|at| at.passed(clock.now()))
-                    .is_some()
-                {
-                    state.queue = None;
-                }
-                drop(state);
-                let live_members = shared.slot_states.live_members();
-                let tags: Vec<DomainTag> =
-                    live_members.retired.difference(&purged).copied().collect();
-                purged.extend(&tags);
-                cleanup = Some((shared.view.load_full(), tags));
-            }
-            let (writer, me) = (Arc::clone(&log), shared.plan.me);
-            let flushed = spawn_blocking(move || {
-                if let Some((view, tags)) = cleanup {
-                    writer.clean_up(&view, me, &tags);
-                }
-                writer.flush()
-            });
-            match flushed.await {
-                Ok(true) => shared.wake_all(),
-                Ok(false) => tokio::time::sleep(RETRY_INTERVAL).await,
-                Err(error) => return format!("the entry log's writer failed: {error}"),
-            }
-        }
-    }
-
-    /// Stops the replicas, and syncs everything that they hold. The node must not reach its peers any more.
-    pub(crate) async fn close_log(&self) {
-        let Some(log) = self.log().map(Arc::clone) else {
-            return;
-        };
-        let close = async {
-            for port in &self.shared.ports {
-                let (reply, closed) = oneshot::channel();
-                let message = Box::new(ExtensionMsg::Close(reply));
-                let sent = port.order().and_then(|it| port.try_send(it, message));
-                if sent.is_ok() {
-                    let _stopped = closed.await;
-                }
-            }
-            spawn_blocking(move || log.flush()).await
-        };
-        let closed = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
-        if !matches!(closed, Ok(Ok(true))) {
-            tracing::warn!("the last writes of entries did not reach the disk");
-        }
     }
 }

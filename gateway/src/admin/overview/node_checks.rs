@@ -282,7 +282,7 @@ fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     let failed = failed_folders(stats);
     if !failed.is_empty() {
         let detail = format!("block folders are out of use: {}", failed.join("; "));
-        let advice = "check their free space, permissions and devices; restart the node after replacing or mounting a disk";
+        let advice = "check their free space, permissions and devices; restart the node after replacing or remounting a disk that it had open";
         found.push(Finding::problem(
             "disk",
             "disk_folder_failed",

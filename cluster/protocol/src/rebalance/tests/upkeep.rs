@@ -120,3 +120,37 @@ fn the_directory_limit_follows_the_members_and_the_setting_also_in_snapshots() {
     rig.state = rebuild.finish().unwrap();
     assert_eq!(rig.directory_bytes_max(), 1 << 30);
 }
+
+#[test]
+fn a_minority_with_failing_logs_gives_up_its_entries_and_is_replaced_later() {
+    let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+    let set_failing = |rig: &mut Rig, number, is_failing| {
+        let id = BootId::from_u128(number);
+        let state = Some(EntryLogState { id, is_failing });
+        rig.assert_applied(Command::entry_log_set(incarnation(number, number), state));
+    };
+    // Whether the third member is planned for slot 0, and whether it should hold it now.
+    let third = |rig: &Rig| {
+        let view = rig.state.view();
+        let target = view.entry_target(0, &view.sick_members()).unwrap();
+        [target.plan, target.ready].map(|nodes| nodes.contains(&node(3)))
+    };
+    set_failing(&mut rig, 3, true);
+    assert_eq!(third(&rig), [true, true], "it may have to claim the slot");
+    let record = rig.state.view().slots().get(0).unwrap().clone();
+    let first = record.targets[0].to_u128();
+    rig.assert_applied(Command::SlotClaim(SlotClaim {
+        slot: 0,
+        epoch: record.ownership.epoch,
+        member: incarnation(first, first),
+    }));
+    assert_eq!(third(&rig), [true, false]);
+    set_failing(&mut rig, 2, true);
+    assert_eq!(third(&rig), [true, true]);
+    set_failing(&mut rig, 2, false);
+    rig.wait(GRACE_MS);
+    assert_eq!(third(&rig), [false, false]);
+    set_failing(&mut rig, 3, false);
+    rig.wait(0);
+    assert_eq!(third(&rig), [true, true]);
+}

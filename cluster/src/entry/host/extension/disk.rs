@@ -136,11 +136,12 @@ impl EntryShard {
             return;
         }
         let next = Epoch(epoch.0.saturating_add(1));
-        if self.shared.log.get().is_some_and(|log| !log.reserve(next)) {
+        let view = self.shared.view.load_full();
+        let awaits_log = self.shared.log.get().is_some_and(|log| !log.reserve(next));
+        if awaits_log && !view.is_sick(self.me.node) {
             return;
         }
         self.moves.claimed_at.insert(slot, world.now);
-        let view = self.shared.view.load_full();
         if view.may_restore(slot, self.me.node) {
             self.feed(slot, Event::Ownership(state.ownership.clone()), world);
             let proposer = &self.shared.links.proposer;

@@ -189,7 +189,11 @@ impl EntryShard {
                 .is_some_and(Replica::is_handing_over);
         }
         let view = self.shared.view.load();
-        let planned = || view.slots().planned_replicas(slot, view.members());
+        // The slot would start again on all planned nodes, also on one that is to give it up.
+        let planned = || {
+            let replicas = view.slots().planned_replicas(slot, view.members());
+            replicas.filter(|replicas| !replicas.iter().any(|it| view.is_sick(it.node)))
+        };
         if view.version() < EMPTY_MOVES_SINCE || self.logging.is_closed || planned().is_none() {
             return false;
         }

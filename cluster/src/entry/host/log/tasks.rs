@@ -1,0 +1,163 @@
+//! The tasks that sync, compact and close the entry log.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::time::{sleep, timeout};
+use ultrakv_actors::{Clock, Deadline, DomainTag};
+
+use super::super::extension::ExtensionMsg;
+use super::{EntryHost, EntryLog};
+use crate::membership::worker::Failed;
+
+/// The interval between searches for slot copies and entries that are no longer needed, and between checks for a due compaction.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between attempts to write to a failing disk.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a failed compaction, each of which may fill the disk.
+const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_mins(1);
+/// A log is compacted again this long after an erasure or a start, when a node that has returned has caught up with the deletions.
+const COMPACT_AGAIN: Duration = Duration::from_mins(5);
+/// A log lags from a flush that takes `SLOW_FLUSH`, until all have taken less than `QUICK_FLUSH` for a while. That time doubles with
+/// each relapse, because a slow disk looks quick once the member has given up its entries.
+const SLOW_FLUSH: Duration = Duration::from_secs(5);
+const QUICK_FLUSH: Duration = Duration::from_secs(2);
+const PROBATION_MIN: Duration = Duration::from_secs(5);
+const PROBATION_MAX: Duration = Duration::from_mins(10);
+/// The timeout for the last sync of a clean stop.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+async fn compact_if_due(log: &Arc<EntryLog>) -> bool {
+    let log = Arc::clone(log);
+    spawn_blocking(move || log.compact_if_due())
+        .await
+        .unwrap_or(false)
+}
+
+/// Judges a disk by the time that its flushes take.
+struct LagDetector<'a> {
+    log: &'a EntryLog,
+    clock: &'a Clock,
+    probation: Duration,
+    recovers_at: Deadline,
+}
+
+impl LagDetector<'_> {
+    async fn wait_for(&mut self, mut flush: JoinHandle<bool>) -> Result<bool, JoinError> {
+        let was_lagging = self.log.is_lagging();
+        let limit = if was_lagging { QUICK_FLUSH } else { SLOW_FLUSH };
+        let Ok(outcome) = timeout(limit, &mut flush).await else {
+            self.log.set_lagging(true);
+            let outcome = flush.await;
+            self.recovers_at = self.clock.deadline(self.probation);
+            return outcome;
+        };
+        if was_lagging && self.recovers_at.passed(self.clock.now()) {
+            self.log.set_lagging(false);
+            self.probation = PROBATION_MAX.min(2 * self.probation);
+        }
+        outcome
+    }
+}
+
+impl EntryHost {
+    /// Removes the values of deleted entries from the entry log, and returns whether it succeeded.
+    pub(crate) async fn compact_log(&self) -> bool {
+        let Some(log) = self.log() else {
+            return true;
+        };
+        log.state.lock().compact_at = Some(self.shared.links.clock.deadline(COMPACT_AGAIN));
+        log.state.lock().is_compaction_requested = true;
+        compact_if_due(log).await
+    }
+
+    /// Runs the entry log's writer and its compactions.
+    pub(crate) async fn write_log(self, log: Arc<EntryLog>) -> Failed {
+        tokio::select! {
+            error = self.sync_appended(&log) => format!("the entry log's writer failed: {error}"),
+            never = self.compact_when_due(&log) => match never {},
+        }
+    }
+
+    /// Syncs what the shards append, and wakes them afterwards.
+    async fn sync_appended(&self, log: &Arc<EntryLog>) -> JoinError {
+        let shared = &self.shared;
+        let clock = &shared.links.clock;
+        let mut cleanup_at = clock.deadline(CLEANUP_INTERVAL);
+        let mut purged = BTreeSet::<DomainTag>::new();
+        let mut detector = LagDetector {
+            log,
+            clock,
+            probation: PROBATION_MIN,
+            recovers_at: cleanup_at,
+        };
+        loop {
+            let _idle = timeout(CLEANUP_INTERVAL, log.appended.notified()).await;
+            let mut cleanup = None;
+            if cleanup_at.passed(clock.now()) {
+                cleanup_at = clock.deadline(CLEANUP_INTERVAL);
+                let live_members = shared.slot_states.live_members();
+                let tags: Vec<DomainTag> =
+                    live_members.retired.difference(&purged).copied().collect();
+                purged.extend(&tags);
+                cleanup = Some((shared.view.load_full(), tags));
+            }
+            let writer = Arc::clone(log);
+            let me = shared.plan.me;
+            let flush = spawn_blocking(move || {
+                if let Some((view, tags)) = cleanup {
+                    writer.clean_up(&view, me, &tags);
+                }
+                writer.flush()
+            });
+            match detector.wait_for(flush).await {
+                Ok(true) => shared.wake_all(),
+                Ok(false) => sleep(RETRY_INTERVAL).await,
+                Err(error) => return error,
+            }
+        }
+    }
+
+    async fn compact_when_due(&self, log: &Arc<EntryLog>) -> Infallible {
+        let clock = &self.shared.links.clock;
+        log.state.lock().compact_at = Some(clock.deadline(COMPACT_AGAIN));
+        loop {
+            sleep(CLEANUP_INTERVAL).await;
+            let scheduled = log
+                .state
+                .lock()
+                .compact_at
+                .take_if(|at| at.passed(clock.now()));
+            log.state.lock().is_compaction_requested |= scheduled.is_some();
+            if !compact_if_due(log).await {
+                sleep(COMPACTION_RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Stops the replicas, and syncs everything that they hold. The node must not reach its peers any more.
+    pub(crate) async fn close_log(&self) {
+        let Some(log) = self.log().map(Arc::clone) else {
+            return;
+        };
+        let close = async {
+            for port in &self.shared.ports {
+                let (reply, closed) = oneshot::channel();
+                let message = Box::new(ExtensionMsg::Close(reply));
+                let sent = port.order().and_then(|it| port.try_send(it, message));
+                if sent.is_ok() {
+                    let _stopped = closed.await;
+                }
+            }
+            spawn_blocking(move || log.flush()).await
+        };
+        let closed = timeout(CLOSE_TIMEOUT, close).await;
+        if !matches!(closed, Ok(Ok(true))) {
+            tracing::warn!("the last writes of entries did not reach the disk");
+        }
+    }
+}
