@@ -185,13 +185,7 @@ impl Journal {
 
     fn replace(&mut self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
         self.storage.remove(compaction::DRAFT)?;
-        self.storage.remove(DRAFT)?;
-        let length = write(
-            &*self.storage,
-            DRAFT,
-            wide(HEADER_BYTES + MARK_BYTES),
-            records,
-        )?;
+        let length = write_draft(&*self.storage, DRAFT, records)?;
         self.install(DRAFT, length)
     }
 
@@ -207,6 +201,19 @@ impl Journal {
         self.length_max = length.saturating_mul(2).saturating_add(SLACK_BYTES);
         Ok(())
     }
+}
+
+/// Writes a new file up to the end of these records, and returns that length. Its header is left empty.
+fn write_draft(
+    storage: &dyn Storage,
+    name: &str,
+    records: impl Iterator<Item = Vec<u8>>,
+) -> io::Result<u64> {
+    storage.remove(name)?;
+    // Written alone, so that Linux caches it as one page. As part of a large folio, each update of the mark would dirty a megabyte.
+    let head = [0; HEADER_BYTES + MARK_BYTES];
+    storage.write(name, 0, &[&head])?;
+    write(storage, name, wide(head.len()), records)
 }
 
 /// Writes records from an offset, and returns where they end.

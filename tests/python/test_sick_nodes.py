@@ -67,21 +67,31 @@ def test_a_member_whose_log_fails_gives_up_its_entries_until_it_works(binary):
     with testbed.start_cluster(binary, 3, persistence.settings(64 * MIB, 64 * MIB)) as cluster:
         healthy, _, sick = cluster.nodes
         data = sick.command[sick.command.index("--data") + 1]
-        testbed.kill(sick)
-        # As after a start on a full disk: no new log can be written, and sled has left the beginning of a snapshot.
-        obstacle = data / "cache/entries.new"
-        obstacle.mkdir()
-        (database,) = data.rglob("db")
-        database.with_name("snap.7FFFFFFFFFFFFFFF.generating").touch()
-        persistence.start(sick)
+        # Neither an append nor a new log can take the place of a folder.
+        log = data / "cache/entries"
+        with testbed.paused(sick):
+            log.unlink()
+            log.mkdir()
+        assert Api(healthy).entry("PUT", "first", b"value")[0] == 200
+        wait_until(lambda: slots_of(cluster, sick) == 0, "it to give up its slots", 240)
         findings = {finding["code"]: finding["detail"] for finding in diagnosis.diagnose(sick)["findings"]}
-        assert str(data / "cache") in findings["disk_failed"]
+        assert str(log.parent) in findings["disk_failed"]
         for number in range(12):
             wait_until(lambda number=number: Api(healthy).entry("PUT", f"key-{number}?ack=disk", b"durable")[0] == 200, "a write")
-        assert slots_of(cluster, sick) == 0
 
-        obstacle.rmdir()
-        wait_until(lambda: (data / "cache/entries").read_bytes().count(b"durable") >= 12, "its copies", 240)
+        log.rmdir()
+        wait_until(lambda: log.exists() and log.read_bytes().count(b"durable") >= 12, "its copies", 240)
+
+
+def test_a_member_starts_with_what_a_full_disk_left_of_a_snapshot(binary):
+    with testbed.start_cluster(binary, 1, persistence.settings(64 * MIB, 64 * MIB)) as cluster:
+        (node,) = cluster.nodes
+        assert Api(node).entry("PUT", "key?ack=disk", b"value")[0] == 200
+        testbed.kill(node)
+        (database,) = node.command[node.command.index("--data") + 1].rglob("db")
+        database.with_name("snap.7FFFFFFFFFFFFFFF.generating").touch()
+        persistence.start(node)
+        wait_until(lambda: Api(node).entry("GET", "key") == (200, b"value"), "the entry")
 
 
 def test_a_forgotten_member_exits_and_joins_again_after_a_restart(binary):

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::replay::{FRAME_BYTES, LENGTH_BYTES};
-use super::{Journal, MARK_BYTES, WRITE_BYTES, write};
-use crate::format::{File, HEADER_BYTES, unseal, wide};
+use super::{Journal, WRITE_BYTES, write, write_draft};
+use crate::format::{File, unseal, wide};
 use crate::storage::Storage;
 
 pub(super) const DRAFT: &str = "entries.next";
@@ -38,7 +38,7 @@ impl Journal {
             storage: Arc::clone(&self.storage),
             generation: self.generation,
             covered: self.length?,
-            length: wide(HEADER_BYTES + MARK_BYTES),
+            length: 0,
         })
     }
 }
@@ -73,9 +73,7 @@ impl Compaction {
         snapshot: impl Iterator<Item = Vec<u8>>,
         journal: &Mutex<Journal>,
     ) -> io::Result<()> {
-        self.storage.remove(DRAFT)?;
-        self.storage.write(DRAFT, 0, &[])?;
-        self.length = write(&*self.storage, DRAFT, self.length, snapshot)?;
+        self.length = write_draft(&*self.storage, DRAFT, snapshot)?;
         for _ in 0..ROUNDS_MAX {
             self.storage.sync(DRAFT)?;
             let end = self.end_of(&journal.lock())?;
