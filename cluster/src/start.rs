@@ -661,6 +661,10 @@ impl TenureCheck for NodeTenure {
     fn is_held(&self) -> bool {
         self.0.is_held()
     }
+
+    fn slack_ms(&self) -> u64 {
+        self.0.slack_us() / 1_000
+    }
 }
 
 fn proposals_child(consensus: &Consensus, proposals: &Arc<SlotProposals>) -> ChildSpec {

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Raft, ServerState};
@@ -22,6 +23,7 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use super::batcher::{self, Queue};
 use super::control::ControlError;
+use super::delays::Delays;
 use super::forward::JoinStatus;
 use super::log::{Disk, LogError, LogStore, MemoryDisk};
 use super::loops::Loops;
@@ -131,6 +133,8 @@ pub(super) struct Inner {
     pub(super) rules: VoterRules,
     /// Decides which votes this member refuses; locked while a vote is cast.
     pub(super) votes: tokio::sync::Mutex<VoteGuard>,
+    /// When a leader was last heard. At first it is the start, since a previous incarnation may have heard one just before.
+    pub(super) leader_heard_us: AtomicU64,
     /// The last non-member that addressed this node under a former disk id, and when.
     pub(super) foreign_peer: Mutex<Option<(NodeId, u64)>>,
     /// A semaphore that lets only one snapshot be received at a time.
@@ -230,12 +234,13 @@ impl Consensus {
         };
         let voted = openraft::storage::RaftLogStorage::read_vote(&mut log).await;
         let is_pristine = voted.map_err(|error| restore(&error))?.is_none();
-        let config = plan.timing.config(plan.snapshots, is_pristine).validate();
+        let config = plan.timing.config(plan.snapshots).validate();
         let config = config.map_err(|error| ConsensusError::Timing {
             reason: error.to_string(),
         })?;
         let client_context = Arc::new(ClientContext {
             me: id,
+            delays: Delays::new(plan.node, plan.clock.clone(), plan.timing.heartbeat),
             callers: plan.callers,
             clock: plan.clock,
             heartbeat: plan.timing.heartbeat,
@@ -254,6 +259,7 @@ impl Consensus {
         let inner = Arc::new(Inner {
             id,
             raft: raft.map_err(|error| restore(&error))?,
+            leader_heard_us: AtomicU64::new(client_context.clock.boot_us()),
             client_context,
             published,
             queue: Arc::default(),
@@ -292,13 +298,9 @@ impl Consensus {
         self.spawn_loop("raft-log-cutter", |this| async move {
             this.inner.compact_log().await;
         });
-        if !self.inner.is_pristine {
-            self.spawn_loop("raft-stand", |this| async move {
-                // After the longest election timeout, any promise of a previous incarnation has expired.
-                tokio::time::sleep(this.inner.timing.election_max).await;
-                this.inner.raft.runtime_config().elect(true);
-            });
-        }
+        self.spawn_loop("raft-stand", |this| async move {
+            this.inner.pace_elections().await
+        });
     }
 
     /// Spawns a background loop. Its handle shares the state but not the loops, which would otherwise keep themselves alive.
@@ -568,6 +570,20 @@ impl Consensus {
     #[must_use]
     pub fn timing(&self) -> RaftTiming {
         self.inner.timing
+    }
+
+    /// What is added to failure timeouts at the moment, because this node or a peer is slow.
+    pub(crate) fn slack(&self) -> Duration {
+        self.delays().slack()
+    }
+
+    /// How long a round of tenures, or a request for one, is waited for.
+    pub(crate) fn round_timeout(&self) -> Duration {
+        self.inner.timing.election_max + self.slack()
+    }
+
+    pub(crate) fn delays(&self) -> &Delays {
+        &self.inner.client_context.delays
     }
 
     pub(crate) fn callers(&self) -> &Callers {

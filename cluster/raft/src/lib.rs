@@ -5,6 +5,7 @@
 
 mod batcher;
 mod control;
+mod delays;
 #[cfg(any(test, feature = "sabotage"))]
 mod fault_injection;
 mod forward;
@@ -18,6 +19,7 @@ mod recover;
 mod registry;
 mod responder;
 mod rpc;
+mod runtime;
 pub mod snapshot;
 mod status;
 pub mod tenure;

@@ -1,4 +1,4 @@
-//! Background loops around openraft: the quorum watchdog, voter changes and log compaction.
+//! Background loops around openraft: the quorum watchdog, the pace of elections, voter changes and log compaction.
 //!
 //! They carry out what the pure state machines decide.
 
@@ -10,11 +10,13 @@ use openraft::{ChangeMembers, ServerState};
 use ultrakv_cluster_protocol::metadata::{BRANCHES_SINCE, MemberState};
 
 use super::handle::{Consensus, Inner};
+use super::network::ClientContext;
 use super::timing::micros;
 use super::types::{Addresses, RaftId};
 use super::voters::{self, LeaderView, MemberView, Step, VOTERS_KEPT};
 use super::watchdog::{Observation, Watchdog};
 
+const SLACK_GAUGE: &str = "ultrakv_raft_slack_seconds";
 /// Timeout after which a membership change is re-evaluated. The change may still complete.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks of the log size.
@@ -45,6 +47,7 @@ impl Inner {
                 acked_before_us: seen
                     .millis_since_quorum_ack
                     .map(|millis| millis.saturating_mul(1000)),
+                slack_us: micros(self.client_context.delays.slack()),
             };
             self.set_muted(watchdog.step(self.client_context.clock.boot_us(), observation));
             // openraft publishes metrics on every tick, and a fatal error immediately.
@@ -54,6 +57,37 @@ impl Inner {
                 return self.report_fatal("it panicked".to_owned());
             }
             tokio::time::sleep(every / 4).await;
+        }
+    }
+
+    /// Measures how late this node's timers are, and holds openraft's elections back by the slack. A node that wakes from a pause thus
+    /// hears its leader before it stands against it.
+    pub(super) async fn pace_elections(&self) {
+        let ClientContext { clock, delays, .. } = &*self.client_context;
+        let every = self.timing.election_max / 8;
+        let mut known_vote = None;
+        let mut voted_us = 0;
+        metrics::describe_gauge!(
+            SLACK_GAUGE,
+            "What is added to failure timeouts while this node or a peer is slow"
+        );
+        loop {
+            let due_us = clock.boot_us() + micros(every);
+            tokio::time::sleep(every).await;
+            delays.record(self.id.node, delays.since(due_us));
+            let vote = self.raft.server_metrics().borrow().vote;
+            if Some(vote) != known_vote {
+                known_vote = Some(vote);
+                voted_us = clock.boot_us();
+            }
+            let slack = delays.slack();
+            // Only its own candidacy is waited for. Otherwise a quick candidate that cannot win would always be a term ahead.
+            let awaits_votes =
+                vote.leader_id().node_id == self.id && delays.since(voted_us) < slack / 4;
+            let silence = delays.since(self.leader_heard_us.load(Ordering::SeqCst));
+            let is_due = silence >= self.timing.election_max + slack && !awaits_votes;
+            self.raft.runtime_config().elect(is_due);
+            metrics::gauge!(SLACK_GAUGE).set(slack.as_secs_f64());
         }
     }
 

@@ -24,6 +24,7 @@ use ultrakv_actors::Clock;
 use ultrakv_cluster_transport::peer::{Callers, MessageStream, PeerError, PeerMessage, Refused};
 use ultrakv_wire::frame::{Kind, WireError};
 
+use super::delays::Delays;
 use super::rpc::{
     APPEND_BYTES_MAX, APPEND_BYTES_MIN, PIECE_BYTES_MAX, PieceHead, SnapshotHead, VoteHead, pack,
 };
@@ -62,6 +63,7 @@ pub(super) struct ClientContext {
     /// While set, this member sends nothing as leader, so that the members it can still reach may elect another.
     pub(super) is_muted: AtomicBool,
     pub(super) last_responses: LastResponses,
+    pub(super) delays: Delays,
 }
 
 /// Creates the RPC clients for other members.
@@ -97,18 +99,26 @@ fn wire_error(error: &WireError) -> RpcError {
 }
 
 impl RaftClient {
-    /// Sends a request with a deadline of nine tenths of openraft's timeout, so that the failure reason is seen here.
+    /// Sends a request with a deadline of nine tenths of openraft's timeout. It gets only a quarter of the slack, because
+    /// openraft sends no heartbeats while a change of members waits for the running requests.
     async fn call(
         &self,
         message: PeerMessage,
         option: &RPCOption,
     ) -> Result<PeerMessage, PeerError> {
         let context = &self.context;
-        let deadline = context.clock.deadline(option.hard_ttl() * 9 / 10);
+        let slack = context.delays.slack_for(self.target.node);
+        let deadline = context
+            .clock
+            .deadline(option.hard_ttl() * 9 / 10 + slack / 4);
+        let sent_us = context.clock.boot_us();
         let response = context
             .callers
             .call(self.target.node, message, deadline)
             .await?;
+        context
+            .delays
+            .record(self.target.node, context.delays.since(sent_us));
         context
             .last_responses
             .record(self.target, context.clock.boot_us());

@@ -5,9 +5,11 @@
 
 use std::cmp::Ordering;
 use std::path::PathBuf;
+use std::sync::atomic;
 
 use bytes::Bytes;
 use openraft::Snapshot;
+use openraft::raft::AppendEntriesResponse;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 use ultrakv_cluster_transport::peer::{MessageStream, PeerError, PeerMessage, Refused};
@@ -100,7 +102,14 @@ impl Inner {
         let rpc = unpack(head, message.payload).map_err(|error| unreadable(&error))?;
         self.admit(to, &rpc.vote, peer)?;
         let done = self.raft.append_entries(rpc).await;
-        encode_response(&done.map_err(|error| stopped(&error))?, Bytes::new())
+        let done = done.map_err(|error| stopped(&error))?;
+        if !matches!(done, AppendEntriesResponse::HigherVote(_)) {
+            self.leader_heard_us.store(
+                self.client_context.clock.boot_us(),
+                atomic::Ordering::SeqCst,
+            );
+        }
+        encode_response(&done, Bytes::new())
     }
 
     /// Handles a candidate's vote request. While this member may not vote for it, the request is refused without reaching openraft.

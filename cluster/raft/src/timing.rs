@@ -115,9 +115,8 @@ impl RaftTiming {
         self.heartbeat * 9 / 10
     }
 
-    /// Builds the openraft configuration. A member that may have voted in an earlier incarnation does not start an election
-    /// immediately.
-    pub(super) fn config(&self, snapshots: SnapshotRules, may_campaign: bool) -> Config {
+    /// Builds the openraft configuration. Elections are switched on while no leader is heard.
+    pub(super) fn config(&self, snapshots: SnapshotRules) -> Config {
         Config {
             cluster_name: "ultrakv".to_owned(),
             heartbeat_interval: millis(self.heartbeat),
@@ -130,7 +129,7 @@ impl RaftTiming {
             max_in_snapshot_log_to_keep: snapshots.keep_logs,
             snapshot_policy: SnapshotPolicy::Never,
             purge_batch_size: PURGE_ITEMS.min(snapshots.keep_logs.max(1)),
-            enable_elect: may_campaign,
+            enable_elect: false,
             ..Config::default()
         }
     }

@@ -14,6 +14,8 @@ pub(super) struct Observation {
     pub(super) has_peers: bool,
     /// Time since a quorum last acknowledged this leader. `None` if none ever did.
     pub(super) acked_before_us: Option<u64>,
+    /// What is added to each timeout, because members are slow.
+    pub(super) slack_us: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,26 +68,25 @@ impl Watchdog {
             .acked_before_us
             .unwrap_or(u64::MAX)
             .min(now_us.saturating_sub(since_us));
+        let timeouts_us = |count: u64| {
+            self.election_max_us
+                .saturating_mul(count)
+                .saturating_add(observation.slack_us)
+        };
+        // Long enough for the others to wait out the leader lease and their random timeout, and to run two elections.
+        let silent = State::Silent {
+            until_us: now_us.saturating_add(timeouts_us(4)),
+        };
         self.state = match self.state {
-            State::Normal if unacked_us > self.election_max_us.saturating_mul(2) => {
-                self.silence(now_us)
-            }
-            // The silence was long enough for the others to wait out the leader lease and their random timeout, and to run two
-            // elections.
+            State::Normal if unacked_us > timeouts_us(2) => silent,
             State::Silent { until_us } if now_us >= until_us => State::Probing {
-                until_us: now_us.saturating_add(self.election_max_us),
+                until_us: now_us.saturating_add(timeouts_us(1)),
             },
-            State::Probing { .. } if unacked_us < self.election_max_us => State::Normal,
-            State::Probing { until_us } if now_us >= until_us => self.silence(now_us),
+            State::Probing { .. } if unacked_us < timeouts_us(1) => State::Normal,
+            State::Probing { until_us } if now_us >= until_us => silent,
             same => same,
         };
         matches!(self.state, State::Silent { .. })
-    }
-
-    const fn silence(&self, now_us: u64) -> State {
-        State::Silent {
-            until_us: now_us.saturating_add(self.election_max_us.saturating_mul(4)),
-        }
     }
 }
 
@@ -98,6 +99,7 @@ mod tests {
             term: Some(3),
             has_peers: true,
             acked_before_us,
+            slack_us: 0,
         }
     }
 
@@ -123,6 +125,19 @@ mod tests {
             ..leader(None)
         };
         assert!(!watchdog.step(5001, deposed));
+    }
+
+    #[test]
+    fn slack_delays_the_silence() {
+        let mut watchdog = Watchdog::new(400);
+        let slow = Observation {
+            slack_us: 1_000,
+            ..leader(None)
+        };
+        assert_eq!(
+            [0, 1_800, 1_801].map(|now_us| watchdog.step(now_us, slow)),
+            [false, false, true]
+        );
     }
 
     #[test]

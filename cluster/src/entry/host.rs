@@ -102,6 +102,11 @@ pub trait Proposer: Send + Sync + 'static {
 pub trait TenureCheck: Send + Sync + 'static {
     /// Returns whether the tenure is held now, by a clock read inside the call. It is called within a shard step and must not wait.
     fn is_held(&self) -> bool;
+
+    /// What is added to failure timeouts at the moment, because nodes are slow.
+    fn slack_ms(&self) -> u64 {
+        0
+    }
 }
 
 /// The dependencies of an [`EntryHost`].

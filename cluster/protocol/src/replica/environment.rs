@@ -94,6 +94,11 @@ pub trait Tenure {
     /// Whether the node's tenure holds now, by a clock read inside the call. The replica calls it *after* reading a value, which
     /// proves that the value was current when read, however long the thread paused in between.
     fn is_held(&mut self) -> bool;
+
+    /// How much longer than usual an owner waits for a silent replica, because nodes are slow at the moment.
+    fn slack_ms(&self) -> u64 {
+        0
+    }
 }
 
 /// The environment in which one event is handled.

@@ -246,8 +246,12 @@ impl Replica {
         let now = world.now;
         self.sync_silent(now, effects);
         self.append_again(now, effects);
-        self.drop_silent_joiners(now);
-        self.remove_silent(now, effects);
+        let silence_ms_max = self
+            .timing
+            .silence_ms_max
+            .saturating_add(world.tenure.slack_ms());
+        self.drop_silent_joiners(now, silence_ms_max);
+        self.remove_silent(now, silence_ms_max, effects);
         if let Role::Owner(owner) = &mut self.role {
             owner.propose_again(self.timing.propose_ms, now, effects);
         }
@@ -317,8 +321,8 @@ impl Replica {
     }
 
     /// Drops unresponsive joiners whose addition was not proposed. They restart their copy when they next make contact.
-    fn drop_silent_joiners(&mut self, now: Now) {
-        let (last, silence_ms_max) = (self.list.last(), self.timing.silence_ms_max);
+    fn drop_silent_joiners(&mut self, now: Now, silence_ms_max: u64) {
+        let last = self.list.last();
         if let Role::Owner(owner) = &mut self.role {
             let is_silent = |joiner: &Joiner| {
                 let silent_ms = now.since_ms(joiner.peer.outstanding_since);
@@ -339,8 +343,8 @@ impl Replica {
 
     /// Proposes to remove members whose acknowledgement is overdue. No write is acknowledged before Raft decides. A proposal that
     /// may never apply (an unresponsive joiner, or a hand-over that Raft refuses) is settled by a new epoch.
-    fn remove_silent(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let (last, silence_ms_max) = (self.list.last(), self.timing.silence_ms_max);
+    fn remove_silent(&mut self, now: Now, silence_ms_max: u64, effects: &mut Vec<Effect>) {
+        let last = self.list.last();
         let (Role::Owner(owner), Some(ownership)) = (&mut self.role, &self.ownership) else {
             return;
         };

@@ -228,17 +228,27 @@ impl Grantor {
         alive: impl IntoIterator<Item = Incarnation>,
         now_us: u64,
     ) -> Vec<Incarnation> {
-        let is_overdue = |node: &Incarnation| {
-            let first_request_timeout_us = self.first_request_timeout_us(*node);
-            let state = self.states.entry(*node);
-            let state = state.or_insert(GrantState::first_seen(now_us));
-            let expired_us = state.until_us;
-            now_us >= expired_us.unwrap_or(state.since_us.saturating_add(first_request_timeout_us))
-        };
-        let mut overdue: Vec<Incarnation> = alive.into_iter().filter(is_overdue).collect();
+        let mut overdue: Vec<Incarnation> = alive.into_iter().collect();
+        for node in &overdue {
+            self.states
+                .entry(*node)
+                .or_insert(GrantState::first_seen(now_us));
+        }
+        overdue.retain(|node| self.is_overdue(*node, now_us));
         let until_us = |node: &Incarnation| self.states.get(node).map(|it| it.until_us);
         overdue.sort_by_key(|node| (until_us(node), *node));
         overdue
+    }
+
+    /// Whether a node that [`Grantor::overdue`] has seen is overdue at this time.
+    #[must_use]
+    pub fn is_overdue(&self, node: Incarnation, at_us: u64) -> bool {
+        self.states.get(&node).is_some_and(|state| {
+            let first_request_by_us = state
+                .since_us
+                .saturating_add(self.first_request_timeout_us(node));
+            at_us >= state.until_us.unwrap_or(first_request_by_us)
+        })
     }
 
     /// Declares a node down, right before that is proposed to Raft. It gets no grant from this leadership, not even from the round

@@ -10,6 +10,7 @@ pub struct TenureCell {
     clock: Clock,
     /// The end of the tenure, in µs of `CLOCK_BOOTTIME`; 0 if none was granted.
     until_us: AtomicU64,
+    slack_us: AtomicU64,
 }
 
 impl TenureCell {
@@ -19,6 +20,7 @@ impl TenureCell {
         Self {
             clock,
             until_us: AtomicU64::new(0),
+            slack_us: AtomicU64::new(0),
         }
     }
 
@@ -34,6 +36,16 @@ impl TenureCell {
     #[must_use]
     pub fn until_us(&self) -> Option<u64> {
         Some(self.until_us.load(Ordering::SeqCst)).filter(|until_us| *until_us > 0)
+    }
+
+    /// What is added to failure timeouts at the moment, because this node or a peer is slow. It does not lengthen the tenure.
+    #[must_use]
+    pub fn slack_us(&self) -> u64 {
+        self.slack_us.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_slack_us(&self, slack_us: u64) {
+        self.slack_us.store(slack_us, Ordering::Relaxed);
     }
 
     /// Extends the tenure; an earlier end than the present one is ignored.

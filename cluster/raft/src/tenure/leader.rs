@@ -178,7 +178,7 @@ impl Leadership {
             let now_us = self.consensus.clock().boot_us();
             let last = self.steady_us.filter(|(_, last_us)| {
                 // Nodes that could not renew while this node could not respond need time to do so.
-                now_us.saturating_sub(*last_us) < self.election_max_us
+                now_us.saturating_sub(*last_us) < micros(self.consensus.round_timeout())
             });
             let since_us = last.map_or(now_us, |(since_us, _)| since_us);
             self.steady_us = Some((since_us, now_us));
@@ -200,8 +200,12 @@ impl Leadership {
             .forget(|incarnation| is_alive(&view, incarnation));
         let now_us = self.consensus.clock().boot_us();
         for incarnation in self.grantor.overdue(alive(&view), now_us) {
-            let is_steady = steady_us >= self.grantor.steady_us_min(incarnation);
-            let Some(record) = view.members().get(incarnation.node).filter(|_| is_steady) else {
+            let slack_us = micros(self.consensus.delays().slack_for(incarnation.node));
+            let is_due = steady_us >= self.grantor.steady_us_min(incarnation) + slack_us
+                && self
+                    .grantor
+                    .is_overdue(incarnation, now_us.saturating_sub(slack_us));
+            let Some(record) = view.members().get(incarnation.node).filter(|_| is_due) else {
                 continue;
             };
             if self.grantor.is_barred(incarnation)
@@ -246,7 +250,7 @@ impl Leadership {
         consensus
             .refuse_votes_until(began_us.saturating_add(self.election_max_us))
             .await;
-        let timeout = consensus.timing().election_max;
+        let timeout = consensus.round_timeout();
         let confirming = tokio::time::timeout(timeout, consensus.confirm_leadership());
         let Ok(Ok(read_index)) = confirming.await else {
             self.grantor.unconfirmed(round);

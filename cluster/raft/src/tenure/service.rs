@@ -171,7 +171,7 @@ impl Tenures {
         let response = self.shared.queue.request(request);
         let response = response.ok_or_else(|| refused("tenure_busy", "too many questions wait"))?;
         let message = "this node does not lead, or could not confirm that it does";
-        let timeout = self.shared.consensus.timing().election_max;
+        let timeout = self.shared.consensus.round_timeout();
         let response = tokio::time::timeout(timeout, response).await;
         let response = response.ok().and_then(Result::ok);
         let response = response.ok_or_else(|| refused("tenure_not_granted", message))?;
@@ -240,11 +240,18 @@ impl Shared {
         let mut points = VecDeque::new();
         let mut mark_up_after_us = 0;
         let mut granted_by = None;
+        let mut known_leader = None;
         loop {
             tokio::select! {
                 _ = tick.tick() => if !self.is_left_behind(&points) {
+                    let leader = self.consensus.leader();
+                    if leader != known_leader {
+                        known_leader = leader;
+                        // Requests to a dead leader must not hold up those to its successor.
+                        in_flight.clear();
+                    }
                     if in_flight.len() < REQUESTS_IN_FLIGHT_MAX
-                        && let Some(leader) = self.consensus.leader()
+                        && let Some(leader) = leader
                         && (granted_by != Some(leader) || self.is_renewal_due(tick.period()))
                     {
                         in_flight.push(Arc::clone(&self).request(leader));
@@ -259,6 +266,9 @@ impl Shared {
                     granted_by = response.and_then(|it| it.grant).map(|_| leader);
                     if let Some(response) = response {
                         self.on_response(response);
+                        // The leader made a round trip of its own meanwhile.
+                        let delays = self.consensus.delays();
+                        delays.record(leader, delays.since(sent_us) / 2);
                         points.truncate(POINTS_MAX - 1);
                         points.push_back((sent_us, response.read_index));
                     }
@@ -266,13 +276,14 @@ impl Shared {
                 Some(()) = marking_up.next() => {}
             }
             self.update_freshness(&mut points);
+            self.cell.set_slack_us(micros(self.consensus.slack()));
         }
     }
 
     /// Whether a node that was current has not applied a read point for a whole metadata lease, as when its disk hangs. It then lets its
     /// tenure run out, so that the others take over its slots.
     fn is_left_behind(&self, points: &VecDeque<(u64, u64)>) -> bool {
-        let limit = self.plan.metadata_lease + self.consensus.timing().election_max;
+        let limit = self.plan.metadata_lease + self.consensus.round_timeout();
         let now_us = self.consensus.clock().boot_us();
         let is_overdue =
             |(sent_us, _): &(u64, u64)| now_us.saturating_sub(*sent_us) > micros(limit);
@@ -298,7 +309,7 @@ impl Shared {
         let sent_us = self.consensus.clock().boot_us();
         let delivered_index = *self.delivered_index.borrow();
         let request = self.holder.lock().request(sent_us, delivered_index);
-        let timeout = self.consensus.timing().election_max;
+        let timeout = self.consensus.round_timeout();
         Box::pin(async move {
             let response = if leader == self.plan.me.node {
                 match self.queue.request(request) {
@@ -364,7 +375,10 @@ impl Shared {
     fn mark_up(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let up = Command::member_state(self.plan.me, MemberState::Down, MemberState::Up);
-            let deadline = self.consensus.clock().deadline(self.plan.back_every);
+            let deadline = self
+                .consensus
+                .clock()
+                .deadline(self.plan.back_every + self.consensus.slack());
             match self.consensus.propose(vec![up], deadline).await {
                 Ok(outcomes) => {
                     tracing::info!(

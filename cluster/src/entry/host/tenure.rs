@@ -23,4 +23,8 @@ impl Tenure for SlotTenure<'_> {
         // The order matters: this node learns the slot states that a tenure depends on before the tenure is granted.
         self.tenure.is_held() && self.slot_states.epoch(self.slot) <= self.known_epoch
     }
+
+    fn slack_ms(&self) -> u64 {
+        self.tenure.slack_ms()
+    }
 }
