@@ -4,11 +4,13 @@
 //! one. Where archives are stored is the caller's concern.
 
 mod archive;
+mod catalog;
 mod error;
 mod export;
 mod lineage;
 mod peer;
 mod restore;
+mod spool;
 
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ pub use export::GuardedValues;
 use futures::stream::BoxStream;
 pub(crate) use peer::serve;
 pub use restore::Restored;
+pub use spool::check_space;
 use ultrakv_actors::Deadline;
 use ultrakv_cluster_protocol::metadata::View;
 

@@ -1,15 +1,17 @@
 //! Gathers an archive: the metadata, each slot's entries from its owner, and one copy of each block.
 //!
-//! All members' blocks are listed first. That finds an unreachable member before a byte is sent, removes duplicates, and puts
-//! parents before their children, which is the order in which a restore can link them.
+//! All members' blocks are first listed in a [`Catalog`], which also finds an unreachable member before a byte is sent.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, SLOT_COUNT};
 use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
@@ -19,8 +21,9 @@ use ultrakv_wire::NodeId;
 use super::archive::{
     BlockRecord, DomainRecord, Encoder, EntryRecord, Manifest, Record, ServiceRecord,
 };
+use super::catalog::Catalog;
 use super::peer::{Found, ListedBlock, Listing, Request, failed, unpack};
-use super::{BackupError, Chunks, RETRY_FOR, count};
+use super::{BackupError, Chunks, RETRY_FOR};
 use crate::domains::UnknownService;
 use crate::entry::{EntryFound, SlotCursor, SlotPage};
 use crate::handle::ClusterHandle;
@@ -65,6 +68,8 @@ struct Export {
     guarded_keys: Vec<Key>,
     /// The slots that are still to be read, each with the last key read from it.
     slots: BTreeMap<u16, Option<Key>>,
+    catalog: Arc<Mutex<Catalog>>,
+    /// The blocks that were taken from the catalog.
     blocks: VecDeque<PendingBlock>,
     missed_blocks: u64,
     encoder: Encoder,
@@ -90,11 +95,25 @@ impl ClusterHandle {
         service: Option<&str>,
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<(u64, Chunks), BackupError> {
+        self.export_through(std::env::temp_dir(), service, guarded)
+            .await
+    }
+
+    /// As [`Self::export_with`], with the folder in which a long list of blocks is kept meanwhile.
+    ///
+    /// # Errors
+    /// As [`Self::export`], or if that list cannot be written.
+    pub async fn export_through(
+        &self,
+        spool: PathBuf,
+        service: Option<&str>,
+        guarded: Option<Arc<dyn GuardedValues>>,
+    ) -> Result<(u64, Chunks), BackupError> {
         let view = self.backup_view().await?;
-        let mut export = self.begin_export(&view, service, guarded)?;
+        let mut export = self.begin_export(&view, spool, service, guarded)?;
         let members: Vec<NodeId> = view.members().present().map(|(node, _)| node).collect();
         export.list_blocks(members).await?;
-        let bytes = export.blocks.iter().map(|block| block.bytes).sum();
+        let bytes = export.catalog.lock().bytes;
         Ok((
             bytes,
             stream::try_unfold(export, Export::next_chunk).boxed(),
@@ -111,13 +130,14 @@ impl ClusterHandle {
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<Chunks, BackupError> {
         let view = self.current_view().await?;
-        let export = self.begin_export(&view, service, guarded)?;
+        let export = self.begin_export(&view, std::env::temp_dir(), service, guarded)?;
         Ok(stream::try_unfold(export, Export::next_chunk).boxed())
     }
 
     fn begin_export(
         &self,
         view: &View,
+        spool: PathBuf,
         service: Option<&str>,
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<Export, BackupError> {
@@ -131,6 +151,7 @@ impl ClusterHandle {
             guarded,
             guarded_keys: Vec::new(),
             slots: (0..SLOT_COUNT).map(|slot| (slot, None)).collect(),
+            catalog: Arc::new(Mutex::new(Catalog::new(spool))),
             blocks: VecDeque::new(),
             missed_blocks: 0,
             encoder: Encoder::new(),
@@ -201,6 +222,7 @@ fn manifest(
 }
 
 impl Export {
+    #[boxed]
     async fn next_chunk(mut self) -> Result<Option<(Bytes, Self)>, BackupError> {
         loop {
             if let Some(chunk) = self.encoder.pop() {
@@ -212,6 +234,12 @@ impl Export {
                 self.write_entries().await?;
             } else if !self.blocks.is_empty() {
                 self.write_blocks().await?;
+            } else if self.catalog.lock().blocks > 0 {
+                let taken = self.in_catalog(Catalog::take).await?;
+                self.blocks = taken
+                    .iter()
+                    .filter_map(|(node, block)| self.pending(*node, block))
+                    .collect();
             } else if self.is_ended {
                 return Ok(None);
             } else {
@@ -223,9 +251,8 @@ impl Export {
         }
     }
 
+    #[boxed]
     async fn list_blocks(&mut self, members: Vec<NodeId>) -> Result<(), BackupError> {
-        // The copy to read of each block; `None` while no copy lists the block's run, which is needed to address it.
-        let mut chosen: BTreeMap<[u8; 32], Option<PendingBlock>> = BTreeMap::new();
         for node in members {
             let mut next = Some((0, 0));
             while let Some((shard, from)) = next {
@@ -233,20 +260,50 @@ impl Export {
                     .cluster
                     .call_member(node, &Request::List(shard, from))
                     .await?;
-                let listing: Listing = unpack(node, &response)?;
-                for block in listing.blocks {
-                    if let Some((domain, _)) = self.domains.get(&block.tag) {
-                        choose(chosen.entry(block.key).or_default(), node, *domain, &block);
-                    }
-                }
+                let mut listing: Listing = unpack(node, &response)?;
                 next = listing.next;
+                listing
+                    .blocks
+                    .retain(|block| self.domains.contains_key(&block.tag));
+                self.in_catalog(move |catalog| catalog.add(node, &listing.blocks))
+                    .await?;
             }
         }
-        let listed = chosen.len();
-        let blocks = chain_by_chain(chosen.into_values().flatten().collect());
-        self.missed_blocks = count(listed - blocks.len());
-        self.blocks = blocks.into();
+        while !self.in_catalog(Catalog::arrange).await? {}
+        self.missed_blocks = self.catalog.lock().unaddressable;
         Ok(())
+    }
+
+    /// Runs a step of the catalog on a thread that may block.
+    async fn in_catalog<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&mut Catalog) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let catalog = Arc::clone(&self.catalog);
+        let outcome = tokio::task::spawn_blocking(move || step(&mut catalog.lock())).await;
+        outcome.map_err(io::Error::other)?.map_err(|error| {
+            BackupError::Storage(format!(
+                "cannot keep the list of blocks in backup.spool: {error}"
+            ))
+        })
+    }
+
+    fn pending(&self, node: NodeId, block: &ListedBlock) -> Option<PendingBlock> {
+        let record = BlockRecord {
+            domain: self.domains.get(&block.tag)?.0,
+            key: block.key,
+            run: block.run?,
+            parent: block.parent,
+            depth: block.depth,
+            pin: block.pin,
+            expires_unix_ms: None,
+        };
+        Some(PendingBlock {
+            node,
+            tag: block.tag,
+            bytes: block.bytes,
+            record,
+        })
     }
 
     /// The owner of the first slot that is left, and some of its slots.
@@ -397,49 +454,4 @@ impl Export {
         }
         Ok(())
     }
-}
-
-/// Chooses this copy of a block if it is the first addressable one, or has a stronger pin, or an equal pin and a greater depth.
-fn choose(chosen: &mut Option<PendingBlock>, node: NodeId, domain: usize, block: &ListedBlock) {
-    let is_better =
-        |chosen: &PendingBlock| (block.pin, block.depth) > (chosen.record.pin, chosen.record.depth);
-    if let Some(run) = block.run
-        && chosen.as_ref().is_none_or(is_better)
-    {
-        let record = BlockRecord {
-            domain,
-            key: block.key,
-            run,
-            parent: block.parent,
-            depth: block.depth,
-            pin: block.pin,
-            expires_unix_ms: None,
-        };
-        *chosen = Some(PendingBlock {
-            node,
-            tag: block.tag,
-            bytes: block.bytes,
-            record,
-        });
-    }
-}
-
-/// Orders blocks depth first, so that parents come before their children and a restore places one chain after the other.
-fn chain_by_chain(mut blocks: Vec<PendingBlock>) -> Vec<PendingBlock> {
-    let keys: BTreeSet<[u8; 32]> = blocks.iter().map(|block| block.record.key).collect();
-    blocks.sort_unstable_by_key(|block| Reverse((block.record.depth, block.node, block.tag)));
-    let mut ordered = Vec::with_capacity(blocks.len());
-    let mut children: BTreeMap<Option<[u8; 32]>, Vec<PendingBlock>> = BTreeMap::new();
-    for block in blocks {
-        let parent = block.record.parent.filter(|parent| keys.contains(parent));
-        children.entry(parent).or_default().push(block);
-    }
-    // The roots come first. Blocks remain after them only if clients gave parents that form a cycle.
-    while let Some((_, mut stack)) = children.pop_first() {
-        while let Some(block) = stack.pop() {
-            stack.extend(children.remove(&Some(block.record.key)).unwrap_or_default());
-            ordered.push(block);
-        }
-    }
-    ordered
 }

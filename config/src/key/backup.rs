@@ -55,7 +55,7 @@ pub(super) const KEYS: &[Key] = &[
         "backup.spool",
         Kind::Path,
         backup.spool,
-        "Folder for the temporary copy of an archive during a restore. Default: node.data, or else the temporary directory."
+        "Folder for a restore's copy of the archive, and a backup's list of blocks. Default: node.data, or else the temporary directory."
     ),
 ];
 

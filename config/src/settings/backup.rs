@@ -19,7 +19,7 @@ pub struct BackupSettings {
     pub retention: Duration,
     /// How many of the newest archives are never pruned.
     pub keep: u32,
-    /// The folder for the copy of an archive that is being restored, if one was named.
+    /// The folder for the temporary files of backups and restores, if one was named.
     pub spool: Option<PathBuf>,
 }
 

@@ -123,7 +123,11 @@ impl Backups {
         let running = self.begin()?;
         let kv = Arc::new(self.kv.clone());
         let (bytes, chunks) = match with_blocks {
-            true => self.cluster.export_with(service, Some(kv)).await?,
+            true => {
+                self.cluster
+                    .export_through(self.spool_folder(), service, Some(kv))
+                    .await?
+            }
             false => (
                 0,
                 self.cluster

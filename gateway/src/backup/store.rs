@@ -16,6 +16,7 @@ use serde::Serialize;
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use ultrakv_actors::UnixMs;
+use ultrakv_cluster::backup::check_space;
 
 use super::s3::{Bucket, s3_error};
 use super::{BackupError, Chunks, Summary, Verifier, verify};
@@ -25,8 +26,6 @@ const SUFFIX: &str = ".ukvb";
 /// The length of a time such as `2026-01-31T23_59_59.999Z`.
 const TIME_BYTES: usize = 24;
 const READ_BYTES: usize = 1 << 20;
-/// The disk space that writing an archive must leave free, or a 20th of a small disk: the Raft log may be on the same disk.
-const FREE_BYTES_MIN: u64 = 64 << 20;
 /// The groups of environment variables that can supply S3 credentials. One group must be fully set, or the client would fall back to an
 /// instance metadata service that was not configured.
 const CREDENTIAL_VARIABLES: [&[&str]; 5] = [
@@ -314,16 +313,6 @@ pub(super) async fn copy(
     }
     file.flush().await?;
     verifier.finish()
-}
-
-fn check_space(file: &File) -> Result<(), BackupError> {
-    let space = rustix::fs::fstatvfs(file).map_err(io::Error::from)?;
-    // Some network file systems report no size, which makes this 0.
-    let free_blocks_min = (FREE_BYTES_MIN / space.f_frsize.max(1)).min(space.f_blocks / 20);
-    if space.f_bavail < free_blocks_min {
-        return Err(BackupError::Storage("the disk is almost full".to_owned()));
-    }
-    Ok(())
 }
 
 /// The bytes of a file from its position on.
