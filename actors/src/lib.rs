@@ -75,7 +75,7 @@ pub use shard::{
 };
 pub use supervise::{ActorInfo, ActorState, ChildSpec};
 pub use ultrakv_disk::{
-    Damage, Journal, OpenError as DiskError, Report as DiskReport, Status as DiskStatus,
+    Damage, Deletion, Journal, OpenError as DiskError, Report as DiskReport, Status as DiskStatus,
 };
 pub use ultrakv_wire::{BootId, DomainTag, Entropy, EntropyError, hex_id};
 pub use watcher::BlockWatcher;

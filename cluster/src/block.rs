@@ -17,7 +17,7 @@
 mod branch;
 mod chains;
 mod choose;
-mod delete;
+pub(crate) mod delete;
 mod direct;
 mod drain;
 mod environment;

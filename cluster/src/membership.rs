@@ -6,6 +6,7 @@
 //! a lost one. It is never on the request path.
 
 mod bootstrap;
+mod catch_up;
 mod disk;
 mod entry_log;
 mod join;
@@ -132,8 +133,7 @@ struct Reconciler {
     settled: Option<u64>,
     /// Applies the committed pins to this node.
     pin_keeper: PinKeeper,
-    /// The task that loads the disk tier or applies deletions; at most one at a time.
-    disk_task: Option<JoinHandle<()>>,
+    catch_up: catch_up::CatchUp,
 }
 
 /// Runs reconciliation passes until Raft has stopped permanently.
@@ -152,7 +152,7 @@ pub(crate) async fn run(shared: Arc<ReconcilerShared>) -> Failed {
         members_revision: None,
         settled: None,
         pin_keeper: PinKeeper::default(),
-        disk_task: None,
+        catch_up: catch_up::CatchUp::default(),
     };
     let mut due = tokio::time::interval(PASS_INTERVAL);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -69,10 +69,12 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "The cluster has no leader, so entries are unavailable."}
       - alert: DiskTierFailing
-        expr: ultrakv_disk_ready == 0 or ultrakv_disk_folders_failed > 0 or ultrakv_entry_log_ready == 0
+        expr: ultrakv_entry_log_ready == 0 or ultrakv_disk_ready == 0 or ultrakv_disk_folders_failed > 0
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: A node cannot write to its disk.}
+        annotations:
+          summary: >-
+            A node cannot write to {{ if eq $labels.__name__ "ultrakv_entry_log_ready" }}the disk of persistence.path{{ else }}a disk for blocks{{ end }}.
       - alert: DiskFolderFailing
         expr: ultrakv_disk_folder_ready == 0
         for: 10m

@@ -18,7 +18,7 @@ pub(crate) const ROW_BYTES: usize = 176;
 /// The largest payload. Rows that claim more are damaged, so reading never allocates more.
 pub(crate) const PAYLOAD_BYTES_MAX: u64 = 1 << 30;
 
-const CHECKSUM_BYTES: usize = 8;
+pub(crate) const CHECKSUM_BYTES: usize = 8;
 const REPAIR_BYTES_MAX: usize = 16 << 10;
 const NO_KEY: BlockKey = BlockKey::from_bytes([0; 32]);
 
@@ -33,7 +33,7 @@ pub(crate) enum File {
     Entries,
     /// The random id of a block folder other than the main one.
     Id,
-    /// The main folder's list of the ids of the folders that have applied every deletion.
+    /// The main folder's list of the other folders, with the deletions that they have missed.
     Folders,
     /// The list of the blocks that are retained for clients.
     Retained,

@@ -66,7 +66,7 @@ impl Summary {
     }
 }
 
-fn prefix<const N: usize>(bytes: &[u8]) -> [u8; N] {
+pub(crate) fn prefix<const N: usize>(bytes: &[u8]) -> [u8; N] {
     bytes.first_chunk().copied().unwrap_or([0; N])
 }
 

@@ -16,6 +16,7 @@ mod direct;
 mod format;
 mod index;
 mod journal;
+mod missed;
 mod mounts;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;
@@ -29,6 +30,7 @@ mod tests;
 pub use format::{Record, VERSION};
 pub use index::Summary;
 pub use journal::{Compaction, Damage, Journal};
+pub use missed::Deletion;
 pub use mounts::Mounts;
 pub use storage::{Folder, Storage};
 pub use store::{Observer, OpenError, Report, Status, Store};

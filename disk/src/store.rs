@@ -28,6 +28,7 @@ use write::Writer;
 
 use crate::format::{PAYLOAD_BYTES_MAX, Position, Record, wide};
 use crate::index::{Index, Summary};
+use crate::missed::Missed;
 use crate::storage::Storage;
 
 /// Most reclamations that a block survives; each use earns one.
@@ -132,6 +133,8 @@ struct State {
     observer: Option<Arc<dyn Observer>>,
     report: Report,
     trust: Trust,
+    /// The deletions that the files may lack. Their blocks are left out when the index is loaded.
+    missed: Arc<Missed>,
     /// Whether the index has every block of the folder.
     is_loaded: bool,
     /// Whether a scrub is still to be finished.

@@ -19,6 +19,7 @@ use placement::Placement;
 
 use crate::format::{Record, index};
 use crate::index::Summary;
+use crate::missed::Deletion;
 use crate::store::{Report, Status, Store, Trust};
 
 /// How a tier uses its block folders.
@@ -91,7 +92,7 @@ impl Stores {
         let mut stores = Self::with_plan(main, is_main_used, others, TierPlan::default());
         stores.plan.is_striped = true;
         stores.plan.bytes_max = budget(stores.available_bytes());
-        stores.list.exclude_absent();
+        stores.list.add_missed(&Deletion::All);
         (0..stores.count()).for_each(|folder| stores.apply_budget(folder));
         stores
     }
@@ -179,9 +180,6 @@ impl Stores {
     /// Loads a folder's index without the `deleted` blocks; `None` deletes all. Returns whether none of them can return, once the list
     /// of folders is saved. Does blocking I/O.
     pub fn load(&self, folder: usize, deleted: Option<&[BlockKey]>, now_unix_ms: u64) -> bool {
-        if deleted.is_none_or(|keys| !keys.is_empty()) {
-            self.list.exclude_absent();
-        }
         let member = self.member(folder);
         if !member.is_open() {
             return true;
@@ -205,6 +203,7 @@ impl Stores {
             self.abandon(folder);
             return false;
         }
+        store.trust_if_caught_up();
         is_clean
     }
 

@@ -2,6 +2,7 @@
 
 use async_recursion::async_recursion as boxed;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};
+use ultrakv_disk::Deletion;
 
 use super::CacheHandle;
 use crate::clock::Deadline;
@@ -380,14 +381,40 @@ impl CacheHandle {
         if let Some(disk) = self.disk() {
             disk.loaded(deadline).await?;
         }
-        // A block that was removed must not look evicted to its successors.
-        *self.inner.tips.lock() = Tips::default();
-        let removed = self
-            .call_block_shard(keys(addresses), deadline, ShardMsg::Remove)
-            .await?;
+        let removed = self.forget(keys(addresses), deadline).await?;
         if let Some(disk) = self.disk() {
             disk.erase(keys(addresses), deadline).await?;
         }
+        Ok(removed)
+    }
+
+    /// Makes blocks unreadable in every tier without waiting for a disk, and returns how many there were. They could return after a
+    /// restart until [`crate::Disk::erase`] has succeeded.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::remove`].
+    pub async fn forget(
+        &self,
+        keys: Vec<BlockKey>,
+        deadline: Deadline,
+    ) -> Result<usize, RequestError> {
+        if let Some(disk) = self.disk() {
+            disk.store().begin_deletion(&Deletion::of(&keys));
+        }
+        self.forget_loaded(keys, deadline).await
+    }
+
+    /// As [`CacheHandle::forget`], for a deletion that the disk tier has recorded already.
+    pub(super) async fn forget_loaded(
+        &self,
+        keys: Vec<BlockKey>,
+        deadline: Deadline,
+    ) -> Result<usize, RequestError> {
+        // A block that was removed must not look evicted to its successors.
+        *self.inner.tips.lock() = Tips::default();
+        let removed = self
+            .call_block_shard(keys, deadline, ShardMsg::Remove)
+            .await?;
         Ok(usize::try_from(removed).unwrap_or(0))
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use ultrakv_cache::BlockKey;
+use ultrakv_disk::Deletion;
 
 use super::CacheHandle;
-use super::retain::addresses_of;
 use crate::RequestError;
 use crate::clock::Deadline;
 use crate::shard::ShardMsg;
@@ -16,12 +16,33 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl CacheHandle {
     /// Removes the blocks that match from every tier, even if pinned or retained, and returns how many there were. It reads the key of
-    /// every block. Blocks that are stored meanwhile may remain.
+    /// every block. Blocks that are stored meanwhile may remain, and a block folder that is absent returns empty.
     ///
     /// # Errors
     /// If a shard or the disk did not respond; retrying is safe.
     pub async fn erase_where(
         &self,
+        is_match: impl Fn(&BlockKey) -> bool + Clone + Send + 'static,
+    ) -> Result<usize, RequestError> {
+        let count = self.forget_where(&Deletion::All, is_match).await?;
+        self.scrub(&Deletion::All).await?;
+        Ok(count)
+    }
+
+    /// The first half of an erasure: makes its blocks unreadable in every tier, without writing to a disk.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::erase_where`].
+    pub async fn forget_all(&self, deletion: &Deletion) -> Result<usize, RequestError> {
+        let owned = deletion.clone();
+        self.forget_where(deletion, move |key| owned.covers(key))
+            .await
+    }
+
+    /// Folders that cannot be searched get the `deletion` instead.
+    async fn forget_where(
+        &self,
+        deletion: &Deletion,
         is_match: impl Fn(&BlockKey) -> bool + Clone + Send + 'static,
     ) -> Result<usize, RequestError> {
         let shard = self.block_shard();
@@ -38,24 +59,34 @@ impl CacheHandle {
             }
         }
         if let Some(disk) = self.disk() {
-            keys.extend(disk.keys_where(is_match.clone(), deadline()).await?);
+            disk.loaded(deadline()).await?;
+            disk.store().begin_deletion(deletion);
+            keys.extend(disk.keys_where(is_match.clone()).await?);
         }
         keys.sort_unstable();
         keys.dedup();
         for keys in keys.chunks(STEP_BLOCKS.into()) {
-            self.remove_anywhere(&addresses_of(keys), deadline())
-                .await?;
+            self.forget_loaded(keys.to_vec(), deadline()).await?;
         }
         self.release_retained(move |key, _, _, _| is_match(key))
             .await;
+        Ok(keys.len())
+    }
+
+    /// The second half of an erasure: removes the bytes of forgotten blocks from the files and from free pages.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::erase_where`].
+    pub async fn scrub(&self, deletion: &Deletion) -> Result<(), RequestError> {
         if let Some(disk) = self.disk() {
-            disk.scrub().await?;
+            disk.scrub(deletion).await?;
             disk.save_retained(Deadline::NEVER).await;
         }
+        let shard = self.block_shard();
         let permit = shard.gate.order()?;
+        let deadline = shard.clock.deadline(STEP_TIMEOUT);
         shard
-            .call(&permit, (), deadline(), ShardMsg::DiscardFree)
-            .await?;
-        Ok(keys.len())
+            .call(&permit, (), deadline, ShardMsg::DiscardFree)
+            .await
     }
 }

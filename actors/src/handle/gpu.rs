@@ -1,5 +1,6 @@
 //! The handle's use of the GPU tier: promotion, demotion, and copies to an engine's pages.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -292,6 +293,7 @@ impl CacheHandle {
         disk: &Disk,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
+        let mut placed = BTreeSet::new();
         for shard in &self.inner.gpus.shards {
             let mut next = Some(0);
             while let Some(from) = next {
@@ -303,6 +305,8 @@ impl CacheHandle {
                     let read = tokio::time::timeout(left, self.inner.gpus.read(&block)).await;
                     if let Some(lease) = read.map_err(|_| RequestError::Deadline)? {
                         let listed = block.listed(shard.clock.now());
+                        let ancestors = self.gpu_ancestors(&block, &mut placed);
+                        disk.place(&listed, ancestors.into_iter());
                         shard.if_present(&listed.key, || disk.demote(&listed, lease));
                     }
                 }
@@ -311,5 +315,15 @@ impl CacheHandle {
             }
         }
         Ok(())
+    }
+
+    /// A block's ancestors, nearest first, up to one that was `seen` before or is on no GPU.
+    fn gpu_ancestors(&self, block: &GpuBlock, seen: &mut BTreeSet<BlockKey>) -> Vec<BlockKey> {
+        let parent_of = |key: &BlockKey| {
+            seen.insert(*key)
+                .then(|| self.inner.gpus.find(key))??
+                .parent
+        };
+        std::iter::successors(block.parent, parent_of).collect()
     }
 }

@@ -20,7 +20,7 @@ impl From<RequestError> for RetainError {
 }
 
 /// Addresses for operations that read only their keys.
-pub(super) fn addresses_of(keys: &[BlockKey]) -> Vec<BlockAddress> {
+fn addresses_of(keys: &[BlockKey]) -> Vec<BlockAddress> {
     let address = |key: &BlockKey| BlockAddress::after(&[], *key);
     keys.iter().map(address).collect()
 }

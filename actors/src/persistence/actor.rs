@@ -87,6 +87,23 @@ impl FolderPort {
             .unwrap_or(Err(RequestError::Stopped))
     }
 
+    /// Whether the tier was activated without this folder, so that nothing waits for it.
+    pub(super) fn is_late(&self) -> bool {
+        let store = self.stores.get(self.folder);
+        store.is_active() && !store.is_loaded()
+    }
+
+    /// As [`Store::scrub`]. It runs beside the actor, because it can take minutes.
+    pub(super) async fn scrub(&self) -> Result<bool, RequestError> {
+        if self.is_late() {
+            return Ok(false);
+        }
+        let folder = self.folder;
+        let scrub = self.work(move |stores| stores.get(folder).scrub());
+        let outcome = self.unless_stalled(scrub).await;
+        outcome.and_then(Result::ok).ok_or(RequestError::Stopped)
+    }
+
     /// Reads a block on one of the folder's threads. It is a miss when the disk is stalled.
     pub(super) async fn fetch(&self, key: BlockKey) -> Option<(Record, Bytes)> {
         let fetch = async {
@@ -141,7 +158,7 @@ impl FolderPort {
         }
     }
 
-    /// Runs the actor's blocking work, and watches the disk meanwhile.
+    /// Runs blocking work, and watches the disk meanwhile.
     async fn work<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Stores) -> T + Send + 'static,

@@ -10,6 +10,7 @@
 //! not pass through it.
 
 mod actor;
+mod delete;
 mod meters;
 mod open;
 mod read;
@@ -25,7 +26,7 @@ use tokio::sync::watch;
 use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin};
 use ultrakv_config::PersistenceSettings;
 use ultrakv_disk::{
-    Journal, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
+    Deletion, Journal, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
 };
 
 use actor::FolderPort;
@@ -207,11 +208,8 @@ impl Disk {
     /// blocks. Returns whether it succeeded; if not, nothing is visible and the call can be repeated.
     pub async fn load(&self, deleted: Option<Vec<BlockKey>>) -> bool {
         let watch = self.inner.clock.stopwatch();
-        let distrust: fn(&Stores, usize) = match deleted.as_deref() {
-            // A slow folder misses nothing, and is used once it is loaded.
-            Some([]) => |_, _| (),
-            _ => Stores::abandon,
-        };
+        let deletion = deleted.as_deref().map_or(Deletion::All, Deletion::of);
+        self.store().begin_deletion(&deletion);
         let deleted = Arc::new(deleted);
         let disk = self.clone();
         let load = move |folder, _: &Store| {
@@ -221,8 +219,19 @@ impl Disk {
             }
             is_clean
         };
-        if self.delete(Deadline::NEVER, load, distrust).await.is_err() {
+        let Ok(failed) = self
+            .in_each_folder(Deadline::NEVER, Deadline::NEVER, load)
+            .await
+        else {
             return false;
+        };
+        for folder in failed {
+            let Deletion::Blocks(keys) = &deletion else {
+                self.store().abandon(folder);
+                continue;
+            };
+            keys.iter().for_each(|key| self.forget(key));
+            self.store().mark_missed(folder, &deletion);
         }
         let disk = self.clone();
         let activate = move |main: &Store| {
@@ -321,39 +330,6 @@ impl Disk {
         let _busy = self.inner.main.run(deadline, save).await;
     }
 
-    /// The keys of the blocks that match, for their deletion.
-    pub(crate) async fn keys_where(
-        &self,
-        is_match: impl Fn(&BlockKey) -> bool + Send + 'static,
-        deadline: Deadline,
-    ) -> Result<Vec<BlockKey>, RequestError> {
-        self.loaded(deadline).await?;
-        self.store().begin_deletion();
-        let stores = Arc::clone(&self.inner.stores);
-        let scan = move || {
-            stores
-                .iter()
-                .flat_map(|it| it.keys_where(&is_match))
-                .collect()
-        };
-        let keys = tokio::task::spawn_blocking(scan).await;
-        keys.map_err(|_| RequestError::Stopped)
-    }
-
-    /// Removes the bytes of deleted blocks from the files. A folder other than the main one in which that fails or stalls catches up later.
-    pub(crate) async fn scrub(&self) -> Result<(), RequestError> {
-        let scrub = |_, store: &Store| store.scrub();
-        self.delete(Deadline::NEVER, scrub, Stores::mark_unscrubbed)
-            .await
-    }
-
-    /// Removes all blocks from the disk tier, and returns whether it succeeded.
-    pub async fn clear(&self, deadline: Deadline) -> bool {
-        self.store().begin_deletion();
-        let clear = |_, store: &Store| store.clear();
-        self.delete(deadline, clear, Stores::abandon).await.is_ok()
-    }
-
     /// Returns the disk tier's current statistics.
     #[must_use]
     pub fn report(&self) -> Report {
@@ -392,14 +368,6 @@ impl Disk {
         std::iter::once(&self.inner.main).chain(&self.inner.others)
     }
 
-    /// The ports of all folders but those that are loaded late, which nothing waits for.
-    fn ports_in_use(&self) -> Vec<&FolderPort> {
-        let is_late = |store: &Store| store.is_active() && !store.is_loaded();
-        self.ports()
-            .filter(|port| !is_late(self.store().get(port.folder)))
-            .collect()
-    }
-
     /// Chooses the folder for a block that is about to be demoted, given its `ancestors`, nearest first.
     pub(crate) fn place(&self, block: &Listed, ancestors: impl Iterator<Item = BlockKey>) {
         self.store()
@@ -436,62 +404,6 @@ impl Disk {
         }
     }
 
-    /// Makes a block unreadable; [`Disk::erase`] makes the removal durable.
-    pub(crate) fn forget(&self, key: &BlockKey) {
-        self.store().forget(key, self.now());
-    }
-
-    /// Makes the removal of these blocks survive a restart. With one folder, it removes none itself.
-    ///
-    /// # Errors
-    /// If one of them could still return.
-    pub async fn erase(&self, keys: Vec<BlockKey>, deadline: Deadline) -> Result<(), RequestError> {
-        if !keys.is_empty() {
-            self.store().begin_deletion();
-        }
-        if !self.inner.others.is_empty() {
-            // The caller did not find the blocks of a folder that is out of use.
-            keys.iter().for_each(|key| self.forget(key));
-        }
-        let keys: Arc<[BlockKey]> = keys.into();
-        let erase = move |_, store: &Store| store.erase(&keys);
-        self.delete(deadline, erase, Stores::mark_behind).await
-    }
-
-    /// Runs a deletion in every folder. It must succeed in the main one; another one where it fails is `distrust`ed instead.
-    async fn delete(
-        &self,
-        deadline: Deadline,
-        job: impl Fn(usize, &Store) -> bool + Clone + Send + 'static,
-        distrust: fn(&Stores, usize),
-    ) -> Result<(), RequestError> {
-        let ports = self.ports_in_use();
-        let mut runs = Vec::new();
-        for port in &ports {
-            let (job, folder) = (job.clone(), port.folder);
-            runs.push(port.run(deadline, move |store| job(folder, store)));
-        }
-        let mut failed = Vec::new();
-        let outcomes = join_all(runs).await;
-        for (&FolderPort { folder, .. }, outcome) in ports.into_iter().zip(outcomes) {
-            match outcome {
-                Ok(true) => {}
-                Ok(false) | Err(RequestError::Stopped) if folder > 0 => failed.push(folder),
-                Ok(false) => return Err(RequestError::Stopped),
-                Err(error) => return Err(error),
-            }
-        }
-        let stores = Arc::clone(&self.inner.stores);
-        let record = move |_: &Store| {
-            failed
-                .into_iter()
-                .for_each(|folder| distrust(&stores, folder));
-            stores.save_list()
-        };
-        let is_recorded = self.inner.main.run(deadline, record).await?;
-        is_recorded.then_some(()).ok_or(RequestError::Stopped)
-    }
-
     /// Removes the blocks of domains that were purged, and returns how many there were.
     pub(crate) async fn purge(&self, deadline: Deadline) -> Result<u64, RequestError> {
         let disk = self.clone();
@@ -504,7 +416,7 @@ impl Disk {
     /// Waits until the queued blocks are written to disk, and with `sync` until they are durable.
     pub(crate) async fn flush(&self, sync: bool, deadline: Deadline) -> Result<(), RequestError> {
         let mut flushes = Vec::new();
-        for port in self.ports_in_use() {
+        for port in self.ports().filter(|port| !port.is_late()) {
             flushes.push(port.flush(sync, deadline));
         }
         join_all(flushes).await.into_iter().collect()

@@ -3,12 +3,12 @@
 //! The erasure is committed as a deletion that every member has missed, so a member that is down applies it when it returns. While a
 //! running member has yet to apply it, the user's blocks have other keys on all nodes, so that none is read.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use ultrakv_actors::{CacheHandle, Deadline, DomainTag, RequestError};
-use ultrakv_cache::{EffectiveDomain, UserId, UserKeys, UserMark};
+use ultrakv_actors::{CacheHandle, Deadline, Deletion, DomainTag, RequestError};
+use ultrakv_cache::{EffectiveDomain, UserId, UserKeys};
 use ultrakv_cluster_protocol::metadata::{Command, ERASURES_SINCE, Erasure, MissedDeletions, View};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
@@ -44,7 +44,7 @@ impl From<ControlError> for EraseError {
 pub struct ErasureReport {
     /// The cached responses and conversations that were deleted.
     pub entries: usize,
-    /// The members that are down. They erase the blocks when they return.
+    /// The members that are down, or whose main folder fails. They finish the erasure when they return.
     pub pending_nodes: Vec<NodeId>,
 }
 
@@ -64,7 +64,22 @@ impl Erased {
         missed: &MissedDeletions,
         now_unix_ms: u64,
     ) -> Result<bool, RequestError> {
-        let mut marks = Vec::new();
+        let Some(deletion) = self.begin(view, missed, now_unix_ms) else {
+            return Ok(false);
+        };
+        cache.forget_all(&deletion).await?;
+        cache.scrub(&deletion).await?;
+        Ok(true)
+    }
+
+    /// Remembers the erasures that this node has missed, and returns the blocks that it must erase, if any.
+    pub fn begin(
+        &self,
+        view: &View,
+        missed: &MissedDeletions,
+        now_unix_ms: u64,
+    ) -> Option<Deletion> {
+        let mut marks = BTreeSet::new();
         for (.., keyring) in view.services().iter() {
             let (tag, domain) = (keyring.tag(keyring.generation), keyring.effective(b""));
             marks.extend(
@@ -76,17 +91,17 @@ impl Erased {
         // Any user may be among the deletions that are not listed.
         let is_all = missed.blocks().is_none() && view.version() >= ERASURES_SINCE;
         if marks.is_empty() && !is_all {
-            return Ok(false);
+            return None;
         }
-        {
-            let mut recent = self.0.lock();
-            recent.extend(missed.erasures().map(|erasure| (erasure, now_unix_ms)));
-            let excess = recent.len().saturating_sub(RECENT_MAX);
-            recent.drain(..excess);
-        }
-        marks.sort_unstable();
-        let is_erased = move |key: &_| is_all || marks.binary_search(&UserMark::of(key)).is_ok();
-        cache.erase_where(is_erased).await.map(|_| true)
+        let mut recent = self.0.lock();
+        recent.extend(missed.erasures().map(|erasure| (erasure, now_unix_ms)));
+        let excess = recent.len().saturating_sub(RECENT_MAX);
+        recent.drain(..excess);
+        Some(if is_all {
+            Deletion::All
+        } else {
+            Deletion::Users(marks)
+        })
     }
 }
 
@@ -118,7 +133,7 @@ impl Prompts {
     }
 
     /// Erases the blocks that a service stored under a `cache_salt`, and those in any domain under the salts that stand for it on model
-    /// servers. `delete_entries` deletes the rest. It returns when the bytes are gone from all members that are not down.
+    /// servers. `delete_entries` deletes the rest. It returns when the bytes are gone from all members that are not down or sick.
     ///
     /// # Errors
     /// [`EraseError`]; repeating the call is safe.
@@ -190,7 +205,7 @@ impl Prompts {
             .await?)
     }
 
-    /// Waits until all members have applied the matching erasures or are down, and returns the latter.
+    /// Waits until all members have applied the matching erasures or are down or sick, and returns the latter.
     async fn await_erasures(
         &self,
         is_awaited: impl Fn(Erasure) -> bool,
@@ -206,8 +221,16 @@ impl Prompts {
             };
             let members = view.members().present().map(|(node, _)| node);
             let pending = members.filter(|node| view.missed_deletions(*node).is_some_and(has_any));
+            // Only a listed erasure changes the user's keys, so that a sick member cannot serve the blocks.
+            let is_excused = |node: NodeId| {
+                view.is_sick(node)
+                    && view
+                        .missed_deletions(node)
+                        .and_then(MissedDeletions::count)
+                        .is_some()
+            };
             let (waiting, down): (Vec<NodeId>, _) =
-                pending.partition(|node| view.members().is_alive(*node));
+                pending.partition(|node| view.members().is_alive(*node) && !is_excused(*node));
             let Some(node) = waiting.first() else {
                 return Ok(down);
             };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-use ultrakv_actors::{BootId, DomainTag};
-use ultrakv_cache::ArenaId;
+use ultrakv_actors::{BootId, Deadline, DomainTag};
+use ultrakv_cache::{ArenaId, BlockAddress};
 use ultrakv_cluster_protocol::directory::{Applied, Directory};
 use ultrakv_wire::NodeId;
 
@@ -47,6 +47,20 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
     /// Whether this node can never have peers.
     fn is_standalone(&self) -> bool {
         false
+    }
+
+    /// Whether the cluster knows that this node's main folder fails or lags.
+    fn is_sick(&self) -> bool {
+        false
+    }
+
+    /// Has the cluster record a deletion that this node's disk has yet to get, and returns whether it did.
+    fn defer_deletion<'a>(
+        &'a self,
+        _addresses: &'a [BlockAddress],
+        _deadline: Deadline,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async { false })
     }
 
     /// Returns a receiver that is notified whenever targets or node availability change.

@@ -273,7 +273,14 @@ impl Inner {
         });
         let soon = deadline.min(self.parts.clock.deadline(PROBE_TIMEOUT));
         let others = self.request_each(domain, act, addresses, others.collect(), soon);
-        let here = act_here(&self.parts.cache, domain, act, addresses, deadline);
+        let here = act_here(
+            &self.parts.cache,
+            &*self.parts.layout,
+            domain,
+            act,
+            addresses,
+            deadline,
+        );
         let there = self.request_each(domain, act, addresses, by_node, deadline);
         let (here, there, mut others) = futures::join!(here, there, others);
         others.retain(|(.., codes)| codes.as_ref().is_ok_and(|it| !it.contains(&Code::Unsure)));

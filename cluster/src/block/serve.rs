@@ -1,6 +1,6 @@
 //! Serves other nodes' block requests: reads, writes, and actions on stored blocks.
 //!
-//! Requests, bytes and time are bounded, per peer and in total. Serving a request never calls another node.
+//! Requests, bytes and time are bounded, per peer and in total. Serving a request sends no block request to another node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use ultrakv_cluster_transport::peer::{Gathered, Payload, PeerMessage, Refused, d
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 
-use super::environment::BlockArenas;
+use super::delete::remove_here;
+use super::environment::{BlockArenas, BlockLayout};
 use super::feed::BlockReports;
 use super::local::{Listing, LocalWriter};
 use super::message::{
@@ -58,6 +59,7 @@ struct Inner {
     cache: CacheHandle,
     clock: Clock,
     arenas: Arc<dyn BlockArenas>,
+    layout: Arc<dyn BlockLayout>,
     reports: Arc<BlockReports>,
     local: LocalWriter,
     options: BlockOptions,
@@ -79,6 +81,7 @@ impl BlockService {
                 cache: parts.cache.clone(),
                 clock: parts.clock.clone(),
                 arenas: Arc::clone(&parts.arenas),
+                layout: Arc::clone(&parts.layout),
                 reports: Arc::clone(&parts.reports),
                 local: LocalWriter::new(parts),
                 options: parts.options,
@@ -281,7 +284,15 @@ impl Inner {
             let response = AncestorsResponse { addresses };
             return PeerMessage::response(&response, Bytes::new()).map_err(unreadable);
         }
-        let done = act_here(&self.cache, &domain, header.act, &addresses, deadline).await;
+        let done = act_here(
+            &self.cache,
+            &*self.layout,
+            &domain,
+            header.act,
+            &addresses,
+            deadline,
+        )
+        .await;
         let codes = done.unwrap_or_else(|_| vec![Code::Unsure; addresses.len()]);
         codes_response(&codes)
     }
@@ -316,41 +327,58 @@ impl Inner {
     }
 }
 
-/// Applies an action to a domain's local blocks. Removal and pinning ignore domains, so this first checks that the blocks belong to
-/// the domain. A removal from a node with a disk relies on the keys being secret instead.
+/// Applies an action to a domain's local blocks.
 #[boxed]
 pub(super) async fn act_here(
     cache: &CacheHandle,
+    layout: &dyn BlockLayout,
     domain: &Domain,
     act: BlockAction,
     addresses: &[ultrakv_cache::BlockAddress],
     deadline: Deadline,
 ) -> Result<Vec<Code>, RequestError> {
-    if let BlockAction::Lease(ms) = act {
-        let held = cache.lease(domain, addresses, ms, deadline).await?;
-        let code = |is_held: bool| if is_held { Code::Done } else { Code::Absent };
-        return Ok(held.into_iter().map(code).collect());
-    }
-    if let BlockAction::Expect(ms) = act {
-        // Keys are secret, and a hint changes nothing readable, so the blocks' domain need not be checked.
-        cache.expect(domain, addresses, ms, deadline).await?;
-        return Ok(vec![Code::Done; addresses.len()]);
-    }
-    if act == BlockAction::Use {
-        // The sender only guesses the holders, so the other blocks are no misses.
-        let held = addresses
-            .iter()
-            .zip(cache.contains(addresses, deadline).await?);
-        let held = Vec::from_iter(held.filter_map(|(it, is_held)| is_held.then_some(*it)));
-        if !held.is_empty() {
-            cache.touch(domain, &held, deadline).await?;
+    let is_done = match act {
+        BlockAction::Lease(ms) => cache.lease(domain, addresses, ms, deadline).await?,
+        BlockAction::Expect(ms) => {
+            // Keys are secret, and a hint changes nothing readable, so the blocks' domain need not be checked.
+            cache.expect(domain, addresses, ms, deadline).await?;
+            vec![true; addresses.len()]
         }
-        return Ok(vec![Code::Done; addresses.len()]);
-    }
-    let disk = cache.disk().filter(|_| act == BlockAction::Remove);
-    if let Some(disk) = disk {
-        disk.loaded(deadline).await?;
-    }
+        BlockAction::Use => {
+            // The sender only guesses the holders, so the other blocks are no misses.
+            let held = addresses
+                .iter()
+                .zip(cache.contains(addresses, deadline).await?);
+            let held = Vec::from_iter(held.filter_map(|(it, is_held)| is_held.then_some(*it)));
+            if !held.is_empty() {
+                cache.touch(domain, &held, deadline).await?;
+            }
+            vec![true; addresses.len()]
+        }
+        BlockAction::Remove => remove_here(cache, layout, domain, addresses, deadline).await?,
+        BlockAction::Pin(number) => {
+            let (found, owned) = find_here(cache, domain, addresses, deadline).await?;
+            let pin = pin_of(number).unwrap_or_default();
+            let mut outcomes = cache.pin(domain, &owned, pin, deadline).await?.into_iter();
+            let code = |is_found: bool| match is_found {
+                true => outcomes.next().map_or(Code::Absent, code_of_pin),
+                false => Code::Absent,
+            };
+            return Ok(found.into_iter().map(code).collect());
+        }
+        BlockAction::Probe { .. } | BlockAction::Ancestors => vec![false; addresses.len()],
+    };
+    let code = |is_done: bool| if is_done { Code::Done } else { Code::Absent };
+    Ok(is_done.into_iter().map(code).collect())
+}
+
+/// Whether this node has each block in the domain, and those that it has. Removal and pinning do not check domains themselves.
+pub(super) async fn find_here(
+    cache: &CacheHandle,
+    domain: &Domain,
+    addresses: &[ultrakv_cache::BlockAddress],
+    deadline: Deadline,
+) -> Result<(Vec<bool>, Vec<ultrakv_cache::BlockAddress>), RequestError> {
     // Also check the other tiers before host memory, or a block that is demoted from a GPU meanwhile would be found in neither.
     let mut found = Vec::with_capacity(addresses.len());
     for address in addresses {
@@ -369,30 +397,7 @@ pub(super) async fn act_here(
         .filter(|(_, is_found)| **is_found)
         .map(|(address, _)| *address)
         .collect();
-    let mut codes = match act {
-        BlockAction::Remove => {
-            // A block that is not found may be on a disk that is out of use, or remain from an attempt that failed.
-            let removed = if disk.is_some() { addresses } else { &owned };
-            cache.remove(domain, removed, deadline).await?;
-            vec![Code::Done; owned.len()]
-        }
-        BlockAction::Pin(number) => {
-            let pin = pin_of(number).unwrap_or_default();
-            let outcomes = cache.pin(domain, &owned, pin, deadline).await?;
-            outcomes.into_iter().map(code_of_pin).collect()
-        }
-        BlockAction::Lease(_)
-        | BlockAction::Expect(_)
-        | BlockAction::Probe { .. }
-        | BlockAction::Use
-        | BlockAction::Ancestors => Vec::new(),
-    }
-    .into_iter();
-    let code = |is_found: bool| match is_found {
-        true => codes.next().unwrap_or(Code::Absent),
-        false => Code::Absent,
-    };
-    Ok(found.into_iter().map(code).collect())
+    Ok((found, owned))
 }
 
 /// For each block, whether it is `resident` or in another tier. With `is_use`, that tier keeps it longer.

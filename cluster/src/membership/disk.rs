@@ -5,27 +5,22 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{CacheHandle, Deadline, Disk};
-use ultrakv_cache::BlockAddress;
-use ultrakv_cluster_protocol::metadata::{
-    Command, KeySource, MissedDeletions, Secret, Sharing, View,
-};
+use ultrakv_cache::BlockKey;
+use ultrakv_cluster_protocol::metadata::{KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};
 
-use super::{Reconciler, ReconcilerShared};
+use super::ReconcilerShared;
 
 /// The timeout of one operation on the disk tier. A later reconciliation pass retries a failed one.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a reconciliation pass waits for the domains' secrets to be saved.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Blocks that one message to the shards removes.
-const REMOVE_BLOCKS_MAX: usize = 1_024;
 
 /// The file in a member's data folder that holds the id that ties the folder to its disk tier.
 const TOKEN_FILE: &str = "disk-token";
@@ -96,32 +91,6 @@ impl FoundDisk {
             token,
             ..Self::default()
         })
-    }
-}
-
-impl Reconciler {
-    /// Loads the disk tier and applies missed deletions, in the background.
-    pub(super) fn follow_disk(&mut self, view: &View) {
-        let shared = Arc::clone(&self.shared);
-        // A view that has this incarnation has everything that was committed before it started.
-        let me = view.members().get(shared.me);
-        let is_current = me.is_some_and(|me| me.boot == shared.boot)
-            && shared
-                .services
-                .keys()
-                .all(|name| view.services().find(name).is_some());
-        let missed = view.missed_deletions(shared.me);
-        let is_due = missed.is_some() || shared.cache.disk().is_some_and(|disk| !disk.is_loaded());
-        if is_current
-            && is_due
-            && self
-                .disk_task
-                .as_ref()
-                .is_none_or(|task| task.is_finished())
-        {
-            let missed = missed.cloned();
-            self.disk_task = Some(tokio::spawn(async move { shared.catch_up(missed).await }));
-        }
     }
 }
 
@@ -198,25 +167,8 @@ impl ReconcilerShared {
         is_saved()
     }
 
-    async fn catch_up(&self, missed: Option<MissedDeletions>) {
-        let blocks = missed
-            .as_ref()
-            .map_or(Some(Vec::new()), MissedDeletions::blocks);
-        let is_done = self.update_disk(blocks.as_deref()).await
-            && self.remove(&blocks.unwrap_or_default()).await;
-        let (view, now) = (self.consensus.view(), self.clock.unix().0);
-        if let Some(missed) = missed.filter(|_| is_done)
-            && let Ok(has_erased) = self.erased.apply(&self.cache, &view, &missed, now).await
-            && (!has_erased || self.host.compact_log().await)
-        {
-            let (node, index) = (self.me, missed.index);
-            self.propose(vec![Command::DeletionsApplied { node, index }])
-                .await;
-        }
-    }
-
     /// Loads the disk tier without the `deleted` blocks, or empties it if that is `None`. Returns whether it succeeded.
-    async fn update_disk(&self, deleted: Option<&[BlockAddress]>) -> bool {
+    pub(super) async fn update_disk(&self, deleted: Option<Vec<BlockKey>>) -> bool {
         let Some(disk) = self.cache.disk() else {
             return true;
         };
@@ -229,20 +181,7 @@ impl ReconcilerShared {
             return deleted.is_some() || disk.clear(self.clock.deadline(STEP_TIMEOUT)).await;
         }
         let deleted = deleted.filter(|_| self.disk.saved.token == self.disk.token);
-        let keys = deleted.map(|blocks| blocks.iter().map(|block| block.key).collect());
-        disk.load(keys).await && self.save_disk_state(Deadline::NEVER).await
-    }
-
-    async fn remove(&self, blocks: &[BlockAddress]) -> bool {
-        for blocks in blocks.chunks(REMOVE_BLOCKS_MAX) {
-            let removed = self
-                .cache
-                .remove_anywhere(blocks, self.clock.deadline(STEP_TIMEOUT));
-            if removed.await.is_err() {
-                return false;
-            }
-        }
-        true
+        disk.load(deleted).await && self.save_disk_state(Deadline::NEVER).await
     }
 }
 

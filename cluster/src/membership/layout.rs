@@ -1,4 +1,4 @@
-//! The read-only view of the cluster for the block and entry code: slot targets, node states, and the domain of each arena.
+//! The view of the cluster for the block and entry code: slot targets, node states, and the domain of each arena.
 //!
 //! Both read the metadata through it, so that they interpret it alike.
 
@@ -6,14 +6,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
-use ultrakv_actors::DomainTag;
-use ultrakv_cache::ArenaId;
+use ultrakv_actors::{Deadline, DomainTag};
+use ultrakv_cache::{ArenaId, BlockAddress};
 use ultrakv_cluster_protocol::metadata::{MemberState, View};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
 
-use crate::block::{BlockArenas, BlockLayout, NodeAvailability};
+use crate::block::{BlockArenas, BlockLayout, NodeAvailability, delete};
 use crate::domains::Domains;
 use crate::network::dispatch::Transports;
 
@@ -26,7 +27,7 @@ fn targets(view: &View, slot: u16) -> Vec<NodeId> {
     record.map_or_else(Vec::new, |record| record.targets.to_vec())
 }
 
-/// The node's read-only view of the cluster. Clones share it.
+/// The node's view of the cluster. Clones share it.
 #[derive(Clone)]
 pub(crate) struct ClusterView {
     pub(crate) consensus: Consensus,
@@ -84,6 +85,21 @@ impl BlockLayout for ClusterView {
 
     fn is_standalone(&self) -> bool {
         self.transports.is_none()
+    }
+
+    fn is_sick(&self) -> bool {
+        self.consensus.view().is_sick(self.consensus.node())
+    }
+
+    fn defer_deletion<'a>(
+        &'a self,
+        addresses: &'a [BlockAddress],
+        deadline: Deadline,
+    ) -> BoxFuture<'a, bool> {
+        // A standalone node's metadata ends with its process.
+        Box::pin(async move {
+            !self.is_standalone() && delete::defer(&self.consensus, addresses, deadline).await
+        })
     }
 
     fn changes(&self) -> watch::Receiver<u64> {

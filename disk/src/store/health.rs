@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use super::{State, Status, Store};
 use crate::format::File;
+use crate::missed::{Deletion, Missed};
 use crate::storage::Storage;
 
 /// A disk is stalled when one call has been running for this long.
 const STALL_MS: u64 = 5_000;
 
-/// Whether a folder's files could bring a deleted block back.
+/// Whether a folder's files could bring back a block whose deletion is not recorded as [`Missed`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Trust {
     /// They could not.
@@ -113,6 +114,26 @@ impl Store {
         state.update_visibility();
     }
 
+    /// The deletions that the files may lack; `None` if they are not all recorded.
+    pub(crate) fn missed(&self) -> Option<Arc<Missed>> {
+        let state = self.state.lock();
+        (state.trust == Trust::Current).then(|| Arc::clone(&state.missed))
+    }
+
+    /// Sets what the folder missed before it was opened.
+    pub(crate) fn set_missed(&self, missed: Arc<Missed>) {
+        let mut state = self.state.lock();
+        state.needs_scrub = missed.has_users();
+        state.missed = missed;
+    }
+
+    /// Records a deletion that the files lack, and returns whether it fits.
+    pub(crate) fn add_missed(&self, deletion: &Deletion) -> bool {
+        let mut state = self.state.lock();
+        state.needs_scrub |= !matches!(deletion, Deletion::Blocks(_));
+        Arc::make_mut(&mut state.missed).add(deletion)
+    }
+
     /// Whether a segment that is out of use could not be removed. Waits for the writer.
     pub(crate) fn has_unremoved_segments(&self) -> bool {
         !self.writer.lock().unremoved.is_empty()
@@ -142,14 +163,29 @@ impl Store {
         let is_stuck = self.calls.lock().is_stalled(now_ms);
         let mut state = self.state.lock();
         state.is_stalled &= is_stuck;
-        if state.trust == Trust::Behind && state.erasures.is_empty() && !state.needs_scrub {
-            state.trust = Trust::Current;
-        }
+        state.trust_if_caught_up();
         state.update_visibility();
+    }
+
+    /// Trusts a folder that has caught up. Waits for the writer.
+    pub(crate) fn trust_if_caught_up(&self) {
+        let _writer = self.writer.lock();
+        self.state.lock().trust_if_caught_up();
     }
 }
 
 impl State {
+    fn trust_if_caught_up(&mut self) {
+        if self.is_loaded
+            && self.erasures.is_empty()
+            && !self.needs_scrub
+            && self.trust != Trust::Stale
+        {
+            self.trust = Trust::Current;
+            self.missed = Arc::default();
+        }
+    }
+
     pub(super) fn update_visibility(&mut self) {
         let is_failed = self.report.status == Status::Failed && self.is_broken;
         let is_unknown = !self.is_loaded || self.trust == Trust::Stale;

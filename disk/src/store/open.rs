@@ -318,7 +318,10 @@ impl State {
             // A crash while a segment is reclaimed leaves two copies.
             self.forget(&record.key, now_unix_ms);
         }
-        let current = decoded.filter(|(record, _)| now_unix_ms < record.expires_unix_ms);
+        let mut current = decoded.filter(|(record, _)| now_unix_ms < record.expires_unix_ms);
+        if let Some((deleted, _)) = current.take_if(|(record, _)| self.missed.covers(&record.key)) {
+            self.erasures.insert(position, deleted.key);
+        }
         self.index.push(
             position,
             current.map(|(record, offset)| Summary::new(&record, offset, 0)),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use ultrakv_cache::BlockKey;
 
 use super::Store;
-use crate::format::{File, Position, ROW_BYTES, Record};
+use crate::format::{File, Position, ROW_BYTES, Record, index};
 use crate::index::Summary;
 use crate::storage::is_refusal;
 
@@ -112,10 +112,27 @@ impl Store {
         let queued = state.queued.values().filter(|_| next.is_none());
         let mut records: Vec<Record> = queued.map(|block| block.record).collect();
         drop(state);
-        records.extend(
+        records.extend(self.read_rows(&rows).unwrap_or_else(|| {
+            // An unreadable row must not hide its neighbours.
             rows.iter()
-                .filter_map(|(position, _)| self.read_row(*position).ok()),
-        );
+                .filter_map(|(position, _)| self.read_row(*position).ok())
+                .collect()
+        }));
         (records, next)
+    }
+
+    /// Reads ascending rows of one segment in one call.
+    fn read_rows(&self, rows: &[(Position, Summary)]) -> Option<Vec<Record>> {
+        let (first, _) = rows.first()?;
+        let (last, _) = rows.last()?;
+        let mut span = vec![[0; ROW_BYTES]; index(last.row - first.row) + 1];
+        let name = File::Index(first.segment).name();
+        self.io()
+            .read(&name, first.offset(), span.as_flattened_mut())
+            .ok()?;
+        let decoded = rows
+            .iter()
+            .filter_map(|(at, _)| Record::decode(span.get(index(at.row - first.row))?, *at));
+        Some(decoded.map(|(record, _)| record).collect())
     }
 }

@@ -28,11 +28,16 @@ impl Store {
         }
     }
 
-    /// Zeroes every payload that is not a readable block's, and returns whether none is left. Does blocking I/O.
+    /// Zeroes every payload that is not a readable block's, and returns whether none is left. Writes go on between the segments. Does
+    /// blocking I/O.
     pub fn scrub(&self) -> bool {
-        let writer = &mut *self.writer.lock();
-        self.erase_rows(writer);
+        // A write that is under way may put a deleted block into a new segment.
+        drop(self.writer.lock());
         for number in self.segments() {
+            let writer = &mut *self.writer.lock();
+            if !self.erase_rows_of(writer, number) {
+                return false;
+            }
             let Err(error) = self.scrub_segment(number) else {
                 continue;
             };
@@ -44,15 +49,10 @@ impl Store {
                 return false;
             }
         }
-        writer.unremoved.is_empty()
+        !self.has_unremoved_segments()
     }
 
-    /// Has [`Store::resume_scrub`] do a scrub that failed or was not waited for.
-    pub(crate) fn defer_scrub(&self) {
-        self.state.lock().needs_scrub = true;
-    }
-
-    /// Does a deferred scrub if the disk can be written. Does blocking I/O.
+    /// Does the scrub of a missed erasure, if the disk can be written. Does blocking I/O.
     pub(crate) fn resume_scrub(&self) {
         let mut state = self.state.lock();
         if !state.needs_scrub || state.report.status == Status::Failed {
@@ -61,7 +61,7 @@ impl Store {
         state.needs_scrub = false;
         drop(state);
         if !self.scrub() {
-            self.defer_scrub();
+            self.state.lock().needs_scrub = true;
         }
     }
 

@@ -345,28 +345,47 @@ impl Store {
     }
 
     /// Overwrites the rows in `erasures`, with one sync for each segment.
-    pub(super) fn erase_rows(&self, writer: &mut Writer) {
-        let positions: Vec<Position> = self.state.lock().erasures.keys().copied().collect();
-        for rows in positions.chunk_by(|left, right| left.segment == right.segment) {
-            let Some(segment) = rows.first().map(|row| row.segment) else {
-                continue;
-            };
-            if writer.unremoved.contains(&segment) {
-                continue;
-            }
-            let name = File::Index(segment).name();
-            let erase = |row: &Position| self.io().write(&name, row.offset(), &[&[0; ROW_BYTES]]);
-            let erased = rows.iter().try_for_each(erase);
-            if let Err(error) = erased.and_then(|()| self.io().sync(&name)) {
+    fn erase_rows(&self, writer: &mut Writer) {
+        let segments: BTreeSet<u32> = self
+            .state
+            .lock()
+            .erasures
+            .keys()
+            .map(|row| row.segment)
+            .collect();
+        for segment in segments {
+            if !self.erase_rows_of(writer, segment) {
                 // The other rows wait for a disk that can be changed.
-                if !self.recover(writer, segment, &error) {
-                    return;
-                }
-                continue;
+                return;
             }
-            let erasures = &mut self.state.lock().erasures;
-            rows.iter().for_each(|row| _ = erasures.remove(row));
         }
+    }
+
+    /// Overwrites one segment's rows in `erasures`, and returns whether the disk could be changed.
+    pub(super) fn erase_rows_of(&self, writer: &mut Writer, segment: u32) -> bool {
+        let range = Position { segment, row: 0 }..=Position {
+            segment,
+            row: u32::MAX,
+        };
+        let rows: Vec<Position> = self
+            .state
+            .lock()
+            .erasures
+            .range(range)
+            .map(|(row, _)| *row)
+            .collect();
+        if rows.is_empty() || writer.unremoved.contains(&segment) {
+            return true;
+        }
+        let name = File::Index(segment).name();
+        let erase = |row: &Position| self.io().write(&name, row.offset(), &[&[0; ROW_BYTES]]);
+        let erased = rows.iter().try_for_each(erase);
+        if let Err(error) = erased.and_then(|()| self.io().sync(&name)) {
+            return self.recover(writer, segment, &error);
+        }
+        let erasures = &mut self.state.lock().erasures;
+        rows.iter().for_each(|row| _ = erasures.remove(row));
+        true
     }
 
     /// Erases forgotten blocks on disk, and returns whether none of these can return after a restart. Does blocking I/O.

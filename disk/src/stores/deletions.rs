@@ -1,49 +1,82 @@
 //! Keeps deleted blocks from returning with a folder that a deletion did not reach.
 //!
-//! The main folder lists the ids of the other folders whose files hold no deleted block. A deletion that cannot reach a folder takes it
-//! off that list instead, and a folder that is not on it is emptied when it is opened. So only the main folder must work for a deletion
-//! to succeed.
+//! The main folder lists the other folders by their ids, each with the deletions that it has missed. A folder applies those when it is
+//! loaded. One that has missed too many is taken off the list, and is emptied when it is opened. So only the main folder must work for a
+//! deletion to succeed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::Stores;
 use super::member::{FolderId, Member};
-use crate::format::{File, HEADER_BYTES, seal, wide};
+use crate::format::{CHECKSUM_BYTES, File, HEADER_BYTES, seal, wide};
+use crate::missed::{Deletion, Missed};
 use crate::store::Trust;
 
-/// The most ids of absent folders that stay listed. Each replaced disk leaves one until the next deletion.
-const ABSENT_MAX: usize = 256;
+/// The most absent folders that stay listed. Each replaced disk leaves one, until it has missed too many deletions.
+const ABSENT_MAX: usize = 32;
+/// In the file, this follows the ids of the folders that have missed nothing. The other ids are inverted, so that an earlier release does
+/// not find them, and empties those folders.
+const MISSED_MARK: FolderId = *b"UKV missed dels1";
+
+type Folders = BTreeMap<FolderId, Arc<Missed>>;
+
+fn encode(folders: &Folders) -> Vec<u8> {
+    let (current, behind): (Vec<_>, Vec<_>) =
+        folders.iter().partition(|(_, missed)| missed.is_empty());
+    let mut bytes: Vec<u8> = current.into_iter().flat_map(|(id, _)| *id).collect();
+    if !behind.is_empty() {
+        bytes.extend(MISSED_MARK);
+    }
+    for (id, missed) in behind {
+        bytes.extend(id.map(|byte| !byte));
+        missed.encode(&mut bytes);
+    }
+    bytes
+}
+
+fn decode(bytes: &[u8]) -> Folders {
+    let ids: &[FolderId] = bytes.as_chunks().0;
+    let current = ids.iter().take_while(|id| **id != MISSED_MARK);
+    let behind_at = (current.clone().count() + 1) * size_of::<FolderId>();
+    let mut folders: Folders = current.map(|id| (*id, Arc::default())).collect();
+    let mut rest = bytes.get(behind_at..).unwrap_or_default();
+    while let Some((inverted, mut body)) = rest.split_first_chunk::<16>()
+        && let Some(missed) = Missed::decode(&mut body)
+    {
+        folders.insert(inverted.map(|byte| !byte), Arc::new(missed));
+        rest = body;
+    }
+    // The zeros with which a list was padded.
+    folders.retain(|id, _| *id != [0; 16] && *id != [!0; 16]);
+    folders
+}
 
 /// The main folder's list of folders.
 #[derive(Debug)]
 pub(super) struct FolderList {
-    /// The listed ids that no open folder has.
-    absent: Mutex<BTreeSet<FolderId>>,
+    /// The listed folders that are not open.
+    absent: Mutex<Folders>,
     /// Its lock is held during I/O.
     saved: Mutex<Saved>,
 }
 
 #[derive(Debug, Default)]
 struct Saved {
-    /// The ids that the file may have.
-    ids: BTreeSet<FolderId>,
+    folders: Folders,
     /// Whether the last attempt to save them succeeded; `None` before the first.
     is_written: Option<bool>,
 }
 
 impl FolderList {
     pub(super) fn of(main: &Member) -> Self {
-        let found = main.found.get().map(|found| found.list.as_chunks().0);
-        let ids: BTreeSet<FolderId> = found.unwrap_or_default().iter().copied().collect();
+        let folders = main.found.get().map(|found| decode(&found.list));
         Self {
-            absent: Mutex::new(ids.clone()),
-            saved: Mutex::new(Saved {
-                ids,
-                is_written: None,
-            }),
+            absent: Mutex::new(folders.unwrap_or_default()),
+            saved: Mutex::default(),
         }
     }
 
@@ -53,43 +86,50 @@ impl FolderList {
             return;
         };
         let mut absent = self.absent.lock();
-        let listed = found.id.and_then(|id| absent.take(&id));
-        if listed.is_none() {
+        if let Some((id, missed)) = found.id.and_then(|id| absent.remove_entry(&id)) {
+            member.store.set_missed(missed);
+            member.id.get_or_init(|| id);
+        } else {
             member.store.distrust(Trust::Stale);
+            member.id.get_or_init(|| found.new_id);
         }
-        member.id.get_or_init(|| listed.unwrap_or(found.new_id));
     }
 
-    pub(super) fn exclude_absent(&self) {
-        self.absent.lock().clear();
+    /// Records a deletion for the absent folders.
+    pub(super) fn add_missed(&self, deletion: &Deletion) {
+        self.absent
+            .lock()
+            .retain(|_, missed| Arc::make_mut(missed).add(deletion));
     }
 }
 
 impl Stores {
-    /// Gives up the folders that are absent or not loaded, because a deletion cannot find their blocks. [`Stores::save_list`] makes
-    /// that durable.
-    pub fn begin_deletion(&self) {
-        self.list.exclude_absent();
-        for member in self
-            .others
-            .iter()
-            .filter(|member| !member.store.is_loaded())
-        {
-            member.store.distrust(Trust::Stale);
+    /// Records a deletion for the folders that are absent or not loaded. Call it before the blocks are searched and forgotten, so that
+    /// each is either found or never loaded. [`Stores::save_list`] makes it durable.
+    pub fn begin_deletion(&self, deletion: &Deletion) {
+        self.list.add_missed(deletion);
+        for folder in 0..self.count() {
+            if self.member(folder).is_open()
+                && !self.get(folder).is_loaded()
+                && !self.get(folder).add_missed(deletion)
+            {
+                self.abandon(folder);
+            }
         }
     }
 
-    /// Records that a folder other than the main one has erasures pending. [`Stores::save_list`] then makes those deletions durable.
+    /// Records a deletion whose blocks are forgotten, but which did not reach a folder's files. [`Stores::maintain`] finishes it.
+    pub fn mark_missed(&self, folder: usize, deletion: &Deletion) {
+        if self.member(folder).is_open() && !self.get(folder).add_missed(deletion) {
+            self.mark_behind(folder);
+        }
+    }
+
+    /// Takes a folder other than the main one off the list until its pending erasures are done.
     pub fn mark_behind(&self, folder: usize) {
         if let Some(member) = self.other(folder) {
             member.store.distrust(Trust::Behind);
         }
-    }
-
-    /// As [`Stores::mark_behind`], for a scrub, which [`Stores::maintain`] then finishes.
-    pub fn mark_unscrubbed(&self, folder: usize) {
-        self.get(folder).defer_scrub();
-        self.mark_behind(folder);
     }
 
     /// As [`Stores::mark_behind`], but all of the folder's blocks are deleted.
@@ -99,63 +139,104 @@ impl Stores {
         }
     }
 
-    fn trusted_ids(&self) -> BTreeSet<FolderId> {
-        let absent = self.list.absent.lock();
-        let current = self
+    fn trusted(&self) -> Folders {
+        let mut absent = self.list.absent.lock();
+        while absent.len() > ABSENT_MAX
+            && let Some((&furthest_behind, _)) =
+                absent.iter().max_by_key(|(_, missed)| missed.len())
+        {
+            absent.remove(&furthest_behind);
+        }
+        let open = self
             .others
             .iter()
-            .filter(|member| member.store.trust() == Trust::Current);
-        let open = current.filter_map(|member| member.id.get());
-        open.chain(absent.iter().take(ABSENT_MAX))
-            .copied()
-            .collect()
+            .filter_map(|member| Some((*member.id.get()?, member.store.missed()?)));
+        open.chain(absent.clone()).collect()
     }
 
-    /// Replaces all other ids in the file with zeros, which needs no free space. A torn file lists no folder.
-    fn strike_from_list(&self, trusted: &BTreeSet<FolderId>) -> io::Result<()> {
+    /// Overwrites the file, which needs no free space while it stays within its last block. A torn file lists no folder.
+    fn overwrite_list(&self, folders: &Folders) -> io::Result<()> {
         let main = &self.main.store;
-        let mut list = main.saved(File::Folders)?.ok_or(io::ErrorKind::NotFound)?;
-        let ids: &mut [FolderId] = list.as_chunks_mut().0;
-        for id in ids.iter_mut().filter(|id| !trusted.contains(&**id)) {
-            id.fill(0);
-        }
         let name = File::Folders.name();
+        let length = main.io().length(&name)?.ok_or(io::ErrorKind::NotFound)?;
+        let length = usize::try_from(length).map_err(io::Error::other)?;
+        let mut list = encode(folders);
+        list.resize(
+            list.len()
+                .max(length.saturating_sub(HEADER_BYTES + CHECKSUM_BYTES)),
+            0,
+        );
         main.io()
             .write(&name, wide(HEADER_BYTES), &[&seal(list, 0)])?;
         main.io().sync(&name)
     }
 
-    /// Saves the list of folders if it has changed. Returns whether the file names no folder that has missed a deletion; to that end
+    /// Keeps as many folders listed as a file that cannot be replaced allows.
+    fn amend_list(&self, trusted: &Folders) -> io::Result<()> {
+        let read = || {
+            self.main
+                .store
+                .saved(File::Folders)
+                .map(|list| list.as_deref().map(decode))
+        };
+        let mut listed = read()?.unwrap_or_default();
+        if listed == *trusted || self.overwrite_list(trusted).is_ok() {
+            return Ok(());
+        }
+        listed.retain(|id, recorded| {
+            trusted
+                .get(id)
+                .is_some_and(|missed| missed.is_within(recorded))
+        });
+        if read()?.unwrap_or_default() == listed {
+            return Ok(());
+        }
+        self.overwrite_list(&listed)
+    }
+
+    /// Saves the list of folders if it has changed. Returns whether the file has every deletion that its folders have missed; to that end
     /// it is removed if it cannot be written. Does blocking I/O.
     pub fn save_list(&self) -> bool {
         let mut saved = self.list.saved.lock();
-        let ids = self.trusted_ids();
-        if saved.is_written == Some(true) && saved.ids == ids {
+        let folders = self.trusted();
+        if saved.is_written == Some(true) && saved.folders == folders {
             return true;
         }
         let main = &self.main.store;
         let remove = || main.io().remove(&File::Folders.name());
-        let written = match ids.is_empty() {
+        let written = match folders.is_empty() {
             true => remove(),
-            false => main.save(
-                File::Folders,
-                &Vec::from_iter(ids.iter().flatten().copied()),
-            ),
+            false => main.save(File::Folders, &encode(&folders)),
         };
         if let Err(error) = &written
             && saved.is_written != Some(false)
         {
             main.record_error("failed to save the list of block folders", error);
         }
+        let is_safe = written.is_ok() || self.amend_list(&folders).is_ok() || remove().is_ok();
         saved.is_written = Some(written.is_ok());
-        let is_safe = written.is_ok()
-            || saved.ids.is_subset(&ids)
-            || self.strike_from_list(&ids).is_ok()
-            || remove().is_ok();
-        if is_safe {
-            saved.ids.clear();
-        }
-        saved.ids.extend(ids);
+        saved.folders = folders;
         is_safe
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ultrakv_cache::{BlockKey, UserMark};
+
+    use super::*;
+
+    #[test]
+    fn missed_deletions_keep_their_golden_bytes() {
+        let golden = include_bytes!("../../golden/missed-v1");
+        let mut missed = Missed::default();
+        assert!(missed.add(&Deletion::of(&[BlockKey::from_bytes([3; 32])])));
+        assert!(missed.add(&Deletion::Users([UserMark([4; 8])].into())));
+        let folders = Folders::from([([1; 16], Arc::new(missed)), ([2; 16], Arc::default())]);
+        assert_eq!(encode(&folders), golden);
+        assert_eq!(decode(golden), folders);
+        for length in 0..golden.len() {
+            assert!(!decode(&golden[..length]).contains_key(&[1; 16]));
+        }
     }
 }

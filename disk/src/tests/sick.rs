@@ -1,9 +1,12 @@
 //! Tests of what an absent, full or read-only disk costs, in whole prompts.
 
+use ultrakv_cache::UserMark;
+
 use super::faults::Listed;
 use super::several::{Disks, maintain};
 use super::*;
-use crate::{Member, Stores, TierPlan};
+use crate::missed::MISSED_MAX;
+use crate::{Deletion, Member, Stores, TierPlan};
 
 const PROMPTS: u32 = 60;
 const PROMPT_BLOCKS: u32 = 8;
@@ -28,7 +31,10 @@ fn start_without(disks: &Disks, absent: Option<usize>) -> Stores {
         is_striped: false,
     };
     let stores = Stores::with_plan(member(0), false, (1..5).map(member).collect(), plan);
-    assert!((0..5).all(|folder| stores.load(folder, Some(&[]), NOW)));
+    // As on a member that has missed the deletion of another member's block.
+    let deleted = [key(SYSTEM_PROMPT)];
+    stores.begin_deletion(&Deletion::of(&deleted));
+    assert!((0..5).all(|folder| stores.load(folder, Some(&deleted), NOW)));
     assert!(stores.save_list());
     stores.iter().for_each(|store| store.activate(None));
     maintain(&stores, NOW);
@@ -84,23 +90,80 @@ fn an_absent_disk_costs_its_share_of_the_prompts_until_it_returns() {
     assert_eq!(stores.report().limit_bytes, BUDGET);
 }
 
-#[test]
-fn a_block_that_is_deleted_while_its_disk_is_absent_does_not_return() {
-    for is_restarted in [false, true] {
-        let disks = filled();
-        let (folder, _) = start_without(&disks, None).find(&key(0), NOW).unwrap();
-        let mut stores = start_without(&disks, Some(folder));
-        disks[0].set_capacity(Some(0));
-        stores.begin_deletion();
-        assert!(stores.save_list());
-        if is_restarted {
-            stores = start_without(&disks, None);
-        }
-        stores.load_late(folder, NOW);
-        assert!(stores.get(folder).is_writable());
-        assert_eq!(stores.find(&key(0), NOW), None);
-        assert_eq!(whole_prompts(&stores), 45);
+fn has_first_payload(disk: &Simulated) -> bool {
+    let payload = block(0, 0, 2_000).1;
+    let mut is_found = false;
+    for (name, _) in disk.list().unwrap() {
+        disk.damage(&name, |bytes| {
+            is_found |= bytes.windows(payload.len()).any(|it| it == payload)
+        });
     }
+    is_found
+}
+
+fn erasure_of_first_block() -> Deletion {
+    Deletion::Users([UserMark::of(&key(0))].into())
+}
+
+/// Deletes the first block while its disk is absent, and returns the prompts that are whole once it is back.
+fn delete_in_absence(deletion: &Deletion, main_capacity: Option<u64>, is_restarted: bool) -> usize {
+    let disks = filled();
+    let (folder, _) = start_without(&disks, None).find(&key(0), NOW).unwrap();
+    let mut stores = start_without(&disks, Some(folder));
+    disks[0].set_capacity(main_capacity);
+    stores.begin_deletion(deletion);
+    assert!(stores.save_list());
+    if is_restarted {
+        disks[0].cut_power(|| false);
+        start_without(&disks, Some(folder));
+        stores = start_without(&disks, None);
+    }
+    stores.load_late(folder, NOW);
+    assert!(stores.get(folder).is_writable());
+    assert_eq!(stores.find(&key(0), NOW), None);
+    maintain(&stores, NOW);
+    assert!(matches!(deletion, Deletion::Blocks(_)) || !has_first_payload(&disks[folder]));
+    assert!(stores.get(folder).missed().unwrap().is_empty());
+    let whole = whole_prompts(&stores);
+    assert_eq!(start_without(&disks, None).find(&key(0), NOW), None);
+    whole
+}
+
+#[test]
+fn a_disk_that_returns_loses_only_what_was_deleted_meanwhile() {
+    for deletion in [Deletion::of(&[key(0)]), erasure_of_first_block()] {
+        assert_eq!(delete_in_absence(&deletion, None, false), 59);
+        assert_eq!(delete_in_absence(&deletion, None, true), 59);
+        assert_eq!(delete_in_absence(&deletion, Some(0), false), 59);
+    }
+}
+
+#[test]
+fn a_disk_whose_missed_deletions_could_not_be_recorded_returns_empty() {
+    assert_eq!(
+        delete_in_absence(&Deletion::of(&[key(0)]), Some(0), true),
+        45
+    );
+    let many = (1_000..).take(MISSED_MAX).chain([0]).map(key);
+    assert_eq!(
+        delete_in_absence(&Deletion::Blocks(many.collect()), None, false),
+        45
+    );
+}
+
+#[test]
+fn a_restart_before_a_disk_has_caught_up_loses_only_the_deleted_block() {
+    let disks = filled();
+    let stores = start_without(&disks, None);
+    let (folder, _) = stores.find(&key(0), NOW).unwrap();
+    stores.forget(&key(0), NOW);
+    stores.mark_missed(folder, &Deletion::of(&[key(0)]));
+    assert!(stores.save_list());
+    let stores = start_without(&disks, None);
+    assert_eq!(whole_prompts(&stores), 59);
+
+    demote(&stores, 0, 0);
+    assert_eq!(whole_prompts(&start_without(&disks, None)), 60);
 }
 
 #[test]
@@ -153,27 +216,17 @@ fn a_read_only_disk_is_read_and_finishes_an_erasure_afterwards() {
     let disks = filled();
     let stores = start_without(&disks, None);
     let (folder, _) = stores.find(&key(0), NOW).unwrap();
-    let payload = block(0, 0, 2_000).1;
-    let has_payload = || {
-        let mut is_found = false;
-        for (name, _) in disks[folder].list().unwrap() {
-            disks[folder].damage(&name, |bytes| {
-                is_found |= bytes.windows(payload.len()).any(|it| it == payload)
-            });
-        }
-        is_found
-    };
     disks[folder].set_read_only(true);
     stores.forget(&key(0), NOW);
     assert!(!stores.get(folder).scrub());
-    stores.mark_unscrubbed(folder);
+    stores.mark_missed(folder, &erasure_of_first_block());
     maintain(&stores, NOW);
     assert_eq!(stores.get(folder).report().status, Status::Failed);
     assert_eq!(whole_prompts(&stores), 59);
-    assert!(has_payload());
+    assert!(has_first_payload(&disks[folder]));
 
     disks[folder].set_read_only(false);
     maintain(&stores, NOW + 10_000);
-    assert!(!has_payload());
+    assert!(!has_first_payload(&disks[folder]));
     assert_eq!(whole_prompts(&start_without(&disks, None)), 59);
 }

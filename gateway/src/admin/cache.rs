@@ -123,7 +123,7 @@ struct EraseResponse {
     path = "/api/v1/kv-cache/erase",
     tag = "cache",
     request_body = EraseBody,
-    responses((status = 200, description = "The number of deleted `entries`, and the `pending_nodes`, which are down.", body = Object)),
+    responses((status = 200, description = "The number of deleted `entries`, and the `pending_nodes`, which are down or have a failing disk.", body = Object)),
 )]
 async fn erase(
     State(state): State<AppState>,

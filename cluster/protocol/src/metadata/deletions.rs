@@ -83,6 +83,21 @@ impl MissedDeletions {
         (!self.is_overflowed).then(|| blocks.collect())
     }
 
+    /// The number of listed deletions; `None` if there were too many.
+    #[must_use]
+    pub fn count(&self) -> Option<usize> {
+        (!self.is_overflowed).then_some(self.blocks.len())
+    }
+
+    /// The deletions after the first `count`. The list only grows until it is confirmed or overflows.
+    #[must_use]
+    pub fn after(&self, count: usize) -> Self {
+        Self {
+            blocks: self.blocks.iter().skip(count).copied().collect(),
+            ..*self
+        }
+    }
+
     /// The erasures among the listed deletions.
     pub fn erasures(&self) -> impl Iterator<Item = Erasure> {
         self.blocks.iter().filter_map(Erasure::of)

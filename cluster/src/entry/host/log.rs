@@ -255,12 +255,14 @@ impl EntryLog {
         let image = queue.is_none().then(|| state.image.clone());
         let position = state.position;
         let marker = state.marker.clone().filter(|_| state.has_held_entries);
+        // Only a sync shows whether a lagging disk is fast again, and whether the disk is what holds up a compaction.
+        let needs_probe =
+            self.is_lagging() || state.is_compaction_requested || self.compacting.is_locked();
         state.queued_bytes = 0;
         drop(state);
         let written = match (image, queue.unwrap_or_default()) {
             (Some(image), _) => journal.rewrite(image.records().map(Self::encode)),
-            // Only a sync shows whether a lagging disk is fast again.
-            (None, queue) if queue.is_empty() && !self.is_lagging() => Ok(()),
+            (None, queue) if queue.is_empty() && !needs_probe => Ok(()),
             (None, queue) => journal.append(queue.into_iter().map(Self::encode)),
         };
         if let Some(marker) = marker.filter(|_| written.is_ok()) {

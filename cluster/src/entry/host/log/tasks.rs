@@ -22,10 +22,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// A log is compacted again this long after an erasure or a start, when a node that has returned has caught up with the deletions.
 const COMPACT_AGAIN: Duration = Duration::from_mins(5);
-/// A log lags from a flush that takes `SLOW_FLUSH`, until all have taken less than `QUICK_FLUSH` for a while. That time doubles with
-/// each relapse, because a slow disk looks quick once the member has given up its entries.
-const SLOW_FLUSH: Duration = Duration::from_secs(5);
-const QUICK_FLUSH: Duration = Duration::from_secs(2);
+const SLOW_FLUSH: Duration = Duration::from_secs(1);
+/// Slow flushes with no longer gap between them are one spell.
+const SPELL_GAP: Duration = Duration::from_secs(2);
+/// A log lags once a spell has lasted this long.
+const SPELL_MAX: Duration = Duration::from_secs(5);
+/// It recovers after a time without a slow flush. That doubles with each relapse, because a slow disk looks quick once the member has given
+/// up its entries.
 const PROBATION_MIN: Duration = Duration::from_secs(5);
 const PROBATION_MAX: Duration = Duration::from_mins(10);
 /// The timeout for the last sync of a clean stop.
@@ -43,24 +46,35 @@ struct LagDetector<'a> {
     log: &'a EntryLog,
     clock: &'a Clock,
     probation: Duration,
+    spell_ends_at: Deadline,
+    lags_at: Deadline,
     recovers_at: Deadline,
 }
 
 impl LagDetector<'_> {
     async fn wait_for(&mut self, mut flush: JoinHandle<bool>) -> Result<bool, JoinError> {
-        let was_lagging = self.log.is_lagging();
-        let limit = if was_lagging { QUICK_FLUSH } else { SLOW_FLUSH };
-        let Ok(outcome) = timeout(limit, &mut flush).await else {
-            self.log.set_lagging(true);
-            let outcome = flush.await;
+        if self.spell_ends_at.passed(self.clock.now()) {
+            self.lags_at = self.clock.deadline(SPELL_MAX);
+        }
+        let Ok(outcome) = timeout(SLOW_FLUSH, &mut flush).await else {
+            let outcome = self.wait_for_slow(flush).await;
+            self.spell_ends_at = self.clock.deadline(SPELL_GAP);
             self.recovers_at = self.clock.deadline(self.probation);
             return outcome;
         };
-        if was_lagging && self.recovers_at.passed(self.clock.now()) {
+        if self.log.is_lagging() && self.recovers_at.passed(self.clock.now()) {
             self.log.set_lagging(false);
             self.probation = PROBATION_MAX.min(2 * self.probation);
         }
         outcome
+    }
+
+    async fn wait_for_slow(&self, mut flush: JoinHandle<bool>) -> Result<bool, JoinError> {
+        if let Ok(outcome) = timeout(self.clock.remaining(self.lags_at), &mut flush).await {
+            return outcome;
+        }
+        self.log.set_lagging(true);
+        flush.await
     }
 }
 
@@ -93,6 +107,8 @@ impl EntryHost {
             log,
             clock,
             probation: PROBATION_MIN,
+            spell_ends_at: clock.deadline(Duration::ZERO),
+            lags_at: clock.deadline(SPELL_MAX),
             recovers_at: cleanup_at,
         };
         loop {
