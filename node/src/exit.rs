@@ -3,7 +3,9 @@
 //! 0 success; 1 the operation failed; 2 wrong usage or settings; 3 cannot connect, or timed out; 4 not authorized; 5 reached
 //! but unhealthy.
 
+use std::ffi::c_int;
 use std::fmt;
+use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use crate::output;
@@ -99,7 +101,23 @@ impl Failure {
     }
 }
 
-/// Prints any failure to stderr, and returns the exit code.
+/// Ends the process without running the destructors of libraries. After a failure other threads may still run, and aws-lc aborts when one
+/// begins its first TLS handshake after its destructor.
+#[expect(
+    unsafe_code,
+    reason = "the standard library has no stable wrapper of _exit"
+)]
+fn exit_at_once(status: Status) -> ! {
+    // SAFETY: this is the signature in POSIX, and the function has no preconditions.
+    unsafe extern "C" {
+        safe fn _exit(status: c_int) -> !;
+    }
+    // There is nowhere to report a failure of this.
+    let _ = io::stdout().flush();
+    _exit(status.number().into())
+}
+
+/// Returns the exit code of a success. A failure is printed to stderr, and ends the process.
 pub(crate) fn code(outcome: Result<(), Failure>) -> ExitCode {
     let Err(failure) = outcome else {
         return ExitCode::SUCCESS;
@@ -115,5 +133,5 @@ pub(crate) fn code(outcome: Result<(), Failure>) -> ExitCode {
     if let Some(hint) = &failure.hint {
         output::message(&format!("  hint: {hint}"));
     }
-    ExitCode::from(failure.status.number())
+    exit_at_once(failure.status)
 }
