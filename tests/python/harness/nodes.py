@@ -157,7 +157,9 @@ class Cluster:
         return json.loads(raw) if status == 200 else None
 
     def is_settled(self, layout):
-        return layout and len(layout["nodes"]) == len(self.nodes) and layout["plan"] > 0 and layout["unsettled"] == 0
+        # A new member is listed a moment before it is planned, and the previous plan may be settled then.
+        planned = layout and [row["target_owned"] > 0 or row["quota"] == 0 and row["state"] == "up" for row in layout["nodes"]]
+        return planned == [True] * len(self.nodes) and layout["plan"] > 0 and layout["unsettled"] == 0
 
     def ask(self, path):
         """Every node's answer at its admin door."""
