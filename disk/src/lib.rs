@@ -13,6 +13,7 @@
 //! [`Journal`].
 
 mod direct;
+mod directory;
 mod format;
 mod index;
 mod journal;

@@ -5,29 +5,28 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs::{DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File};
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{
-    Advice, AtFlags, Dir, FallocateFlags, Mode, OFlags, fadvise, fallocate, openat, renameat,
-    statat, unlinkat,
+    Advice, AtFlags, Dir, FallocateFlags, OFlags, fadvise, fallocate, renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
 
 use crate::direct;
+use crate::directory::{CREATE, Directory};
 use crate::format::{index, wide};
 
 /// The kernel reads at most its read-ahead window for one call, and this is the default window.
 const READ_AHEAD_STEP_BYTES: u32 = 128 << 10;
 const UNSYNCED_FILES_MAX: usize = 128;
-const CREATE: OFlags = OFlags::WRONLY.union(OFlags::CREATE);
 
 /// A flat folder of files. All methods block.
 #[expect(clippy::missing_errors_doc, reason = "each returns the system's error")]
@@ -96,6 +95,7 @@ pub(crate) fn is_refusal(error: &io::Error) -> bool {
                 | Errno::PERM
                 | Errno::MFILE
                 | Errno::NFILE
+                | Errno::NODEV
                 | Errno::NOMEM
                 | Errno::TIMEDOUT
         )
@@ -147,14 +147,11 @@ impl Storage for Absent {
 /// A folder of the file system that one process uses at a time. New files and folders are accessible only to their owner.
 #[derive(Debug)]
 pub struct Folder {
-    path: PathBuf,
-    /// Files are named relative to it, so that the folder beneath a disk that was unmounted is not taken for that disk.
-    directory: File,
+    directory: Directory,
     /// Cleared when the file system refuses direct I/O.
     is_direct: AtomicBool,
     /// The descriptor of each file's first unsynced write. NFS may report a failed write at a close, and then to no later descriptor.
     unsynced: Mutex<BTreeMap<String, File>>,
-    _lock: File,
 }
 
 // Released programs may rely on it, and a panic cannot leave the map of descriptors inconsistent.
@@ -171,18 +168,10 @@ impl Folder {
             // A parent that cannot be opened was not created here.
             let _ = File::open(parent).and_then(|folder| folder.sync_all());
         }
-        let directory = File::open(path)?;
-        let lock = open_in(&directory, "lock", CREATE)?;
-        lock.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => io::Error::other("another node uses the folder"),
-            TryLockError::Error(error) => error,
-        })?;
         Ok(Self {
-            path: path.to_owned(),
-            directory,
+            directory: Directory::lock(path)?,
             is_direct: AtomicBool::new(true),
             unsynced: Mutex::default(),
-            _lock: lock,
         })
     }
 
@@ -200,11 +189,11 @@ impl Folder {
         {
             return None;
         }
-        let file = open_in(&self.directory, name, access | OFlags::DIRECT);
-        let outcome = file.and_then(|file| transfer(&file));
+        let file = self.directory.open(name, access | OFlags::DIRECT);
+        let outcome = file.and_then(|file| self.directory.on_file(&file, transfer));
         let errno = outcome.as_ref().err().and_then(Errno::from_io_error);
         if let Some(error @ (Errno::INVAL | Errno::OPNOTSUPP | Errno::FAULT)) = errno {
-            tracing::info!(folder = %self.path.display(), %error, "direct I/O is refused; blocks go through the page cache");
+            tracing::info!(folder = %self.directory.path.display(), %error, "direct I/O is refused; blocks go through the page cache");
             self.is_direct.store(false, Ordering::Relaxed);
             return None;
         }
@@ -214,11 +203,6 @@ impl Folder {
 
 fn has_payloads(name: &str) -> bool {
     name.ends_with(".blocks")
-}
-
-fn open_in(directory: &File, name: &str, flags: OFlags) -> io::Result<File> {
-    let mode = Mode::RUSR | Mode::WUSR;
-    Ok(openat(directory, name, flags | OFlags::CLOEXEC, mode)?.into())
 }
 
 fn read_buffered(
@@ -247,7 +231,7 @@ impl Storage for Folder {
 
     fn list_with_progress(&self, progress: &dyn Fn()) -> io::Result<Vec<(String, u64)>> {
         let mut files = Vec::new();
-        for entry in Dir::read_from(&self.directory)? {
+        for entry in self.directory.with(|it| Ok(Dir::read_from(it)?))? {
             progress();
             let name = entry?.file_name().to_string_lossy().into_owned();
             if name != "." && name != ".." {
@@ -258,20 +242,23 @@ impl Storage for Folder {
     }
 
     fn length(&self, name: &str) -> io::Result<Option<u64>> {
-        match statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(found) => Ok(Some(found.st_size.unsigned_abs())),
-            Err(Errno::NOENT) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        self.directory
+            .with(|it| match statat(it, name, AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(found) => Ok(Some(found.st_size.unsigned_abs())),
+                Err(Errno::NOENT) => Ok(None),
+                Err(error) => Err(error.into()),
+            })
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let usage = rustix::fs::fstatvfs(&self.directory)?;
+        let usage = self.directory.with(|it| Ok(rustix::fs::fstatvfs(it)?))?;
         Ok(usage.f_bavail.saturating_mul(usage.f_frsize))
     }
 
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        open_in(&self.directory, name, OFlags::RDONLY)?.read_exact_at(buffer, offset)
+        let file = self.directory.open(name, OFlags::RDONLY)?;
+        self.directory
+            .on_file(&file, |it| it.read_exact_at(buffer, offset))
     }
 
     fn read_payload(&self, name: &str, offset: u64, length: u32) -> io::Result<Bytes> {
@@ -281,7 +268,7 @@ impl Storage for Folder {
     }
 
     fn read_ahead(&self, name: &str, offset: u64, length: u32) -> io::Result<()> {
-        let file = open_in(&self.directory, name, OFlags::RDONLY)?;
+        let file = self.directory.open(name, OFlags::RDONLY)?;
         for step in 0..length.div_ceil(READ_AHEAD_STEP_BYTES) {
             let done = step * READ_AHEAD_STEP_BYTES;
             let bytes = NonZeroU64::new(READ_AHEAD_STEP_BYTES.min(length - done).into());
@@ -291,13 +278,14 @@ impl Storage for Folder {
     }
 
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
-        let file = open_in(&self.directory, name, CREATE)?;
+        let file = self.directory.open(name, CREATE)?;
         let length = wide(pieces.iter().map(|piece| piece.len()).sum());
         let write = |unbuffered: &File| direct::write(&file, unbuffered, offset, pieces);
         if let Some(outcome) = self.directly(name, OFlags::WRONLY, length, write) {
             outcome?;
         } else {
-            direct::write_all(&file, offset, pieces)?;
+            self.directory
+                .on_file(&file, |it| direct::write_all(it, offset, pieces))?;
             if length >= u64::from(READ_AHEAD_STEP_BYTES) {
                 // On dirty pages this starts the write-back, so the disk works while the next pieces are copied. It is only a hint.
                 let _ = fadvise(&file, offset, NonZeroU64::new(length), Advice::DontNeed);
@@ -311,7 +299,7 @@ impl Storage for Folder {
     }
 
     fn zero(&self, name: &str, range: Range<u64>) -> io::Result<()> {
-        let file = open_in(&self.directory, name, OFlags::WRONLY)?;
+        let file = self.directory.open(name, OFlags::WRONLY)?;
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         // Not every file system has holes.
         fallocate(&file, hole, range.start, range.end - range.start)
@@ -320,28 +308,29 @@ impl Storage for Folder {
 
     fn sync(&self, name: &str) -> io::Result<()> {
         let written = self.unsynced.lock().remove(name);
-        let file = written.map_or_else(|| open_in(&self.directory, name, OFlags::RDONLY), Ok)?;
-        file.sync_data()?;
+        let file = written.map_or_else(|| self.directory.open(name, OFlags::RDONLY), Ok)?;
+        self.directory.on_file(&file, File::sync_data)?;
         if has_payloads(name) {
             // Evicted blocks are cold, and reusing their pages is faster than making the kernel find others. It is only a hint.
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
         }
-        self.directory.sync_all()
+        self.directory.with(File::sync_all)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.unsynced.lock().remove(name);
-        match unlinkat(&self.directory, name, AtFlags::empty()) {
-            Err(error) if error != Errno::NOENT => Err(error.into()),
-            _ => self.directory.sync_all(),
-        }
+        self.directory
+            .with(|it| match unlinkat(it, name, AtFlags::empty()) {
+                Err(error) if error != Errno::NOENT => Err(error.into()),
+                _ => it.sync_all(),
+            })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.unsynced
             .lock()
             .retain(|name, _| name != from && name != to);
-        renameat(&self.directory, from, &self.directory, to)?;
-        self.directory.sync_all()
+        self.directory.with(|it| Ok(renameat(it, from, it, to)?))?;
+        self.directory.with(File::sync_all)
     }
 }

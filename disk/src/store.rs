@@ -142,7 +142,7 @@ struct State {
     is_stalled: bool,
     /// Whether the last error puts the disk's reads in doubt too, unlike a lack of space or of permission.
     is_broken: bool,
-    /// Whether the blocks are misses for now, and no new ones are accepted. Only one of several folders is ever hidden.
+    /// Whether the blocks are misses for now, and no new ones are accepted. A tier's only folder is hidden only while its disk is gone.
     is_hidden: bool,
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use ultrakv_cache::BlockKey;
 
 use super::Store;
+use crate::directory::is_detached;
 use crate::format::{File, Position, ROW_BYTES, Record, index};
 use crate::index::Summary;
 use crate::storage::is_refusal;
@@ -51,6 +52,11 @@ impl Store {
                 .then_some((record, payload))
                 .ok_or(io::ErrorKind::InvalidData.into())
         });
+        if let Err(error) = &block
+            && is_detached(error)
+        {
+            self.set_detached(error);
+        }
         if block.as_ref().is_err_and(|error| !is_refusal(error)) {
             let mut state = self.state.lock();
             if state.index.get(position).is_some() {

@@ -9,6 +9,7 @@
 use std::io;
 
 use super::{Status, Store, Writer};
+use crate::directory::is_detached;
 use crate::format::Position;
 use crate::storage::{is_full, is_refusal};
 
@@ -66,6 +67,12 @@ impl Store {
     /// Counts a failed write. A full disk lowers the budget; repeated errors fail the store.
     pub(super) fn count_fault(&self, writer: &mut Writer, error: &io::Error) {
         self.record_error("a write to disk failed", error);
+        if is_detached(error) {
+            // Its last writes may be lost, so the open segment is not continued.
+            writer.close_segment();
+            self.set_detached(error);
+            return;
+        }
         writer.faults.errors += 1;
         let is_full_again = is_full(error) && writer.faults.full_at_bytes.is_some();
         if is_full(error) && !is_full_again {
@@ -82,6 +89,18 @@ impl Store {
             state.report.status = Status::Failed;
             state.drop_queue();
         }
+    }
+
+    /// Hides the blocks of a disk that is gone, until a probe succeeds.
+    pub(super) fn set_detached(&self, error: &io::Error) {
+        let mut state = self.state.lock();
+        if state.report.status == Status::Ready {
+            tracing::error!(%error, "the disk is gone; its blocks are misses until it is mounted again");
+            state.report.status = Status::Failed;
+        }
+        state.report.last_error = Some(error.to_string());
+        state.is_broken = true;
+        state.update_visibility();
     }
 
     pub(crate) fn record_error(&self, message: &str, error: &io::Error) {
@@ -108,7 +127,9 @@ impl Store {
     }
 
     fn probe(&self, faults: &mut Faults) {
+        let is_broken = self.state.lock().is_broken;
         let may_resume = match faults.full_at_bytes {
+            Some(_) if is_broken => self.write_probe().err().is_none_or(|error| is_full(&error)),
             Some(_) => faults.failed_probes >= FULL_PROBES_MAX,
             None => self.write_probe().is_ok(),
         };
@@ -118,7 +139,9 @@ impl Store {
         }
         tracing::info!("the disk takes new blocks again");
         *faults = Faults::default();
-        self.state.lock().report.status = Status::Ready;
+        let mut state = self.state.lock();
+        state.report.status = Status::Ready;
+        state.update_visibility();
     }
 
     fn write_probe(&self) -> io::Result<()> {

@@ -62,6 +62,10 @@ impl Writer {
         self.segment_bytes * 3 / 2
     }
 
+    pub(super) const fn close_segment(&mut self) {
+        self.open = None;
+    }
+
     fn is_open(&self, segment: u32) -> bool {
         self.open.is_some_and(|(next, _)| next.segment == segment)
     }

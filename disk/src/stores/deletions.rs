@@ -21,6 +21,8 @@ const ABSENT_MAX: usize = 32;
 /// In the file, this follows the ids of the folders that have missed nothing. The other ids are inverted, so that an earlier release does
 /// not find them, and empties those folders.
 const MISSED_MARK: FolderId = *b"UKV missed dels1";
+/// The unit in which file systems give space to a file.
+const FILE_BLOCK_BYTES: usize = 4_096;
 
 type Folders = BTreeMap<FolderId, Arc<Missed>>;
 
@@ -161,6 +163,9 @@ impl Stores {
         let length = main.io().length(&name)?.ok_or(io::ErrorKind::NotFound)?;
         let length = usize::try_from(length).map_err(io::Error::other)?;
         let mut list = encode(folders);
+        if HEADER_BYTES + list.len() + CHECKSUM_BYTES > length.next_multiple_of(FILE_BLOCK_BYTES) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         list.resize(
             list.len()
                 .max(length.saturating_sub(HEADER_BYTES + CHECKSUM_BYTES)),
@@ -180,7 +185,12 @@ impl Stores {
                 .map(|list| list.as_deref().map(decode))
         };
         let mut listed = read()?.unwrap_or_default();
-        if listed == *trusted || self.overwrite_list(trusted).is_ok() {
+        // An earlier attempt may have changed the file without syncing it.
+        let sync = || self.main.store.io().sync(&File::Folders.name());
+        if listed == *trusted {
+            return sync();
+        }
+        if self.overwrite_list(trusted).is_ok() {
             return Ok(());
         }
         listed.retain(|id, recorded| {
@@ -189,7 +199,7 @@ impl Stores {
                 .is_some_and(|missed| missed.is_within(recorded))
         });
         if read()?.unwrap_or_default() == listed {
-            return Ok(());
+            return sync();
         }
         self.overwrite_list(&listed)
     }
