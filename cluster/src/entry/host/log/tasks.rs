@@ -49,6 +49,8 @@ struct LagDetector<'a> {
     spell_ends_at: Deadline,
     lags_at: Deadline,
     recovers_at: Deadline,
+    /// A lag after this is no relapse.
+    cured_at: Deadline,
 }
 
 impl LagDetector<'_> {
@@ -65,6 +67,10 @@ impl LagDetector<'_> {
         if self.log.is_lagging() && self.recovers_at.passed(self.clock.now()) {
             self.log.set_lagging(false);
             self.probation = PROBATION_MAX.min(2 * self.probation);
+            self.cured_at = self.clock.deadline(PROBATION_MAX);
+        }
+        if !self.log.is_lagging() && self.cured_at.passed(self.clock.now()) {
+            self.probation = PROBATION_MIN;
         }
         outcome
     }
@@ -110,6 +116,7 @@ impl EntryHost {
             spell_ends_at: clock.deadline(Duration::ZERO),
             lags_at: clock.deadline(SPELL_MAX),
             recovers_at: cleanup_at,
+            cured_at: Deadline::NEVER,
         };
         loop {
             let _idle = timeout(CLEANUP_INTERVAL, log.appended.notified()).await;
