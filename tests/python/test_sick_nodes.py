@@ -2,8 +2,10 @@
 
 import json
 import os
+import random
 
-from harness import common, diagnosis, persistence, resp, testbed
+import pytest
+from harness import common, diagnosis, persistence, resp, sick_disks, testbed
 from harness.persistence import Api
 from harness.testbed import KIB, MIB, chain, payload, wait_until
 
@@ -49,11 +51,13 @@ def test_an_absent_disk_costs_its_share_of_the_prompts_and_returns_unaided(binar
     prompts = [chain(20) for _ in range(40)]
     with testbed.start_node(binary, settings) as node:
         store(connect(persistence.loaded(node)).namespace("m"), prompts)
+        store(connect(node).namespace("m").for_user("leaving"), prompts)
         persistence.stop(node)
         folders[0].rename(tmp_path / "unplugged")
         folders[0].symlink_to(tmp_path / "plugged")
         persistence.start(node)
         cache = connect(node).namespace("m")
+        assert node.post("/api/v1/kv-cache/erase", {"cache_salt": "leaving"})[0] == 200
         on_disks = persistence.report(node)["blocks"]
         assert 0 < count_whole(cache, prompts) == on_disks / 20 < 40
         assert f"{folders[0]} is out of use".encode() in node.get("/readyz?verbose", "admin")[1]
@@ -61,6 +65,7 @@ def test_an_absent_disk_costs_its_share_of_the_prompts_and_returns_unaided(binar
         (tmp_path / "unplugged").rename(tmp_path / "plugged")
         wait_until(lambda: count_whole(cache, prompts) == 40, "the prompts to return")
         wait_until(lambda: persistence.report(node)["limit_bytes"] > 255 * MIB, "the whole budget")
+        assert persistence.report(node)["blocks"] == 40 * 20
 
 
 def test_a_member_whose_log_fails_gives_up_its_entries_until_it_works(binary):
@@ -126,3 +131,16 @@ def test_a_drain_without_the_disk_tier_moves_memory_and_kept_prompts(binary, con
         testbed.kill(leaving)
         cache = connect(staying).namespace("m", tokens=16)
         assert [count_whole(cache, [keys]) for keys in (cold, kept, warm)] == [0, 1, 1]
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not os.access("/dev/loop-control", os.W_OK), reason="needs root and loop devices")
+def test_a_fault_of_each_folder_loses_nothing_and_stops_no_other_member(binary):
+    generator = random.Random(int(os.environ.get("PROPTEST_RNG_SEED", 1)))
+    cells = [generator.choice([cell for cell in sick_disks.CELLS if cell.startswith(folder)]) for folder in sick_disks.FOLDERS]
+    # No other test mounts a disk again, or has a member defer deletions.
+    cells = sorted({*cells, "blocks/absent/running", "main/hung/running"})
+    with sick_disks.matrix(binary, cells, testbed.LONG_TIMEOUTS) as matrix:
+        for cell in cells:
+            outcome = matrix.run(cell, seconds=0)
+            assert outcome.lost_writes == outcome.lost_prompts == outcome.returned == 0, cell
+        assert matrix.count_lost_from_logs() == 0

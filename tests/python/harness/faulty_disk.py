@@ -65,12 +65,17 @@ class FaultyDisk:
             common.output("chattr", "-R", "-i", self.root)
 
     @contextlib.contextmanager
-    def unmounted(self) -> Iterator[None]:
-        """The mount point is an empty, writable folder. Enter it while no node runs."""
-        common.output("umount", self.root)
+    def detached(self) -> Iterator[None]:
+        """The device is lost while it is in use, and returns under another number."""
+        self.fail()
+        common.output("umount", "--lazy", self.root)
         try:
             yield
         finally:
+            # `mount` would reuse the old image's loop device, and with it the failed file system.
+            copy = self.image.with_suffix(".copy")
+            common.output("cp", "--sparse=always", self.image, copy)
+            copy.replace(self.image)
             self.mount()
 
     def segment_files(self) -> list[pathlib.Path]:

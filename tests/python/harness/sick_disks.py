@@ -1,0 +1,1 @@
+../../../chaos/sick_disks.py
