@@ -19,7 +19,8 @@ use ultrakv_cluster_protocol::metadata::{Command, EntryBuilder, Outcome};
 
 use super::control::ControlError;
 use super::registry;
-use super::types::{AppendTrace, Batch, RaftTypes};
+use super::runtime::AdaptiveTypes;
+use super::types::{AppendTrace, Batch};
 
 /// The maximum number of queued commands.
 const WAITING_MAX: usize = 16_384;
@@ -296,7 +297,7 @@ impl PendingItem {
 }
 
 /// Proposes queued commands for as long as the node runs.
-pub(super) async fn run(raft: Raft<RaftTypes>, queue: Arc<Queue>) {
+pub(super) async fn run(raft: Raft<AdaptiveTypes>, queue: Arc<Queue>) {
     let mut in_flight = FuturesUnordered::new();
     let mut filling = PendingItem::default();
     let mut proposed_at = Instant::now();
@@ -323,7 +324,10 @@ pub(super) async fn run(raft: Raft<RaftTypes>, queue: Arc<Queue>) {
 }
 
 /// Submits one log entry to Raft, and returns a future that waits for it and reports its commands' results.
-async fn propose(raft: &Raft<RaftTypes>, filling: PendingItem) -> impl Future<Output = ()> + use<> {
+async fn propose(
+    raft: &Raft<AdaptiveTypes>,
+    filling: PendingItem,
+) -> impl Future<Output = ()> + use<> {
     let (bytes, order) = filling.builder.finish();
     metrics::counter!("ultrakv_raft_entries_proposed_total").increment(1);
     metrics::counter!("ultrakv_raft_commands_proposed_total")
@@ -361,7 +365,7 @@ fn all(count: usize, result: impl Fn() -> CommandResult) -> Vec<CommandResult> {
 
 /// Returns the results of an entry's commands, in their order in the entry.
 fn results(
-    written: Option<ClientWriteResult<RaftTypes>>,
+    written: Option<ClientWriteResult<AdaptiveTypes>>,
     trace: &AppendTrace,
     count: usize,
 ) -> Vec<CommandResult> {

@@ -31,9 +31,10 @@ use super::machine::MachineAdapter;
 use super::network::{ClientContext, LastResponses, Network};
 use super::registry::{Published, Registry};
 use super::rpc::refuse;
+use super::runtime::{Adaptive, AdaptiveTypes};
 use super::status::RaftStatus;
 use super::timing::{RaftTiming, SnapshotRules, VoterRules, micros};
-use super::types::{Addresses, Batch, RaftId, RaftTypes};
+use super::types::{Addresses, Batch, RaftId};
 use super::votes::VoteGuard;
 
 /// Where the log, the vote and snapshots are stored.
@@ -124,7 +125,7 @@ impl ConsensusError {
 /// The state that the handle's clones and loops share.
 pub(super) struct Inner {
     pub(super) id: RaftId,
-    pub(super) raft: Raft<RaftTypes>,
+    pub(super) raft: Raft<AdaptiveTypes>,
     pub(super) client_context: Arc<ClientContext>,
     pub(super) published: Arc<Published>,
     pub(super) queue: Arc<Queue>,
@@ -255,7 +256,14 @@ impl Consensus {
             now_us.saturating_add(micros(plan.timing.election_max))
         };
         let network = Network(Arc::clone(&client_context));
-        let raft = Raft::new(id, Arc::new(config), network, log, feeder).await;
+        let raft = Raft::new(
+            id,
+            Arc::new(config),
+            network,
+            Adaptive(log),
+            Adaptive(feeder),
+        )
+        .await;
         let inner = Arc::new(Inner {
             id,
             raft: raft.map_err(|error| restore(&error))?,

@@ -28,13 +28,14 @@ use super::delays::Delays;
 use super::rpc::{
     APPEND_BYTES_MAX, APPEND_BYTES_MIN, PIECE_BYTES_MAX, PieceHead, SnapshotHead, VoteHead, pack,
 };
-use super::types::{Addresses, RaftId, RaftTypes, Vote};
+use super::runtime::AdaptiveTypes;
+use super::types::{Addresses, RaftId, Vote};
 
 /// Timeout for a peer to accept a stream.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 type RpcError = RPCError<RaftId, Addresses, RaftError<RaftId>>;
-type SnapshotFailure = StreamingError<RaftTypes, Fatal<RaftId>>;
+type SnapshotFailure = StreamingError<AdaptiveTypes, Fatal<RaftId>>;
 
 /// When each member last responded to this node as its leader.
 #[derive(Debug, Default)]
@@ -77,7 +78,7 @@ pub(super) struct RaftClient {
     bytes_max: usize,
 }
 
-impl RaftNetworkFactory<RaftTypes> for Network {
+impl RaftNetworkFactory<AdaptiveTypes> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: RaftId, _node: &Addresses) -> RaftClient {
@@ -141,7 +142,7 @@ impl RaftClient {
     async fn send_snapshot(
         &self,
         vote: Vote,
-        snapshot: Snapshot<RaftTypes>,
+        snapshot: Snapshot<AdaptiveTypes>,
     ) -> Result<SnapshotResponse<RaftId>, SnapshotFailure> {
         let unreadable = |error: &std::io::Error| {
             SnapshotFailure::from(openraft::StorageError::from(StorageIOError::read_snapshot(
@@ -224,10 +225,10 @@ async fn read_piece(file: &mut File) -> std::io::Result<Bytes> {
     Ok(piece.freeze())
 }
 
-impl RaftNetwork<RaftTypes> for RaftClient {
+impl RaftNetwork<AdaptiveTypes> for RaftClient {
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<RaftTypes>,
+        rpc: AppendEntriesRequest<AdaptiveTypes>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftId>, RpcError> {
         if self.context.is_muted.load(Ordering::SeqCst) {
@@ -274,7 +275,7 @@ impl RaftNetwork<RaftTypes> for RaftClient {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<RaftTypes>,
+        snapshot: Snapshot<AdaptiveTypes>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<RaftId>, SnapshotFailure> {

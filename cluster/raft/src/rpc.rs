@@ -10,7 +10,8 @@ use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
-use super::types::{Batch, Entry, LogId, Membership, RaftId, RaftTypes, SnapshotMeta, Vote};
+use super::runtime::AdaptiveTypes;
+use super::types::{Batch, Entry, LogId, Membership, RaftId, SnapshotMeta, Vote};
 
 /// Maximum bytes of log entries per message, well below the frame limit. A message always holds at least one entry.
 pub(super) const APPEND_BYTES_MAX: usize = 2 << 20;
@@ -76,7 +77,7 @@ pub(super) struct Packed {
 /// Encodes as many entries as fit in about `bytes_max` bytes, and always at least one.
 pub(super) fn pack(
     to: RaftId,
-    rpc: AppendEntriesRequest<RaftTypes>,
+    rpc: AppendEntriesRequest<AdaptiveTypes>,
     bytes_max: usize,
 ) -> Result<Packed, WireError> {
     let mut payload = BytesMut::new();
@@ -122,7 +123,7 @@ pub(super) fn pack(
 pub(super) fn unpack(
     head: AppendHead,
     mut payload: Bytes,
-) -> Result<AppendEntriesRequest<RaftTypes>, WireError> {
+) -> Result<AppendEntriesRequest<AdaptiveTypes>, WireError> {
     let mut take_payload = |len: u32| {
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         (len <= payload.len())

@@ -2,16 +2,31 @@
 //!
 //! openraft gives each RPC a timeout that is fixed at its start. The RPC client applies one that adapts, so openraft's must not end first.
 
+mod storage;
+
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
+pub(crate) use self::storage::Adaptive;
 use crate::delays::SLACK_MAX;
+use crate::snapshot::SnapshotFile;
+use crate::types::{Addresses, Batch, Outcome, RaftId};
 
-/// The runtime of [`crate::types::RaftTypes`].
+openraft::declare_raft_types!(
+    /// The public [`crate::types::RaftTypes`], on this runtime.
+    pub(crate) AdaptiveTypes:
+        D = Batch,
+        R = Outcome,
+        NodeId = RaftId,
+        Node = Addresses,
+        Entry = crate::types::Entry,
+        SnapshotData = SnapshotFile,
+        AsyncRuntime = Runtime,
+);
+
 #[derive(Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Runtime;
+pub(crate) struct Runtime;
 
 impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;

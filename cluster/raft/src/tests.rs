@@ -19,7 +19,8 @@ use ultrakv_actors::{Clock, Entropy};
 
 use super::log::LogStore;
 use super::machine::{Frozen, Machine, MachineAdapter};
-use super::types::{RaftTypes, StorageError};
+use super::runtime::{Adaptive, AdaptiveTypes};
+use super::types::StorageError;
 
 /// A test state machine that records every batch applied to it.
 #[derive(Default)]
@@ -45,8 +46,19 @@ impl Machine for ToyMachine {
 
 struct FreshStoreBuilder;
 
-impl StoreBuilder<RaftTypes, LogStore, MachineAdapter<ToyMachine>, TempDir> for FreshStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, MachineAdapter<ToyMachine>), StorageError> {
+impl StoreBuilder<AdaptiveTypes, Adaptive<LogStore>, Adaptive<MachineAdapter<ToyMachine>>, TempDir>
+    for FreshStoreBuilder
+{
+    async fn build(
+        &self,
+    ) -> Result<
+        (
+            TempDir,
+            Adaptive<LogStore>,
+            Adaptive<MachineAdapter<ToyMachine>>,
+        ),
+        StorageError,
+    > {
         let folder = tempfile::tempdir().unwrap();
         let log = LogStore::open(
             &folder.path().join("log"),
@@ -58,7 +70,7 @@ impl StoreBuilder<RaftTypes, LogStore, MachineAdapter<ToyMachine>, TempDir> for 
             None,
             ToyMachine::default(),
         );
-        Ok((folder, log.unwrap(), adapter.unwrap()))
+        Ok((folder, Adaptive(log.unwrap()), Adaptive(adapter.unwrap())))
     }
 }
 

@@ -12,7 +12,6 @@ use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use ultrakv_wire::NodeId;
 
-pub use super::runtime::Runtime;
 use super::snapshot::SnapshotFile;
 
 #[doc(hidden)]
@@ -212,7 +211,6 @@ openraft::declare_raft_types!(
         NodeId = RaftId,
         Node = Addresses,
         SnapshotData = SnapshotFile,
-        AsyncRuntime = Runtime,
 );
 
 /// A Raft log entry.

@@ -320,6 +320,31 @@ impl RaftLogReader<RaftTypes> for LogReader {
     }
 }
 
+impl LogStore {
+    pub(crate) async fn append_durably(
+        &mut self,
+        entries: impl IntoIterator<Item = Entry>,
+    ) -> Result<(), StorageError> {
+        let mut last = self.last;
+        let (mut steps, mut appended) = (Vec::new(), Vec::new());
+        for entry in entries {
+            let key = log_key(entry.log_id.index);
+            if let EntryPayload::Normal(batch) = &entry.payload {
+                batch.trace().logged();
+            }
+            last = Some(entry.log_id);
+            let sealed = seal(&key, &entry).map_err(write_error)?;
+            // One step per entry, so that a crash leaves a valid prefix of the log.
+            steps.push((vec![(key, sealed)], vec![]));
+            appended.push(entry);
+        }
+        self.write_durably(steps).await.map_err(write_error)?;
+        self.last = last;
+        self.tail.push(appended);
+        Ok(())
+    }
+}
+
 impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
@@ -386,22 +411,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut last = self.last;
-        let (mut steps, mut appended) = (Vec::new(), Vec::new());
-        for entry in entries {
-            let key = log_key(entry.log_id.index);
-            if let EntryPayload::Normal(batch) = &entry.payload {
-                batch.trace().logged();
-            }
-            last = Some(entry.log_id);
-            let sealed = seal(&key, &entry).map_err(write_error)?;
-            // One step per entry, so that a crash leaves a valid prefix of the log.
-            steps.push((vec![(key, sealed)], vec![]));
-            appended.push(entry);
-        }
-        self.write_durably(steps).await.map_err(write_error)?;
-        self.last = last;
-        self.tail.push(appended);
+        self.append_durably(entries).await?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
