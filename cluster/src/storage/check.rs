@@ -66,7 +66,9 @@ pub(crate) fn load(
     if id.is_none() {
         marker.remove()?;
     }
-    let log = EntryLog::new(journal, image, marker, id, member, node.boot_id());
+    let began_us = consensus.clock().boot_us();
+    let mut log = EntryLog::new(journal, image, marker, id, member, node.boot_id());
+    log.first_flush = Duration::from_micros(consensus.clock().boot_us().saturating_sub(began_us));
     EntryLog::count_damage(!damage.is_none());
     Ok(Some(log))
 }

@@ -8,6 +8,7 @@ mod tasks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
@@ -42,6 +43,8 @@ pub(crate) struct EntryLog {
     is_failing: AtomicBool,
     /// Whether the disk hangs, or is too slow for writes to wait for it.
     is_lagging: AtomicBool,
+    /// How long it took to write the file at the start.
+    pub(crate) first_flush: Duration,
     /// Whether some slot could not be restored, because its entries exceed `cache.entry_bytes_max`.
     pub(crate) is_over_budget: AtomicBool,
     appended: Notify,
@@ -100,6 +103,7 @@ impl EntryLog {
             compacting: Mutex::default(),
             synced: AtomicU64::new(0),
             is_lagging: AtomicBool::new(false),
+            first_flush: Duration::ZERO,
             is_failing: AtomicBool::new(false),
             is_over_budget: AtomicBool::new(false),
             appended: Notify::new(),

@@ -27,7 +27,9 @@ const SLOW_FLUSH: Duration = Duration::from_secs(1);
 const SPELL_GAP: Duration = Duration::from_secs(2);
 /// A log lags once a spell has lasted this long.
 const SPELL_MAX: Duration = Duration::from_secs(5);
-/// It recovers after a time without a slow flush. That doubles with each relapse, because a slow disk looks quick once the member has given
+/// After a slow start, one slow flush within this time is enough. The member's absence has held up its clients already.
+const START_SPELL: Duration = Duration::from_secs(15);
+/// A log recovers after a time without a slow flush. That doubles with each relapse, because a slow disk looks quick once the member has given
 /// up its entries.
 const PROBATION_MIN: Duration = Duration::from_secs(5);
 const PROBATION_MAX: Duration = Duration::from_mins(10);
@@ -109,12 +111,17 @@ impl EntryHost {
         let clock = &shared.links.clock;
         let mut cleanup_at = clock.deadline(CLEANUP_INTERVAL);
         let mut purged = BTreeSet::<DomainTag>::new();
+        let first_spell = if log.first_flush < SLOW_FLUSH {
+            Duration::ZERO
+        } else {
+            START_SPELL
+        };
         let mut detector = LagDetector {
             log,
             clock,
             probation: PROBATION_MIN,
-            spell_ends_at: clock.deadline(Duration::ZERO),
-            lags_at: clock.deadline(SPELL_MAX),
+            spell_ends_at: clock.deadline(first_spell),
+            lags_at: clock.deadline(Duration::ZERO),
             recovers_at: cleanup_at,
             cured_at: Deadline::NEVER,
         };
