@@ -37,8 +37,6 @@ WAIT_SECONDS = 240
 DISK_BYTES = 400 * MIB
 BLOCK = testbed.payload(b"block", persistence.BLOCK_BYTES)
 PROMPTS = [testbed.chain(16) for _ in range(40)]
-# On a full disk, new blocks replace the oldest segments, as in any full cache. These prompts are the oldest, and are not counted.
-OLD_PROMPTS = [testbed.chain(16) for _ in range(100)]
 PRIVATE_PROMPTS = [testbed.chain(2) for _ in range(4)]
 
 
@@ -144,10 +142,6 @@ def is_whole(node):
     return None
 
 
-def has_run_out(folder_report):
-    return folder_report["write_errors"] or folder_report["evicted"]
-
-
 def waits_for_thaw(node):
     """Whether one of the node's threads waits for a frozen file system."""
     with contextlib.suppress(OSError):
@@ -189,7 +183,7 @@ class Matrix:
             if kind == "hung":
                 return waits_for_thaw(self.sick)
             if (folder, kind) == ("blocks", "full"):
-                return is_whole(self.sick) is not None and has_run_out(persistence.report(self.sick)["folders"][str(disk.cache)])
+                return is_whole(self.sick) is not None and persistence.report(self.sick)["folders"][str(disk.cache)]["write_errors"]
             return not self.sick.alive() or re.search(signs[kind], self.sick.log.read_bytes()[logged:])
 
         with DISK_FAULTS[kind](disk):
@@ -266,7 +260,7 @@ def matrix(binary, cells, timeouts=None):
     """A cluster on which each of these cells can be run once."""
 
     def fill(founder):
-        store(persistence.loaded(founder), OLD_PROMPTS + PROMPTS)
+        store(persistence.loaded(founder), PROMPTS)
         for name in map(name_of, cells):
             store(founder, PRIVATE_PROMPTS, name)
             Api(founder).store([name])

@@ -230,6 +230,7 @@ impl Stores {
         if store.is_loaded() {
             member.measure();
             self.apply_budget(folder);
+            store.set_room_elsewhere(self.has_room_beside(folder));
             store.maintain(now_unix_ms);
             store.resume_scrub();
         }

@@ -3,11 +3,12 @@
 //! An index whose write or sync failed has unknown contents, so its segment is *retired*: removed permanently. A write that was
 //! refused, or that only had payloads, costs no stored block.
 //!
-//! On a full disk, new blocks replace old ones. If the disk then fills again, another program takes what the store frees, so writes
-//! pause instead.
+//! A full disk takes no blocks while another one has room. Otherwise new blocks replace old ones. If the disk then fills again, another
+//! program takes what the store frees, so writes pause too.
 
 use std::io;
 
+use super::write::segment_bytes;
 use super::{Status, Store, Writer};
 use crate::directory::is_detached;
 use crate::format::Position;
@@ -34,6 +35,21 @@ pub(super) struct Faults {
 }
 
 impl Store {
+    /// Whether the store takes new blocks without evicting any.
+    pub(crate) fn has_room(&self) -> bool {
+        if !self.is_writable() {
+            return false;
+        }
+        let state = self.state.lock();
+        let limit_bytes = state.report.limit_bytes;
+        limit_bytes.saturating_sub(state.index.bytes) >= ROOM_SEGMENTS * segment_bytes(limit_bytes)
+    }
+
+    /// Tells the store whether another folder has room. Waits for the writer.
+    pub(crate) fn set_room_elsewhere(&self, has_room: bool) {
+        self.writer.lock().has_room_elsewhere = has_room;
+    }
+
     pub(super) fn update_limit(&self, writer: &Writer) {
         let space_bytes = writer.faults.full_at_bytes.unwrap_or(u64::MAX);
         self.state.lock().report.limit_bytes = writer.budget_bytes.min(space_bytes);
@@ -82,6 +98,7 @@ impl Store {
         let state = &mut *self.state.lock();
         state.is_broken = !is_full(error) && !is_refusal(error);
         let is_unusable = is_full_again
+            || is_full(error) && writer.has_room_elsewhere
             || writer.faults.errors >= ERRORS_MAX
             || state.report.limit_bytes < ROOM_SEGMENTS * writer.segment_bytes;
         if is_unusable && state.report.status == Status::Ready {
@@ -123,7 +140,20 @@ impl Store {
             self.probe(&mut writer.faults);
             writer.faults.probe_at_unix_ms = now_unix_ms + PROBE_EVERY_MS;
         }
+        // The budget follows the free space, so the store would evict before any write failed.
+        if writer.has_room_elsewhere && self.is_writable() && self.is_disk_full(writer) {
+            self.count_fault(writer, &io::ErrorKind::StorageFull.into());
+        }
         self.update_limit(writer);
+    }
+
+    fn is_disk_full(&self, writer: &Writer) -> bool {
+        // A folder without a budget holds no blocks.
+        writer.budget_bytes > 0
+            && self
+                .io()
+                .free_bytes()
+                .is_ok_and(|free_bytes| free_bytes < writer.segment_bytes)
     }
 
     fn probe(&self, faults: &mut Faults) {

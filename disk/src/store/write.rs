@@ -46,6 +46,8 @@ pub(super) struct Writer {
     /// Segments that are out of use, but whose files could not be removed.
     pub(super) unremoved: BTreeSet<u32>,
     pub(super) faults: Faults,
+    /// Whether another folder can take new blocks without evicting any.
+    pub(super) has_room_elsewhere: bool,
 }
 
 impl Writer {
@@ -71,7 +73,7 @@ impl Writer {
     }
 }
 
-fn segment_bytes(budget_bytes: u64) -> u64 {
+pub(super) fn segment_bytes(budget_bytes: u64) -> u64 {
     let largest = (budget_bytes / SEGMENTS_MAX).clamp(SEGMENT_BYTES, SEGMENT_BYTES_MAX);
     (budget_bytes / SEGMENTS_MIN).clamp(SEGMENT_BYTES_MIN, largest)
 }

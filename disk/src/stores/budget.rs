@@ -50,6 +50,12 @@ impl Stores {
         self.spaces().available()
     }
 
+    /// Whether another folder takes new blocks without evicting any.
+    pub(super) fn has_room_beside(&self, folder: usize) -> bool {
+        self.block_folders()
+            .any(|(other, member)| other != folder && member.store.has_room())
+    }
+
     /// Sets a folder's budget from the last measurements. Waits for its writer.
     pub(super) fn apply_budget(&self, folder: usize) {
         let spaces = self.spaces();

@@ -45,6 +45,7 @@ struct Writable {
     folder: usize,
     queued_blocks: usize,
     limit_bytes: u64,
+    has_room: bool,
 }
 
 impl Writable {
@@ -87,6 +88,7 @@ impl Stores {
                 folder,
                 queued_blocks: member.store.queue_length()?,
                 limit_bytes: member.store.limit_bytes(),
+                has_room: member.store.has_room(),
             })
         });
         folders.collect()
@@ -174,12 +176,12 @@ impl Placement {
         }
     }
 
-    /// The folder for a new branch.
+    /// The folder for a new branch, preferably one that need not evict.
     fn least_loaded(&mut self, writable: &[Writable]) -> Option<usize> {
         let idlest = writable.iter().min_by_key(|it| it.queued_blocks)?;
         let load = |it: &Writable| self.loads.get(&it.folder).copied().unwrap_or(0);
         let candidates = writable.iter().filter(|it| it.keeps_up_with(idlest));
-        let chosen = candidates.min_by_key(|it| load(it))?;
+        let chosen = candidates.min_by_key(|it| (!it.has_room, load(it)))?;
         // A folder that was out of use does not get all new branches when it returns.
         let least = writable.iter().map(load).min()?;
         for load in self.loads.values_mut() {

@@ -181,6 +181,28 @@ fn a_start_on_full_disks_loses_nothing_and_the_budget_returns_with_the_space() {
 }
 
 #[test]
+fn a_full_disk_evicts_nothing_while_another_has_room() {
+    for is_measured_first in [false, true] {
+        let disks = filled();
+        let stores = start_without(&disks, None);
+        disks[1].set_capacity(Some(0));
+        if is_measured_first {
+            maintain(&stores, NOW);
+        }
+        for prompt in PROMPTS..2 * PROMPTS {
+            (0..PROMPT_BLOCKS).for_each(|depth| demote(&stores, prompt, depth));
+        }
+        maintain(&stores, NOW);
+        assert!(!stores.get(1).is_writable());
+        assert_eq!(whole_prompts(&stores), 60);
+
+        disks[1].set_capacity(None);
+        maintain(&stores, NOW + 10_000);
+        assert!(stores.get(1).is_writable());
+    }
+}
+
+#[test]
 fn a_much_larger_disk_does_not_empty_the_others() {
     let disks = filled();
     disks[4].set_capacity(Some(1 << 60));
