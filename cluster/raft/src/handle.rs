@@ -256,17 +256,10 @@ impl Consensus {
             now_us.saturating_add(micros(plan.timing.election_max))
         };
         let network = Network(Arc::clone(&client_context));
-        let raft = Raft::new(
-            id,
-            Arc::new(config),
-            network,
-            Adaptive(log),
-            Adaptive(feeder),
-        )
-        .await;
+        let raft = Raft::new(id, config.into(), network, Adaptive(log), Adaptive(feeder));
         let inner = Arc::new(Inner {
             id,
-            raft: raft.map_err(|error| restore(&error))?,
+            raft: raft.await.map_err(|error| restore(&error))?,
             leader_heard_us: AtomicU64::new(client_context.clock.boot_us()),
             client_context,
             published,

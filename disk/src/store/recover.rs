@@ -35,19 +35,27 @@ pub(super) struct Faults {
 }
 
 impl Store {
-    /// Whether the store takes new blocks without evicting any.
-    pub(crate) fn has_room(&self) -> bool {
+    /// Whether the store takes new blocks without evicting any, on a disk with this free space.
+    pub(crate) fn has_room(&self, free_bytes: u64) -> bool {
         if !self.is_writable() {
             return false;
         }
         let state = self.state.lock();
         let limit_bytes = state.report.limit_bytes;
-        limit_bytes.saturating_sub(state.index.bytes) >= ROOM_SEGMENTS * segment_bytes(limit_bytes)
+        limit_bytes
+            .saturating_sub(state.index.bytes)
+            .min(free_bytes)
+            >= ROOM_SEGMENTS * segment_bytes(limit_bytes)
     }
 
     /// Tells the store whether another folder has room. Waits for the writer.
     pub(crate) fn set_room_elsewhere(&self, has_room: bool) {
-        self.writer.lock().has_room_elsewhere = has_room;
+        let mut writer = self.writer.lock();
+        if writer.has_room_elsewhere && !has_room && writer.faults.full_at_bytes.is_some() {
+            // If it was waiting for the others to fill up, its next probe ends that.
+            writer.faults.failed_probes = FULL_PROBES_MAX;
+        }
+        writer.has_room_elsewhere = has_room;
     }
 
     pub(super) fn update_limit(&self, writer: &Writer) {

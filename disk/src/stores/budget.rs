@@ -53,7 +53,7 @@ impl Stores {
     /// Whether another folder takes new blocks without evicting any.
     pub(super) fn has_room_beside(&self, folder: usize) -> bool {
         self.block_folders()
-            .any(|(other, member)| other != folder && member.store.has_room())
+            .any(|(other, member)| other != folder && member.has_room())
     }
 
     /// Sets a folder's budget from the last measurements. Waits for its writer.

@@ -157,4 +157,10 @@ impl Member {
             space.used_bytes = used_bytes;
         }
     }
+
+    /// Whether the folder takes new blocks without evicting any.
+    pub(super) fn has_room(&self) -> bool {
+        let space = *self.space.lock();
+        space.is_some_and(|space| self.store.has_room(space.free_bytes))
+    }
 }

@@ -88,7 +88,7 @@ impl Stores {
                 folder,
                 queued_blocks: member.store.queue_length()?,
                 limit_bytes: member.store.limit_bytes(),
-                has_room: member.store.has_room(),
+                has_room: member.has_room(),
             })
         });
         folders.collect()

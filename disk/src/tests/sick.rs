@@ -203,6 +203,16 @@ fn a_full_disk_evicts_nothing_while_another_has_room() {
 }
 
 #[test]
+fn disks_that_fill_up_together_go_on_replacing_blocks() {
+    let disks = filled();
+    let stores = start_without(&disks, None);
+    disks.iter().for_each(|disk| disk.set_capacity(Some(0)));
+    maintain(&stores, NOW);
+    maintain(&stores, NOW + 10_000);
+    assert!((1..5).all(|folder| stores.get(folder).is_writable()));
+}
+
+#[test]
 fn a_much_larger_disk_does_not_empty_the_others() {
     let disks = filled();
     disks[4].set_capacity(Some(1 << 60));
