@@ -5,14 +5,14 @@
 //!
 //! let source = Source {
 //!     title: "Informe: ¿cuánto se ahorra?".to_owned(),
-//!     sections: vec![SectionSource { heading: "Resumen".to_owned(), content: "Un **tercio**, <b>más o menos</b>.".to_owned() }],
+//!     sections: vec![SectionSource { heading: "Resumen".to_owned(), content: "Un **tercio**, <b>más o menos</b>, <NOMBRE>.".to_owned() }],
 //!     ..Source::default()
 //! };
 //! let document = Document::read(&source)?;
 //! let file = render(&document, Format::Html)?;
 //! assert_eq!(file.name, "Informe-cuánto-se-ahorra.html");
 //! let page = String::from_utf8(file.bytes)?;
-//! assert!(page.contains("<strong>tercio</strong>, &lt;b&gt;más o menos&lt;/b&gt;."));
+//! assert!(page.contains("<strong>tercio</strong>, <strong>más o menos</strong>, &lt;NOMBRE&gt;."));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
@@ -24,6 +24,7 @@ mod docx;
 mod error;
 mod file_format;
 mod html;
+mod locale;
 mod loss;
 mod markdown;
 mod markup;
@@ -50,6 +51,7 @@ pub use document::{
 };
 pub use error::ExportError;
 pub use file_format::FileFormat;
+pub use locale::Locale;
 pub use loss::warnings;
 pub use pdf::PAGES_MAX;
 pub use score::{Fault, Scores, blocks, validate};

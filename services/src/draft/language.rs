@@ -56,7 +56,8 @@ pub fn tag_of(language: &str) -> Option<&str> {
     let is_tag = language.split('-').count() <= 2
         && language
             .split('-')
-            .all(|it| it.len() == 2 && it.bytes().all(|it| it.is_ascii_alphabetic()));
+            .all(|it| it.len() == 2 && it.bytes().all(|it| it.is_ascii_alphabetic()))
+        || language.eq_ignore_ascii_case("es-419");
     named.map(|[tag, ..]| *tag).or(is_tag.then_some(language))
 }
 

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::block::{Block, plain};
 use super::error::ExportError;
-use super::parse::{ParseStats, markdown};
+use super::locale::{self, Locale};
+use super::parse::{ParseStats, markdown, without_front_matter};
 use super::picture::Pictures;
 use super::stamp::Stamp;
 use super::{clean, direction, slides};
@@ -245,6 +246,8 @@ pub struct Document {
     /// Whether the document as a whole runs from right to left.
     #[serde(skip)]
     pub(crate) is_rtl: bool,
+    #[serde(skip)]
+    pub(crate) locale: Locale,
 }
 
 // A picture is decoded at most once, and never changes after that.
@@ -276,7 +279,7 @@ impl Document {
         let (mut parse_stats, mut pictures) = (ParseStats::default(), Pictures::default());
         let sections = source.sections.iter().enumerate().map(|(index, section)| {
             let heading = short(&section.heading, "a heading", TITLE_CHARACTERS_MAX)?;
-            let mut content = clean::text(&section.content);
+            let mut content = without_front_matter(&clean::text(&section.content)).to_owned();
             if index == 0 && heading.is_empty() {
                 content = draft::without_title(&content, &title).to_owned();
             }
@@ -313,7 +316,26 @@ impl Document {
             colour,
             sections,
             parse_stats,
+            locale: Locale {
+                given: source.language.clone(),
+                preferred: None,
+            },
         })
+    }
+
+    /// Sets the locale by which numbers and dates are read, for a source whose language may have been guessed.
+    #[must_use]
+    pub fn with_locale(mut self, locale: Locale) -> Self {
+        // A guess has no region.
+        let regional = self.locale.given.filter(|tag| tag.contains('-'));
+        let (language, _) = locale::split(&self.language);
+        self.locale = Locale {
+            given: locale.given.or(regional),
+            preferred: locale
+                .preferred
+                .filter(|tag| locale::split(tag).0 == language),
+        };
+        self
     }
 
     /// The document's title.

@@ -2,7 +2,7 @@
 
 use super::block::{Block, walk};
 use super::document::Document;
-use super::{FileFormat, Format, pdf, pptx, slides};
+use super::{FileFormat, Format, pdf, pptx, slides, xlsx};
 use crate::analysis::OutputLanguage;
 
 /// The maximum number of missing characters that a warning lists.
@@ -36,7 +36,7 @@ fn count(count: usize) -> Option<String> {
     (count > 0).then(|| count.to_string())
 }
 
-fn of_format(document: &Document, format: FileFormat) -> [Loss; 8] {
+fn of_format(document: &Document, format: FileFormat) -> [Loss; 9] {
     let stats = document.parse_stats;
     let is_plain = format == Format::Txt.into() || format == FileFormat::Xlsx;
     [
@@ -71,6 +71,11 @@ fn of_format(document: &Document, format: FileFormat) -> [Loss; 8] {
             (format == FileFormat::Xlsx && !has_table(document)).then(|| "XLSX".to_owned()),
             "The document has no table, so its one sheet has only text",
             "El documento no tiene tablas, así que su única hoja solo tiene texto",
+        ),
+        (
+            ambiguous_cells(document, format),
+            "Ambiguous numbers and dates stay text; give a language with its region, such as es-MX, and years of four digits",
+            "Los números y las fechas ambiguos quedan como texto; indique un idioma con su región, como es-MX, y años de cuatro cifras",
         ),
         (
             count(stats.struck).filter(|_| is_plain),
@@ -124,6 +129,13 @@ fn of_parser(document: &Document) -> [Loss; 7] {
             "Las listas y citas demasiado anidadas se aplanan",
         ),
     ]
+}
+
+/// Their number, and the first of them.
+fn ambiguous_cells(document: &Document, format: FileFormat) -> Option<String> {
+    let cells = (format == FileFormat::Xlsx).then(|| xlsx::ambiguous_cells(document))?;
+    let more = if cells.len() > 1 { " …" } else { "" };
+    Some(format!("{}: {:.40}{more}", cells.len(), cells.first()?))
 }
 
 fn hidden_notes(document: &Document, format: FileFormat) -> usize {

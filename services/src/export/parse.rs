@@ -1,14 +1,20 @@
 //! Parses a section's Markdown into blocks.
 //!
-//! Raw HTML is treated as text. Links other than `http`, `https` and `mailto` lose their target and keep their text. A picture that
+//! Links other than `http`, `https` and `mailto` lose their target and keep their text. A picture that
 //! is not embedded is replaced by its description. Footnotes stay where they are written, as text after `[label]`.
 //! Nesting deeper than [`DEPTH_MAX`] is flattened, which bounds the writers' recursion.
 //!
 //! # Source
 //! CommonMark 0.31 with GitHub's tables, footnotes, strikethrough and task lists, as pulldown-cmark reads them.
 
+mod front_matter;
+mod html;
+
+use std::collections::BTreeSet;
+
 use pulldown_cmark::{Alignment, CodeBlockKind, Event, LinkType, Options, Parser, Tag, TagEnd};
 
+pub(super) use self::front_matter::without_front_matter;
 use super::block::{Align, Block, Span, Table, TextStyle, plain};
 use super::error::ExportError;
 use super::picture::Pictures;
@@ -28,7 +34,7 @@ pub(crate) struct ParseStats {
     pub(crate) pictures_undescribed: usize,
     /// Links whose target was dropped.
     pub(crate) links_dropped: usize,
-    /// Pieces of raw HTML.
+    /// Pieces of raw HTML that stay text.
     pub(crate) html: usize,
     /// Headings that skipped a level.
     pub(crate) levels_skipped: usize,
@@ -56,7 +62,7 @@ pub(crate) fn markdown(
         | Options::ENABLE_STRIKETHROUGH
         | Options::ENABLE_TASKLISTS
         | Options::ENABLE_FOOTNOTES;
-    let mut reader = Reader::new(stats, pictures);
+    let mut reader = Reader::new(html::closed_tags(content), stats, pictures);
     let (mut cell_end, mut has_short_line) = (0, false);
     for (event, range) in Parser::new_ext(content, options).into_offset_iter() {
         match event {
@@ -149,11 +155,21 @@ struct Reader<'n> {
     is_label: bool,
     /// The levels of the open headings, as they are written.
     levels: Vec<u8>,
+    /// The lines of the open HTML block.
+    html_block: String,
+    /// What precedes the next text if that is a number, which is then an exponent or an index.
+    index_mark: Option<char>,
+    /// The names of the content's end tags.
+    closed_tags: BTreeSet<String>,
     stats: &'n mut ParseStats,
 }
 
 impl<'n> Reader<'n> {
-    fn new(stats: &'n mut ParseStats, pictures: &'n mut Pictures) -> Self {
+    fn new(
+        closed_tags: BTreeSet<String>,
+        stats: &'n mut ParseStats,
+        pictures: &'n mut Pictures,
+    ) -> Self {
         Self {
             frames: vec![Frame {
                 kind: Kind::Root,
@@ -173,6 +189,9 @@ impl<'n> Reader<'n> {
             pictures,
             is_label: false,
             levels: Vec::new(),
+            html_block: String::new(),
+            index_mark: None,
+            closed_tags,
             stats,
         }
     }
@@ -190,12 +209,8 @@ impl<'n> Reader<'n> {
                 self.push(&text);
                 self.text_style.code = false;
             }
-            Event::Html(text) | Event::InlineHtml(text) => {
-                let tag = text.trim().to_ascii_lowercase();
-                let is_break = matches!(tag.as_str(), "<br>" | "<br/>" | "<br />");
-                self.stats.html += usize::from(!is_break);
-                self.push(if is_break { "\n" } else { &text });
-            }
+            Event::Html(line) => self.html_block.push_str(&line),
+            Event::InlineHtml(tag) => self.read_html(&tag),
             Event::InlineMath(text) | Event::DisplayMath(text) => self.push(&text),
             Event::FootnoteReference(label) => self.push(&format!("[{label}]")),
             Event::SoftBreak => self.push(" "),
@@ -311,6 +326,11 @@ impl<'n> Reader<'n> {
                     self.put(Block::Heading { level, spans });
                 }
             }
+            TagEnd::HtmlBlock => {
+                let html = std::mem::take(&mut self.html_block);
+                self.read_html(&html);
+                self.flush();
+            }
             TagEnd::TableCell => self.row.push(trim_spans(std::mem::take(&mut self.spans))),
             TagEnd::TableHead => {
                 let row = std::mem::take(&mut self.row);
@@ -360,6 +380,11 @@ impl<'n> Reader<'n> {
 
     /// Adds text in the current style to the open paragraph.
     fn push(&mut self, text: &str) {
+        if let Some(mark) = self.index_mark.take_if(|_| !text.is_empty())
+            && !text.starts_with(char::is_alphabetic)
+        {
+            self.push(&mark.to_string());
+        }
         let link = self.links.last().cloned().flatten();
         if let Some(last) = self.spans.last_mut()
             && last.look == self.text_style
@@ -495,161 +520,4 @@ fn trim_spans(mut spans: Vec<Span>) -> Vec<Span> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::super::block::walk;
-    use super::*;
-
-    fn read(content: &str) -> (Vec<Block>, ParseStats) {
-        let mut stats = ParseStats::default();
-        let blocks =
-            markdown(content, &mut stats, &mut Pictures::default()).expect("the table is narrow");
-        (blocks, stats)
-    }
-
-    #[test]
-    fn markdown_becomes_blocks() {
-        let (blocks, _) = read(
-            "# Uno\n\nUn *texto* **fuerte** y ~~viejo~~ con `código` y [enlace](https://example.com).\n\n- a\n- b\n  1. c\n\n> cita\n\n\
-             ```rust\nfn main() {}\n```\n\n| x | y |\n|:-:|--:|\n| 1 | 2 |\n\n---\n",
-        );
-        let kinds: Vec<&str> = blocks
-            .iter()
-            .map(|block| match block {
-                Block::Heading { level: 3, .. } => "h3",
-                Block::Paragraph { .. } => "p",
-                Block::List { start: None, items } if items.len() == 2 => "ul",
-                Block::Quote { .. } => "quote",
-                Block::Code {
-                    language: Some(language),
-                    text,
-                } if language == "rust" && text == "fn main() {}" => "code",
-                Block::Table(table)
-                    if table.columns == [Align::Center, Align::End] && table.rows.len() == 1 =>
-                {
-                    "table"
-                }
-                Block::Rule => "rule",
-                _ => "other",
-            })
-            .collect();
-        assert_eq!(kinds, ["h3", "p", "ul", "quote", "code", "table", "rule"]);
-        let Some(Block::Paragraph { spans }) = blocks.get(1) else {
-            panic!("a paragraph")
-        };
-        assert_eq!(plain(spans), "Un texto fuerte y viejo con código y enlace.");
-        assert!(
-            spans
-                .iter()
-                .any(|span| span.text == "fuerte" && span.look.strong)
-        );
-        assert!(
-            spans
-                .iter()
-                .any(|span| span.text == "texto" && span.look.emphasis)
-        );
-        assert!(
-            spans
-                .iter()
-                .any(|span| span.text == "viejo" && span.look.strike)
-        );
-        assert!(
-            spans
-                .iter()
-                .any(|span| span.text == "código" && span.look.code)
-        );
-        assert!(
-            spans
-                .iter()
-                .any(|span| span.link.as_deref() == Some("https://example.com"))
-        );
-    }
-
-    #[test]
-    fn headings_never_skip_a_level() {
-        let (blocks, stats) = read("### deep\n\n# top\n\n## next\n\n###### far");
-        let levels: Vec<u8> = blocks
-            .iter()
-            .filter_map(|block| match block {
-                Block::Heading { level, .. } => Some(*level),
-                _ => None,
-            })
-            .collect();
-        assert_eq!(levels, [3, 3, 4, 5]);
-        assert_eq!(stats.levels_skipped, 2);
-    }
-
-    #[test]
-    fn dangerous_links_lose_their_target_and_html_is_text() {
-        let (blocks, stats) = read(
-            "[a](javascript:alert(1)) [b](data:text/html,x) [c](JAVASCRIPT:x) [d](/local) <script>alert(1)</script> ![](x.png)",
-        );
-        assert_eq!((stats.links_dropped, stats.pictures_undescribed), (4, 1));
-        assert!(stats.html >= 2);
-        let Some(Block::Paragraph { spans }) = blocks.first() else {
-            panic!("a paragraph")
-        };
-        assert!(spans.iter().all(|span| span.link.is_none()));
-        assert!(plain(spans).contains("<script>alert(1)</script>"));
-        for bad in [
-            "https://a b",
-            "https://a\nb",
-            "https://\"",
-            "file:///etc/passwd",
-            "vbscript:x",
-            "",
-        ] {
-            assert_eq!(safe_link(bad), None, "{bad}");
-        }
-    }
-
-    #[test]
-    fn wide_tables_are_refused() {
-        let head = "|a".repeat(COLUMNS_MAX + 1);
-        let rule = "|-".repeat(COLUMNS_MAX + 1);
-        let error = markdown(
-            &format!("{head}|\n{rule}|\n"),
-            &mut ParseStats::default(),
-            &mut Pictures::default(),
-        );
-        assert_eq!(
-            error.err().map(|error| error.code()),
-            Some("document_too_large")
-        );
-    }
-
-    fn depth(blocks: &[Block]) -> usize {
-        let inner = blocks.iter().map(|block| match block {
-            Block::List { items, .. } => {
-                1 + items.iter().map(|item| depth(item)).max().unwrap_or(0)
-            }
-            Block::Quote { blocks } => 1 + depth(blocks),
-            _ => 0,
-        });
-        inner.max().unwrap_or(0)
-    }
-
-    #[test]
-    fn deep_nesting_is_flattened_and_loses_no_text() {
-        for opening in [">", "- ", "1. ", "> - "] {
-            let (blocks, _) = read(&format!("{}word", opening.repeat(200)));
-            assert!(depth(&blocks) <= 2 * DEPTH_MAX, "{opening:?}");
-            let mut seen = String::new();
-            walk(&blocks, &mut |block| {
-                if let Block::Paragraph { spans } = block {
-                    seen.push_str(&plain(spans));
-                }
-            });
-            assert!(seen.contains("word"), "{opening:?}: {seen}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn anything_can_be_read(content in "[-*_`~#>|!\\[\\]()<a-c1. \n]{0,120}") {
-            let (blocks, _) = read(&content);
-            prop_assert!(depth(&blocks) <= 2 * DEPTH_MAX);
-        }
-    }
-}
+mod tests;

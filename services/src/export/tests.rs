@@ -425,7 +425,7 @@ fn scores_name_each_fault_and_fall_with_it() {
             ),
             Fault::WallOfText,
         ),
-        (with("Html", "<div>x</div>"), Fault::HtmlShownAsText),
+        (with("Html", "<script>x</script>"), Fault::HtmlShownAsText),
         (with("Copia", &body.repeat(2)), Fault::Repetitive),
         (with("Foto", "![](x.png)"), Fault::PictureWithoutDescription),
         (with("Enlace", "[x](javascript:y)"), Fault::LinkDropped),

@@ -3,6 +3,8 @@
 //! # Source
 //! ECMA-376, part 1 (SpreadsheetML).
 
+mod date;
+mod notation;
 mod number;
 
 use super::block::{Block, Span, Table, plain, walk};
@@ -11,6 +13,7 @@ use super::error::ExportError;
 use super::markup::Markup;
 use super::package::{OFFICE, Package, Relations};
 use super::text::render_spans;
+use notation::{Evidence, Notation, Reading};
 use number::Number;
 
 const MAIN: &str = "xl/workbook.xml";
@@ -36,6 +39,8 @@ struct Sheet {
     name: String,
     rows: Vec<Vec<Cell>>,
     is_table: bool,
+    /// The cells that stay text because they have two readings.
+    ambiguous: Vec<String>,
 }
 
 pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
@@ -97,11 +102,12 @@ fn sheets(document: &Document) -> Result<Vec<Sheet>, ExportError> {
     if tables.len() > TABLES_MAX {
         return Err(over_limit("a workbook", "tables", TABLES_MAX));
     }
-    let mut sheets = Vec::from_iter(tables.into_iter().map(|(name, table)| Sheet {
-        name,
-        rows: cells(table, &document.language),
-        is_table: true,
-    }));
+    let notation = Notation::of(document);
+    let mut sheets = Vec::from_iter(
+        tables
+            .into_iter()
+            .map(|(name, table)| table_sheet(name, table, &notation)),
+    );
     lines.push((document.footer.clone(), false));
     lines.retain(|(text, _)| !text.is_empty());
     if sheets.is_empty() || lines.iter().any(|(_, is_heading)| !is_heading) {
@@ -117,46 +123,72 @@ fn sheets(document: &Document) -> Result<Vec<Sheet>, ExportError> {
             .to_owned(),
             rows: rows.collect(),
             is_table: false,
+            ambiguous: Vec::new(),
         });
     }
     Ok(sheets)
 }
 
-fn cells(table: &Table, language: &str) -> Vec<Vec<Cell>> {
-    let texts = Vec::from_iter(table.rows.iter().flatten().map(|cell| plain(cell)));
-    // If the table and the language disagree, a column's `1.200` stays text.
-    let usual = number::usual_mark(language);
-    let fallback =
-        Some(usual).filter(|it| number::evident_mark(&texts).is_none_or(|mark| mark == *it));
-    let head = table.all_rows().next().map_or(&[][..], |(_, row)| row);
-    let columns = Vec::from_iter(head.iter().enumerate().map(|(at, name)| {
-        let texts = Vec::from_iter(table.rows.iter().map(|row| plain(table.cell(row, at).0)));
-        let name = plain(name).to_lowercase();
-        let is_text = name
-            .split(|it: char| !it.is_alphabetic())
-            .any(|word| TELEPHONE_WORDS.split(' ').any(|it| it == word));
-        (is_text, number::evident_mark(&texts).or(fallback))
-    }));
-    let cell = |spans: &[Span], is_head: bool, &(is_text, mark): &(bool, Option<char>)| {
-        let text = render_spans(spans);
-        let is_text = is_text || is_head || spans.iter().any(|span| span.look.code);
-        let number = mark.map_or_else(|| Number::unambiguous(&text), |it| Number::parse(&text, it));
-        number.filter(|_| !is_text).map_or(
-            Cell::Text {
-                text,
-                is_bold: is_head,
-            },
-            Cell::Number,
-        )
+fn table_sheet(name: String, table: &Table, notation: &Notation<'_>) -> Sheet {
+    let columns = Vec::from_iter((0..table.head.len()).map(|at| column_evidence(table, at)));
+    let mut sheet = Sheet {
+        name,
+        rows: Vec::new(),
+        is_table: true,
+        ambiguous: Vec::new(),
     };
-    let rows = table.all_rows();
-    rows.map(|(is_head, row)| {
-        row.iter()
-            .zip(&columns)
-            .map(|(spans, column)| cell(spans, is_head, column))
-            .collect()
-    })
-    .collect()
+    for (is_head, row) in table.all_rows() {
+        let mut cells = Vec::new();
+        for (spans, column) in row.iter().zip(&columns) {
+            let text = render_spans(spans);
+            let reading = match column {
+                Some(column) if !is_head && may_be_value(spans) => notation.read(&text, column),
+                _ => Reading::Text,
+            };
+            if matches!(reading, Reading::Ambiguous) {
+                sheet.ambiguous.push(text.clone());
+            }
+            cells.push(match reading {
+                Reading::Value(number) => Cell::Number(number),
+                Reading::Ambiguous | Reading::Text => Cell::Text {
+                    text,
+                    is_bold: is_head,
+                },
+            });
+        }
+        sheet.rows.push(cells);
+    }
+    sheet
+}
+
+/// Code is literal, and a corrected price such as `~~120~~ 100` is two numbers.
+fn may_be_value(spans: &[Span]) -> bool {
+    !spans
+        .iter()
+        .any(|span| span.look.code || span.look.strike && spans.len() > 1)
+}
+
+/// `None` for a column of telephone numbers.
+fn column_evidence(table: &Table, at: usize) -> Option<Evidence> {
+    let name = plain(table.head.get(at)?).to_lowercase();
+    let mut words = name.split(|it: char| !it.is_alphabetic());
+    if words.any(|word| TELEPHONE_WORDS.split(' ').any(|it| it == word)) {
+        return None;
+    }
+    let mut evidence = Evidence::default();
+    for row in &table.rows {
+        evidence.add(&plain(table.cell(row, at).0));
+    }
+    Some(evidence)
+}
+
+/// The cells that stay text because they have two readings.
+pub(super) fn ambiguous_cells(document: &Document) -> Vec<String> {
+    let sheets = sheets(document).unwrap_or_default();
+    sheets
+        .into_iter()
+        .flat_map(|sheet| sheet.ambiguous)
+        .collect()
 }
 
 /// A name that Excel accepts. Its number makes it unique.

@@ -32,7 +32,7 @@ fn each_loss_has_one_warning() {
             Format::Html,
             "Footnotes become",
         ),
-        ("One <hr> two", Format::Rtf, "Raw HTML"),
+        ("One <name> two", Format::Rtf, "Raw HTML"),
         ("[annex](annex.md)", Format::Html, "lose their target (1)."),
         (
             "[a](https://example.com \"tip\")",

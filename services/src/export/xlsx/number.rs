@@ -1,19 +1,13 @@
 //! Recognizes the numbers in a table's cells, with their currency or percent sign. What a number would change stays text: a leading
 //! zero, a telephone number, and more digits than a spreadsheet keeps.
 
-use std::cmp::Ordering;
-
 const DIGITS_MAX: usize = 15;
 /// More digits after a plus sign are a telephone number.
 const PLUS_DIGITS_MAX: usize = 7;
 const SPACES: [char; 4] = [' ', '\u{a0}', '\u{202f}', '\u{2009}'];
-const UNITS: [&str; 12] = [
-    "%", "US$", "€", "$", "£", "¥", "₹", "EUR", "USD", "GBP", "MXN", "CHF",
-];
-/// The languages that write a decimal comma, and the regions in which Spanish does not.
-const COMMA_LANGUAGES: &str =
-    "bg ca cs da de el es eu fi fr gl hr hu id it nb nl no pl pt ro ru sk sl sv tr uk vi";
-const POINT_REGIONS: &str = "do gt hn mx ni pa pe pr sv us";
+const MINUS: [char; 3] = ['-', '−', '–'];
+const CURRENCIES: &str = "$ € £ ¥ ₹ ₡ ₲ US$ U$S U$D MX$ AR$ COL$ RD$ R$ C$ S/ S/. Bs Bs. ARS AUD BOB BRL CAD CHF CLP CNY COP CRC DOP EUR GBP \
+    GTQ INR JPY MXN PEN PYG USD UYU Euro euros pesos dólares dollars M.N. M/CTE";
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Number {
@@ -24,109 +18,152 @@ pub(super) struct Number {
     pub(super) characters: usize,
 }
 
-/// The decimal mark that more of these texts are numbers with, if there is one.
-pub(super) fn evident_mark(texts: &[String]) -> Option<char> {
-    let count = |mark| {
-        texts
-            .iter()
-            .filter(|it| Number::parse(it, mark).is_some())
-            .count()
-    };
-    match count(',').cmp(&count('.')) {
-        Ordering::Greater => Some(','),
-        Ordering::Less => Some('.'),
-        Ordering::Equal => None,
-    }
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Bare,
+    Money,
+    Percentage,
 }
 
-pub(super) fn usual_mark(language: &str) -> char {
-    let language = language.to_ascii_lowercase();
-    let (language, region) = language.split_once('-').unwrap_or((&language, ""));
-    let is_usual = COMMA_LANGUAGES.split(' ').any(|it| it == language)
-        && !(language == "es" && POINT_REGIONS.split(' ').any(|it| it == region));
-    if is_usual { ',' } else { '.' }
+/// A number's text, taken apart.
+pub(super) struct Amount<'a> {
+    text: &'a str,
+    is_bracketed: bool,
+    sign: Option<char>,
+    prefix: &'a str,
+    /// The digits, with their marks.
+    pub(super) digits: &'a str,
+    suffix: &'a str,
 }
 
-impl Number {
-    /// The number in a text that means the same with either decimal mark, or is a number with only one.
-    pub(super) fn unambiguous(text: &str) -> Option<Self> {
-        match (Self::parse(text, '.'), Self::parse(text, ',')) {
-            (Some(one), Some(other)) if one != other => None,
-            (one, other) => one.or(other),
-        }
-    }
-
-    pub(super) fn parse(text: &str, decimal_mark: char) -> Option<Self> {
+impl<'a> Amount<'a> {
+    pub(super) fn of(text: &'a str) -> Option<Self> {
         let bracketed = text.strip_prefix('(').and_then(|it| it.strip_suffix(')'));
-        let (mut sign, rest) = split_sign(bracketed.unwrap_or(text));
-        let prefix = UNITS
-            .iter()
-            .find(|it| **it != "%" && rest.starts_with(**it))
-            .unwrap_or(&"");
-        let mut rest = rest.strip_prefix(prefix)?.trim_start_matches(SPACES);
-        if sign.is_none() {
-            (sign, rest) = split_sign(rest);
+        let inner = bracketed.unwrap_or(text);
+        let (before, rest) = inner.split_at(inner.find(|it: char| it.is_ascii_digit())?);
+        let (digits, after) = rest.split_at(rest.rfind(|it: char| it.is_ascii_digit())? + 1);
+        let (sign, prefix) = split_sign(before);
+        // As in `45.000,- €`.
+        let without_cents = after
+            .strip_prefix(['.', ','])
+            .and_then(|it| it.strip_prefix(MINUS));
+        let suffix = without_cents.unwrap_or(after).trim_start_matches(SPACES);
+        // As in `MXN $`.
+        let code = prefix
+            .strip_suffix('$')
+            .unwrap_or(prefix)
+            .trim_end_matches(SPACES);
+        let is_known = |unit: &str| {
+            unit.is_empty()
+                || CURRENCIES
+                    .split(' ')
+                    .any(|it| it.eq_ignore_ascii_case(unit))
+        };
+        let is_sound = (is_known(prefix.trim_end_matches(SPACES)) || is_known(code))
+            && (is_known(suffix) || suffix == "%" && prefix.is_empty())
+            // `PEN-100` is the code of a product.
+            && !before.strip_suffix('-').is_some_and(|it| it.ends_with(char::is_alphabetic))
+            && (bracketed.is_none() || sign.is_none());
+        is_sound.then_some(Self {
+            text,
+            is_bracketed: bracketed.is_some(),
+            sign,
+            prefix,
+            digits,
+            suffix,
+        })
+    }
+
+    pub(super) const fn has_unit(&self) -> bool {
+        !self.prefix.is_empty() || !self.suffix.is_empty()
+    }
+
+    pub(super) fn kind(&self) -> Kind {
+        match self.suffix {
+            "%" => Kind::Percentage,
+            _ if self.has_unit() => Kind::Money,
+            _ => Kind::Bare,
         }
-        let suffix = UNITS
-            .iter()
-            .find(|it| prefix.is_empty() && rest.ends_with(**it))
-            .unwrap_or(&"");
-        let digits = rest.strip_suffix(suffix)?.trim_end_matches(SPACES);
-        let (whole, fraction) = digits.split_once(decimal_mark).unwrap_or((digits, ""));
+    }
+
+    pub(super) fn is_euros(&self) -> bool {
+        self.text.contains('€')
+    }
+
+    /// The number, if it is one with this decimal mark.
+    pub(super) fn read(&self, decimal_mark: char) -> Option<Number> {
+        let (whole, fraction) = self
+            .digits
+            .split_once(decimal_mark)
+            .unwrap_or((self.digits, ""));
         let group_mark = whole
             .chars()
-            .find(|it| matches!(it, '.' | ',' | '\'') || SPACES.contains(it));
-        let groups = Vec::from_iter(whole.split(|it| Some(it) == group_mark));
-        let ((first, others), plain) = (groups.split_first()?, groups.concat());
-        let is_bare = prefix.is_empty() && suffix.is_empty() && fraction.is_empty();
-        let is_sound = !first.is_empty()
-            && (others.is_empty() || first.len() <= 3 && others.iter().all(|it| it.len() == 3))
+            .find(|it| matches!(it, '.' | ',') || SPACES.contains(it));
+        // An apostrophe may mark the millions only, as in Colombia's `1'250.000`.
+        let groups =
+            Vec::from_iter(whole.split(|it| Some(it) == group_mark || matches!(it, '\'' | '’')));
+        let (first, others) = groups.split_first()?;
+        let plain = groups.concat();
+        let is_bare = !self.has_unit() && fraction.is_empty();
+        let is_sound = (others.is_empty()
+            || first.len() <= 3 && others.iter().all(|it| it.len() == 3))
             && plain
                 .bytes()
                 .chain(fraction.bytes())
                 .all(|it| it.is_ascii_digit())
-            && !digits.ends_with(decimal_mark)
             && (plain == "0" || !plain.starts_with('0'))
             && plain.len() + fraction.len() <= DIGITS_MAX
-            && !(sign == Some('+') && is_bare && plain.len() > PLUS_DIGITS_MAX)
-            && (bracketed.is_none() || sign.is_none());
-        is_sound.then_some(())?;
-        let minus = if sign == Some('-') || bracketed.is_some() {
+            && !(self.sign == Some('+') && is_bare && plain.len() > PLUS_DIGITS_MAX);
+        if !is_sound {
+            return None;
+        }
+        let minus = if self.sign == Some('-') || self.is_bracketed {
             "-"
         } else {
             ""
         };
-        let exponent = if *suffix == "%" { "e-2" } else { "" };
+        let exponent = if self.suffix == "%" { "e-2" } else { "" };
         let value: f64 = format!("{minus}{plain}.{fraction}0{exponent}")
             .parse()
             .ok()?;
-        let mut format = if others.is_empty() { "0" } else { "#,##0" }.to_owned();
-        if !fraction.is_empty() {
-            format = format!("{format}.{}", "0".repeat(fraction.len()));
-        }
-        format = match (*prefix, *suffix) {
-            ("", "" | "%") => format + suffix,
-            ("", unit) => format!("{format}\" {unit}\""),
-            (unit, _) => format!("\"{unit}\"{format}"),
-        };
-        Some(Self {
+        Some(Number {
             value: value.to_string(),
-            format: match (bracketed, sign) {
-                (Some(_), _) => format!("{format};\\({format}\\)"),
-                (None, Some('+')) => format!("\\+{format};\\-{format}"),
-                (None, _) => format,
-            },
-            characters: text.chars().count(),
+            format: self.format(!others.is_empty(), fraction.len()),
+            characters: self.text.chars().count(),
         })
+    }
+
+    fn format(&self, is_grouped: bool, decimals: usize) -> String {
+        let mut format = if is_grouped { "#,##0" } else { "0" }.to_owned();
+        if decimals > 0 {
+            format = format!("{format}.{}", "0".repeat(decimals));
+        }
+        if !self.prefix.is_empty() {
+            format = format!("\"{}\"{format}", self.prefix);
+        }
+        format = match self.suffix {
+            "" | "%" => format + self.suffix,
+            unit => format!("{format}\" {unit}\""),
+        };
+        match self.sign {
+            _ if self.is_bracketed => format!("{format};\\({format}\\)"),
+            Some('+') => format!("\\+{format};\\-{format}"),
+            _ => format,
+        }
     }
 }
 
+/// Splits what precedes the digits into the sign, which is at either end, and the currency.
 fn split_sign(text: &str) -> (Option<char>, &str) {
-    match (text.strip_prefix(['-', '−', '–']), text.strip_prefix('+')) {
-        (Some(rest), _) => (Some('-'), rest),
-        (_, Some(rest)) => (Some('+'), rest),
-        _ => (None, text),
+    for (sign, marks) in [('-', MINUS.as_slice()), ('+', &['+'])] {
+        if let Some(rest) = text
+            .strip_prefix(marks)
+            .or_else(|| text.strip_suffix(marks))
+        {
+            return (Some(sign), rest.trim_start_matches(SPACES));
+        }
     }
+    (None, text.trim_start_matches(SPACES))
 }
 
 #[cfg(test)]
@@ -142,9 +179,12 @@ mod tests {
             ("12.5 %", '.', "0.125", "0.0%"),
             ("(1 200)", ',', "-1200", "#,##0;\\(#,##0\\)"),
             ("+5", '.', "5", "\\+0;\\-0"),
+            ("$3,500 MXN", '.', "3500", "\"$\"#,##0\" MXN\""),
+            ("S/ 1,200.00", '.', "1200", "\"S/ \"#,##0.00"),
+            ("COP 1'250.000", ',', "1250000", "\"COP \"#,##0"),
             ("0.07", '.', "0.07", "0.00"),
         ] {
-            let number = Number::parse(text, mark).expect(text);
+            let number = Amount::of(text).and_then(|it| it.read(mark)).expect(text);
             assert_eq!((&*number.value, &*number.format), (value, format));
         }
     }
@@ -159,21 +199,16 @@ mod tests {
             "1.2.3",
             "1,23",
             "5.",
+            ".5",
+            "$5 M",
+            "PEN-100",
             "=1+1",
             "1e5",
             "NaN",
             "-",
             "",
         ] {
-            assert_eq!(Number::parse(text, '.'), None, "{text}");
+            assert_eq!(Amount::of(text).and_then(|it| it.read('.')), None, "{text}");
         }
-    }
-
-    #[test]
-    fn the_decimal_mark_is_evident_or_usual() {
-        assert_eq!(["es", "es-MX", "en"].map(usual_mark), [',', '.', '.']);
-        let marks =
-            ["2.5", "2,5", "25"].map(|text| evident_mark(&["1.234".to_owned(), text.to_owned()]));
-        assert_eq!(marks, [Some('.'), Some(','), None]);
     }
 }
