@@ -17,8 +17,11 @@
 //! - `loop` repeats them while its conditions hold, at most `parameters.max_iterations` times.
 //! - `condition` takes the branch of the first condition that holds, or else its `next_steps`.
 //!
-//! Any other step is skipped unless all its conditions hold. A failed attempt is retried up to `max_retries` times, after 1, 2, 4
-//! … seconds. A step that runs out of retries fails the run.
+//! A step that follows several steps *joins* them: it runs once, when none of them can lead to it any more. In a loop, that holds for
+//! each iteration.
+//!
+//! Steps other than `condition` and `loop` are skipped unless all their conditions hold. A failed attempt is retried up to `max_retries`
+//! times, after 1, 2, 4 … seconds. A step that runs out of retries fails the run.
 //!
 //! # Invariants
 //! 1. Every run terminates: the number of steps started is bounded, and every attempt has a deadline.
@@ -32,6 +35,7 @@ mod expression;
 mod problem;
 mod run;
 mod transition;
+mod warnings;
 
 pub use check::{
     DEFINITION_BYTES_MAX, Problems, RETRIES_MAX, ROUNDS_DEFAULT, ROUNDS_MAX, STEPS_MAX, StepType,

@@ -91,6 +91,8 @@ pub struct Workflow {
     steps: BTreeMap<String, (usize, StepType)>,
     /// For each step, the steps reachable from it, including itself.
     reach: BTreeMap<String, BTreeSet<String>>,
+    /// The steps that join branches.
+    pub(super) joins: BTreeSet<String>,
 }
 
 /// All validation problems of a definition.
@@ -131,6 +133,7 @@ impl Workflow {
         }
         if found.is_empty() {
             Ok(Self {
+                joins: joins(&definition),
                 definition,
                 steps,
                 reach,
@@ -427,4 +430,26 @@ fn reaches(definition: &Definition) -> BTreeMap<String, BTreeSet<String>> {
         }
     }
     settled
+}
+
+/// The steps that follow one step, and that another one names too. A member of a sequence or a loop runs in its place, and is none.
+fn joins(definition: &Definition) -> BTreeSet<String> {
+    let mut mentions = BTreeMap::<&str, usize>::new();
+    for step in &definition.steps {
+        for target in BTreeSet::from_iter(step.targets()) {
+            *mentions.entry(target).or_default() += 1;
+        }
+    }
+    let ordered = definition
+        .steps
+        .iter()
+        .filter(|step| step.step_type != StepType::Parallel.name());
+    for member in ordered.flat_map(|step| &step.parallel_steps) {
+        mentions.remove(member.as_str());
+    }
+    let followers = definition.steps.iter().flat_map(StepSource::successors);
+    followers
+        .filter(|name| mentions.get(name) > Some(&1))
+        .map(str::to_owned)
+        .collect()
 }

@@ -97,6 +97,12 @@ impl StepSource {
             .map(String::as_str);
         branches.chain(named)
     }
+
+    /// The names of the steps that may follow this step, without the nested ones.
+    pub(crate) fn successors(&self) -> impl Iterator<Item = &str> {
+        let branches = self.conditions.iter().filter_map(Condition::next_step);
+        branches.chain(self.next_steps.iter().map(String::as_str))
+    }
 }
 
 /// A condition: an expression, optionally with the step to run if it is true.

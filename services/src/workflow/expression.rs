@@ -5,7 +5,7 @@
 //! Fuel limits the steps, and results have a maximum size. Undefined values are falsy, so a condition can refer to the output of
 //! a skipped step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use minijinja::value::Value as Jinja;
 use minijinja::{Environment, UndefinedBehavior, filters, tests};
@@ -151,6 +151,58 @@ pub(crate) fn effort_of_all(parameter: &Value, sizes: &Sizes) -> usize {
         Ok(())
     });
     sum
+}
+
+/// The expressions in a parameter, up to the first syntax error.
+pub(crate) fn all_in(parameter: &Value) -> Vec<String> {
+    let mut all = Vec::new();
+    let _checked_earlier = visit(parameter, &mut |expression| {
+        all.push(expression.to_owned());
+        Ok(())
+    });
+    all
+}
+
+/// The values that an expression names, such as `steps.plan.output`.
+pub(crate) fn paths_in(environment: &Environment<'_>, expression: &str) -> BTreeSet<String> {
+    let compiled = environment.compile_expression(expression);
+    compiled
+        .into_iter()
+        .flat_map(|it| it.undeclared_variables(true))
+        .collect()
+}
+
+/// The values that an expression names and that are missing, unless it provides for that.
+pub(crate) fn missing_in(
+    environment: &Environment<'_>,
+    expression: &str,
+    scope: &Jinja,
+    is_missing: fn(&Jinja) -> bool,
+) -> BTreeSet<String> {
+    let is_guarded = |part: &str| {
+        let compact = |text: &str| text.replace(' ', "");
+        let guards = [
+            "|default",
+            "isdefined",
+            "isnotdefined",
+            "isnone",
+            "isnotnone",
+        ];
+        guards
+            .iter()
+            .any(|guard| compact(expression).contains(&(compact(part) + guard)))
+    };
+    let is_undefined = |part: &str| {
+        evaluate(environment, part, scope).is_ok_and(|it| is_missing(&it)) && !is_guarded(part)
+    };
+    let mut paths = paths_in(environment, expression);
+    paths.retain(|path| is_undefined(path));
+    // A path ends at a subscript.
+    let unfiltered = expression.split('|').next().unwrap_or_default();
+    if paths.is_empty() && unfiltered.contains('[') && is_undefined(unfiltered) {
+        paths.insert(unfiltered.to_owned());
+    }
+    paths
 }
 
 /// Whether a condition holds.

@@ -188,6 +188,9 @@ pub(super) enum Frame {
     Close { step: String },
 }
 
+/// The running iteration of a loop, as the loop's branch and the place of its frame; `None` outside all loops.
+pub(super) type Iteration = Option<(u32, usize)>;
+
 /// The wait state of a branch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Wait {
@@ -227,6 +230,15 @@ pub struct Run {
     pub(super) executions: u32,
     pub(super) settled: usize,
     pub(super) error: Option<RunError>,
+    /// The joining steps that a branch has reached, and that wait for the others.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) joining: BTreeSet<(Iteration, String)>,
+    /// Each step that used an undefined value, with that value's name.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) undefined: BTreeSet<(String, String)>,
+    /// Each step that had a warning in an earlier iteration, with that warning.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) replaced_warnings: BTreeSet<(String, String)>,
 }
 
 impl Run {
@@ -253,6 +265,9 @@ impl Run {
             executions: 0,
             settled: 0,
             error: None,
+            joining: BTreeSet::new(),
+            undefined: BTreeSet::new(),
+            replaced_warnings: BTreeSet::new(),
         })
     }
 
@@ -333,7 +348,9 @@ impl Run {
 
     /// The steps that are running or may still run.
     pub(super) fn remaining_steps(&self) -> BTreeSet<&str> {
-        let mut found = BTreeSet::new();
+        let joining = self.joining.iter();
+        let mut found =
+            BTreeSet::from_iter(joining.flat_map(|(_, step)| self.workflow.reach(step)));
         for branch in self.branches.values() {
             match &branch.wait {
                 Wait::Turn => {}

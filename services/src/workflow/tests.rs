@@ -1,5 +1,6 @@
 //! Tests of whole workflows: validation, step order, termination, resumption after serialization, and monotonic progress.
 
+mod inputs;
 mod properties;
 
 use std::collections::BTreeSet;

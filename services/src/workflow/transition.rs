@@ -1,6 +1,7 @@
 //! Applies one event to a run.
 
 mod advance;
+mod join;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -174,6 +175,7 @@ impl<'r> Transition<'r> {
         self.run.outputs_bytes += expression::json_bytes(&output);
         if let Some(before) = self.run.outputs.insert(step.clone(), output) {
             self.run.outputs_bytes -= expression::json_bytes(&before);
+            self.run.note_replaced(&step, &before);
         }
         if self.run.outputs_bytes > OUTPUTS_BYTES_MAX {
             return Err(too_large(format!(
@@ -295,6 +297,7 @@ impl<'r> Transition<'r> {
             .extend(running.into_iter().map(|ticket| Effect::Stop { ticket }));
         self.effects.push(Effect::Ended { status });
         self.run.branches.clear();
+        self.run.joining.clear();
         self.run.status = status;
     }
 }

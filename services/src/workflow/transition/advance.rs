@@ -33,6 +33,9 @@ impl Transition<'_> {
 
     /// Advances a ready branch by one action.
     fn next(&mut self, id: u32) -> Result<(), RunFailure> {
+        if let Some(step) = self.take_joined(id)? {
+            return self.begin(id, &step);
+        }
         let Some(branch) = self.run.branches.get_mut(&id) else {
             return Ok(());
         };
@@ -40,6 +43,7 @@ impl Transition<'_> {
             None => self.finish_branch(id),
             Some(Frame::Queue(steps)) => match steps.pop_front() {
                 None => drop(branch.frames.pop()),
+                Some(step) if self.run.workflow.joins.contains(&step) => self.arrive(id, step),
                 Some(step) => self.begin(id, &step)?,
             },
             Some(Frame::Close { step }) => {
@@ -222,6 +226,12 @@ impl Transition<'_> {
         let parameters = Value::Object(source.parameters.clone());
         let effort = |sizes: &_| expression::effort_of_all(&parameters, sizes);
         let scope = self.scope(id, &source, effort)?;
+        for expression in expression::all_in(&parameters) {
+            let undefined = expression::missing_in(&self.environment, &expression, &scope, |it| {
+                it.is_undefined() || it.is_none()
+            });
+            self.run.note_undefined(name, undefined);
+        }
         let parameters = expression::resolve(&self.environment, &parameters, &scope);
         let parameters = parameters.map_err(|error| expression_failure(&source, &error))?;
         let ticket = self.run.next_ticket;
@@ -267,6 +277,15 @@ impl Transition<'_> {
     ) -> Result<bool, RunFailure> {
         let effort = |sizes: &_| expression::effort(condition.expression(), sizes);
         let scope = self.scope(id, source, effort)?;
+        let mut undefined = expression::missing_in(
+            &self.environment,
+            condition.expression(),
+            &scope,
+            Jinja::is_undefined,
+        );
+        // A condition may ask whether a step has run.
+        undefined.retain(|path| !self.run.names_pending_step(path));
+        self.run.note_undefined(&source.name, undefined);
         let holds = expression::holds(&self.environment, condition.expression(), &scope);
         holds.map_err(|error| expression_failure(source, &error))
     }
@@ -283,16 +302,24 @@ impl Transition<'_> {
     ) -> Result<Jinja, RunFailure> {
         let run = &*self.run;
         let (base, sizes) = self.scope.get_or_insert_with(|| (base(run), sizes(run)));
-        self.effort = self.effort.saturating_add(effort(sizes));
+        let scope = context! { loop => context! { index => round_of(run, id) }, ..base.clone() };
+        let effort = effort(sizes);
+        self.charge(&source.name, effort)?;
+        Ok(scope)
+    }
+
+    /// Charges this event's budget.
+    pub(super) fn charge(&mut self, step: &str, effort: usize) -> Result<(), RunFailure> {
+        self.effort = self.effort.saturating_add(effort);
         if self.effort > EFFORT_MAX {
             return Err(RunFailure {
                 code: "expressions_too_costly",
-                step: source.name.clone(),
+                step: step.to_owned(),
                 detail: "the expressions are too many or too long for the size of their values"
                     .to_owned(),
             });
         }
-        Ok(context! { loop => context! { index => round_of(run, id) }, ..base.clone() })
+        Ok(())
     }
 }
 
@@ -322,21 +349,13 @@ fn base(run: &Run) -> Jinja {
     Jinja::from(Serde(scope))
 }
 
-/// The iteration of the innermost loop that encloses a branch or its ancestors.
+/// The number of a branch's iteration.
 fn round_of(run: &Run, id: u32) -> Option<u64> {
-    let mut branch = run.branches.get(&id);
-    while let Some(inner) = branch {
-        let mut frames = inner.frames.iter().rev();
-        let round = frames.find_map(|frame| match frame {
-            Frame::Loop { round, .. } => Some(*round),
-            _ => None,
-        });
-        if round.is_some() {
-            return round;
-        }
-        branch = inner.parent.and_then(|parent| run.branches.get(&parent));
+    let (branch, place) = run.iteration_of(id)?;
+    match run.branches.get(&branch)?.frames.get(place)? {
+        Frame::Loop { round, .. } => Some(*round),
+        _ => None,
     }
-    None
 }
 
 fn expression_failure(source: &StepSource, error: &ExpressionError) -> RunFailure {
