@@ -330,6 +330,12 @@ impl ClusterHandle {
             .await
     }
 
+    /// The version of the commands and formats that all members know.
+    #[must_use]
+    pub fn version(&self) -> u16 {
+        self.inner.reconciler.consensus.view().version()
+    }
+
     /// Returns the entry router, with writes that are acknowledged as `ack` specifies.
     #[must_use]
     pub fn entries(&self, ack: EntryAck) -> EntryRouter {

@@ -50,7 +50,7 @@ pub use admin::operate::{
 };
 pub use admin::pins::{PinError, PinReport};
 pub use admin::purge::{PurgeError, PurgeReport};
-pub use admin::quota::ServiceUse;
+pub use admin::quota::{KeptRoom, ServiceUse};
 pub use admin::report::{NodeReport, NodeReportResult};
 pub use admin::slots::{SlotMap, SlotRange};
 pub use admin::stats::BlockTraffic;

@@ -313,12 +313,18 @@ fn derive(loaded: &mut Loaded) {
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
     }
     if !is_set("cache.entry_bytes_max") {
-        cache.entry_bytes_max = match loaded.settings.resp.bind {
-            Some(_) => cache.bytes_max / 2,
-            None => cache.entry_bytes_max.min(cache.bytes_max / 8),
+        let stores_user_data =
+            loaded.settings.resp.bind.is_some() || loaded.settings.service_doors.open;
+        cache.entry_bytes_max = match stores_user_data {
+            true => cache.bytes_max / 2,
+            false => cache.entry_bytes_max.min(cache.bytes_max / 8),
         };
     }
     let settings = &mut loaded.settings;
+    // A member needs `node.data` anyway, so there it does not ask for persistence.
+    if !is_set("persistence.enabled") && settings.cluster.certs.is_none() {
+        settings.persistence.enabled |= settings.service_doors.open && settings.node.data.is_some();
+    }
     if !is_set("limits.upload_bytes_max") && is_set("limits.body_bytes_max") {
         settings.limits.upload_bytes_max = settings.limits.body_bytes_max;
     }

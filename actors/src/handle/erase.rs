@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ultrakv_cache::BlockKey;
+use ultrakv_cache::{ArenaId, BlockKey};
 use ultrakv_disk::Deletion;
 
 use super::CacheHandle;
@@ -37,6 +37,30 @@ impl CacheHandle {
         let owned = deletion.clone();
         self.forget_where(deletion, move |key| owned.covers(key))
             .await
+    }
+
+    /// Makes an arena's blocks unreadable in every tier, and returns their number. A block folder that is out of use keeps its own.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::erase_where`].
+    pub async fn forget_arena(&self, arena: ArenaId) -> Result<usize, RequestError> {
+        let deadline = || self.block_shard().clock.deadline(STEP_TIMEOUT);
+        let mut count = 0;
+        let mut next = Some((0, 0));
+        while let Some((part, from)) = next {
+            let page = self
+                .list_blocks(part, from, STEP_BLOCKS.into(), deadline())
+                .await?;
+            let own = page.blocks.iter().filter(|block| block.arena == arena);
+            let keys: Vec<BlockKey> = own.map(|block| block.key).collect();
+            count += keys.len();
+            self.forget_loaded(keys, deadline()).await?;
+            next = match page.next {
+                Some(from) => Some((part, from)),
+                None => self.next_part(part, true).map(|part| (part, 0)),
+            };
+        }
+        Ok(count)
     }
 
     /// Folders that cannot be searched get the `deletion` instead.

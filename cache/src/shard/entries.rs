@@ -144,7 +144,18 @@ impl EntryTable<'_> {
     /// Removes up to `entries_max` entries of a box whose keys start with `prefix`, and returns their number.
     pub fn remove_beginning(&mut self, at: EntryBox, prefix: &[u8], entries_max: usize) -> u64 {
         let found = self.shard.entries.with_prefix(at, prefix).take(entries_max);
-        let found: Vec<EntryId> = found.collect();
+        self.remove_all(found.collect())
+    }
+
+    /// As [`Self::remove_beginning`], but leaves the kept entries.
+    pub fn remove_cached(&mut self, at: EntryBox, prefix: &[u8], entries_max: usize) -> u64 {
+        let entries = &self.shard.entries;
+        let is_cached = |id: &EntryId| entries.kept_length(*id).is_none();
+        let found = entries.with_prefix(at, prefix).filter(is_cached);
+        self.remove_all(found.take(entries_max).collect())
+    }
+
+    fn remove_all(&mut self, found: Vec<EntryId>) -> u64 {
         let mut removed = 0;
         for id in found {
             self.shard.drop_entry(id, Removal::Deleted);

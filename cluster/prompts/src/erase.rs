@@ -24,8 +24,8 @@ const GENERATIONS_MAX: usize = 100;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EraseError {
-    /// A member runs a release without erasures.
-    #[error("erasing needs cluster version {ERASURES_SINCE}")]
+    /// A member runs a release without this kind of erasure.
+    #[error("a member runs a release that cannot do this")]
     Unsupported,
     /// Parts of the user's data may remain.
     #[error("the erasure is not confirmed: {0}")]
@@ -161,11 +161,7 @@ impl Prompts {
             UserId::of(cache_salt),
             Some(keyring.tag(keyring.generation)),
         ));
-        let lock =
-            tokio::time::timeout(self.node.clock.remaining(deadline), self.erasing.lock()).await;
-        let only_one = lock.map_err(|_| {
-            EraseError::Unconfirmed("earlier erasures are still running".to_owned())
-        })?;
+        let only_one = self.lock_erasures(deadline).await?;
         // The second round finds what was being stored during the first, and compacts the logs after the deletions.
         self.commit_erasures(&erasures, deadline).await?;
         let entries = delete_entries.await.map_err(EraseError::Unconfirmed)?;
@@ -178,6 +174,31 @@ impl Prompts {
             entries,
             pending_nodes,
         })
+    }
+
+    /// Has every member drop a domain's blocks and cached entries. Returns the members that are down or sick, and do that later.
+    ///
+    /// # Errors
+    /// [`EraseError`]; repeating the call is safe.
+    pub async fn clear(
+        &self,
+        domain: DomainTag,
+        deadline: Deadline,
+    ) -> Result<Vec<NodeId>, EraseError> {
+        let clearing = Erasure::clearing(domain);
+        let only_one = self.lock_erasures(deadline).await?;
+        self.commit_erasures(&[clearing], deadline).await?;
+        drop(only_one);
+        self.await_erasures(|it| it == clearing, deadline).await
+    }
+
+    async fn lock_erasures(
+        &self,
+        deadline: Deadline,
+    ) -> Result<tokio::sync::MutexGuard<'_, ()>, EraseError> {
+        let lock = tokio::time::timeout(self.node.clock.remaining(deadline), self.erasing.lock());
+        lock.await
+            .map_err(|_| EraseError::Unconfirmed("earlier erasures are still running".to_owned()))
     }
 
     async fn commit_erasures(

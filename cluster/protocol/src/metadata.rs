@@ -57,6 +57,9 @@ pub const ERASURES_SINCE: u16 = 8;
 /// The version from which a member whose entry log fails gives up its entries. An older owner would give them back.
 const SICK_MEMBERS_SINCE: u16 = 9;
 
+/// The version from which a service can be cleared without its work, and its files are rendered when they are downloaded.
+pub const KEPT_WORK_SINCE: u16 = 9;
+
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;
 

@@ -5,12 +5,13 @@
 
 use ultrakv_actors::RequestError;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cluster_protocol::metadata::{Command, Done, Outcome, Sharing};
+use ultrakv_cluster_protocol::metadata::{Command, Done, KEPT_WORK_SINCE, Outcome, Sharing};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
 use crate::domains::UnknownService;
 use crate::handle::ClusterHandle;
+use crate::prompt::EraseError;
 
 /// Why a purge was not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -109,6 +110,41 @@ impl ClusterHandle {
             blocks: purged.blocks,
             entries: purged.entries,
         })
+    }
+
+    /// Drops a service's blocks and cached entries on every node, and leaves its kept entries. Also returns the members that are down
+    /// or sick, and do that later. What is stored meanwhile may remain.
+    ///
+    /// # Errors
+    /// [`EraseError`]; repeating the call is safe.
+    pub async fn clear_computed(
+        &self,
+        service: &str,
+        deadline: Deadline,
+    ) -> Result<(PurgeReport, Vec<NodeId>), EraseError> {
+        if self.version() < KEPT_WORK_SINCE {
+            return Err(EraseError::Unsupported);
+        }
+        let reconciler = &self.inner.reconciler;
+        let domains = reconciler.domains.load_full();
+        let unknown = |error: UnknownService| EraseError::Unconfirmed(error.to_string());
+        let (sharing, generation) = domains.find(service).map_err(unknown)?;
+        let tag = domains.domain(service, None).map_err(unknown)?.tag;
+        // This node goes first, only to count. Whatever it leaves goes with the committed deletion.
+        let counting = tokio::time::timeout(
+            self.clock().remaining(deadline) / 4,
+            reconciler.drop_computed(tag),
+        );
+        let dropped = counting.await.ok().and_then(Result::ok).unwrap_or_default();
+        let pending = self.prompts().clear(tag, deadline).await?;
+        let report = PurgeReport {
+            service: service.to_owned(),
+            shares: sharing.label(),
+            generation,
+            blocks: dropped.blocks,
+            entries: dropped.entries,
+        };
+        Ok((report, pending))
     }
 
     /// Commits the purge and returns the new generation. A concurrent purge by another caller counts as this one.

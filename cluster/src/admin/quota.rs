@@ -119,6 +119,16 @@ impl Domains {
     }
 }
 
+/// The space for more `kept` entries of a service.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct KeptRoom {
+    /// Whether they fit, with a margin for the work that the service has accepted.
+    pub is_enough: bool,
+    /// The other services that would be left without such a margin.
+    pub crowded_services: Vec<String>,
+}
+
 impl ClusterHandle {
     /// Returns the maximum number of parts that a quota is split into: one per node. An item larger than a part is not stored on
     /// any node.
@@ -126,6 +136,51 @@ impl ClusterHandle {
     pub fn quota_parts(&self) -> u64 {
         let view = self.inner.reconciler.consensus.view();
         u64::try_from(view.quota_parts()).unwrap_or(u64::MAX)
+    }
+
+    /// What it would mean for a service to keep `bytes` more. This node stands for all, since entries are spread evenly.
+    ///
+    /// # Errors
+    /// If a shard did not respond.
+    pub async fn room_to_keep(
+        &self,
+        service: &str,
+        bytes: u64,
+        deadline: Deadline,
+    ) -> Result<KeptRoom, RequestError> {
+        let reconciler = &self.inner.reconciler;
+        let domains = reconciler.domains.load_full();
+        let shares = shares(&domains, &reconciler.quotas, &reconciler.consensus.view());
+        let all = Vec::from_iter(shares.keys().filter_map(|it| domains.location(it)));
+        let all_bytes = bytes + reconciler.cache.kept_bytes(all.into(), deadline).await?;
+        let budget = self.budget().entry_bytes_max;
+        let free_bytes = budget.saturating_sub(all_bytes);
+        // Writes fail once a sixteenth is free, or their domain has three times the free bytes.
+        let crowded_bytes = free_bytes / 4 * 11;
+        let mut room = KeptRoom {
+            is_enough: free_bytes > budget / 10,
+            crowded_services: Vec::new(),
+        };
+        for (sharing, (services, limits)) in shares {
+            let is_own = services.iter().any(|name| name == service);
+            if !is_own && all_bytes < crowded_bytes {
+                continue;
+            }
+            let location = Vec::from_iter(domains.location(sharing));
+            let kept_bytes = reconciler
+                .cache
+                .kept_bytes(location.into(), deadline)
+                .await?;
+            if is_own {
+                let quota = limits
+                    .bytes_max
+                    .map_or(u64::MAX, |quota| quota / self.quota_parts());
+                room.is_enough &= kept_bytes + bytes < (2 * free_bytes).min(quota / 8 * 7);
+            } else if kept_bytes >= crowded_bytes {
+                room.crowded_services.extend(services);
+            }
+        }
+        Ok(room)
     }
 
     /// Returns each service's cluster-wide quota and its usage on this node.

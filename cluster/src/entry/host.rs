@@ -218,12 +218,32 @@ impl EntryHost {
     /// # Errors
     /// If a shard did not finish in time. The sweep continues, and retrying is safe.
     pub async fn retire(&self, tag: DomainTag, deadline: Deadline) -> Result<u64, RequestError> {
+        self.shared.slot_states.retire(tag);
+        self.sweep(|reply| ExtensionMsg::Retire { tag, reply }, deadline)
+            .await
+    }
+
+    /// Drops a domain's cached entries on this node, and returns their number.
+    pub(crate) async fn drop_cached(
+        &self,
+        tag: DomainTag,
+        deadline: Deadline,
+    ) -> Result<u64, RequestError> {
+        self.sweep(|reply| ExtensionMsg::DropCached(tag, reply), deadline)
+            .await
+    }
+
+    /// Starts a sweep in each shard, and adds up what they drop.
+    async fn sweep(
+        &self,
+        message: impl Fn(oneshot::Sender<u64>) -> ExtensionMsg,
+        deadline: Deadline,
+    ) -> Result<u64, RequestError> {
         let shared = &self.shared;
-        shared.slot_states.retire(tag);
         let mut responses = Vec::with_capacity(shared.ports.len());
         for port in &shared.ports {
             let (reply, response) = oneshot::channel();
-            let message = ExtensionMsg::Retire { tag, reply };
+            let message = message(reply);
             let permit = port.order()?;
             match port.try_send(permit, Box::new(message)) {
                 Ok(()) => responses.push(response),

@@ -3,6 +3,7 @@
 //! Blocks are first made unreadable, which needs no disk. A second task removes them from the files and confirms that, so a disk that
 //! hangs or fails holds up only the confirmation.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -113,6 +114,10 @@ impl ReconcilerShared {
         {
             let deadline = self.clock.deadline(STEP_TIMEOUT);
             self.cache.forget(keys.to_vec(), deadline).await.ok()?;
+        }
+        let cleared = BTreeSet::from_iter(added.erasures().filter_map(|it| it.cleared_domain()));
+        for tag in cleared {
+            self.drop_computed(tag).await.ok()?;
         }
         let mut erasures = earlier.erasures.clone();
         if let Some(erasure) =

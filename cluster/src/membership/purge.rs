@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
+use ultrakv_actors::{DomainTag, RequestError};
 use ultrakv_cluster_protocol::metadata::{Command, PurgeConfirm, View};
 
+use super::disk::STEP_TIMEOUT;
 use super::{Reconciler, ReconcilerShared};
 use crate::domains::EndedDomain;
 
@@ -87,6 +89,25 @@ async fn free_all(shared: Arc<ReconcilerShared>) {
 }
 
 impl ReconcilerShared {
+    /// Drops the blocks and cached entries of a domain that goes on.
+    pub(crate) async fn drop_computed(&self, tag: DomainTag) -> Result<Purged, RequestError> {
+        let Some(arena) = self.domains.load().arena(tag) else {
+            return Ok(Purged::default());
+        };
+        let entries = self
+            .host
+            .drop_cached(tag, self.clock.deadline(STEP_TIMEOUT))
+            .await?;
+        let blocks = self.cache.forget_arena(arena).await?;
+        self.cache
+            .release_retained(|_, _, domain, _| domain == tag)
+            .await;
+        Ok(Purged {
+            blocks: u64::try_from(blocks).unwrap_or(u64::MAX),
+            entries,
+        })
+    }
+
     /// Frees an ended domain; `None` if it did not finish in time.
     async fn free(&self, ended: &EndedDomain) -> Option<Purged> {
         let deadline = self.clock.deadline(FREE_TIMEOUT);

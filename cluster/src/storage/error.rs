@@ -95,7 +95,7 @@ impl StorageError {
                 "put a copy of that file back, or run `ultrakv storage discard` with this node's settings and restore a backup"
             }
             Self::Unused { .. } => {
-                "start with the earlier settings; to remove or regroup a service, clear it first with POST /api/v1/kv-cache/clear"
+                "start with the earlier settings; to remove or regroup a service, clear it first with POST /api/v1/kv-cache/clear/all"
             }
         }
     }

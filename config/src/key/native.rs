@@ -184,7 +184,7 @@ pub(super) const KEYS: &[Key] = &[
         0,
         BYTES_MAX,
         cache.entry_bytes_max,
-        "Part of bytes_max available to entries, including cached responses. With resp.bind, the default is half of bytes_max."
+        "Part of bytes_max available to entries, including cached responses. With resp.bind or service_doors.open, the default is half of bytes_max."
     ),
     setting!(
         "cache.block_tokens",
@@ -262,6 +262,12 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Flag,
         cache.prefetch,
         "Prefetch blocks from other nodes."
+    ),
+    setting!(
+        "cache.clear_keeps_work",
+        Kind::Flag,
+        persistence.clear_keeps_work,
+        "Clearing a service drops only what can be computed again, unless the request asks for all."
     ),
     setting!(
         "cache.explain_misses",

@@ -31,6 +31,8 @@ pub struct PersistenceSettings {
     pub(crate) insight: super::InsightSettings,
     /// `cache.remote_read_ahead`, likewise.
     pub remote_read_ahead: bool,
+    /// `cache.clear_keeps_work`, likewise.
+    pub clear_keeps_work: bool,
 }
 
 impl Default for PersistenceSettings {
@@ -47,6 +49,7 @@ impl Default for PersistenceSettings {
             hardware: super::HardwareSettings::default(),
             insight: super::InsightSettings::default(),
             remote_read_ahead: false,
+            clear_keeps_work: false,
         }
     }
 }

@@ -209,6 +209,8 @@ impl ListenerKind {
                 [
                     login::PATH,
                     "/api/v1/kv-cache/clear",
+                    "/api/v1/kv-cache/clear/all",
+                    "/api/v1/kv-cache/clear/computed",
                     "/api/v1/kv-cache/erase",
                 ]
                 .contains(&path)

@@ -23,6 +23,8 @@ impl From<&BlockAddress> for DeletedBlock {
 
 /// The first half of the key of a [`DeletedBlock`] that stands for an [`Erasure`].
 const ERASURE: [u8; 16] = *b"UltraKV erase v1";
+/// Stands for all users, and for the blocks of none, in an erasure.
+const EVERYONE: UserId = UserId(*b"UltraKV clear v1");
 /// Stands for all domains in an erasure.
 const ALL_DOMAINS: [u8; 16] = [0; 16];
 
@@ -40,12 +42,23 @@ impl Erasure {
         Self { user, domain }
     }
 
+    /// The deletion of a domain's blocks and cached entries, from [`super::KEPT_WORK_SINCE`] on.
+    #[must_use]
+    pub const fn clearing(domain: DomainTag) -> Self {
+        Self::new(EVERYONE, Some(domain))
+    }
+
+    /// The domain, if this was made by [`Self::clearing`].
+    #[must_use]
+    pub fn cleared_domain(&self) -> Option<DomainTag> {
+        self.domain.filter(|_| self.user == EVERYONE)
+    }
+
     /// The user whose blocks are erased in this domain, if the erasure covers it.
     #[must_use]
     pub fn user_in(&self, domain: DomainTag) -> Option<UserId> {
-        self.domain
-            .is_none_or(|own| own == domain)
-            .then_some(self.user)
+        let is_covered = self.domain.is_none_or(|own| own == domain);
+        (is_covered && self.user != EVERYONE).then_some(self.user)
     }
 
     fn of(DeletedBlock(key, run): &DeletedBlock) -> Option<Self> {
@@ -176,5 +189,20 @@ mod tests {
             let other = erasure.user_in(DomainTag([3; 16]));
             assert_eq!(other.is_some(), domain.is_none());
         }
+    }
+
+    #[test]
+    fn a_clearing_keeps_its_golden_bytes_and_names_no_user() {
+        let tag = DomainTag([7; 16]);
+        let listed = DeletedBlock::from(&Erasure::clearing(tag));
+        assert_eq!(
+            [listed.0, listed.1].as_flattened(),
+            include_bytes!("../../golden/clearing-v1")
+        );
+        let read = Erasure::of(&listed).unwrap();
+        assert_eq!(
+            (read.cleared_domain(), read.user_in(tag)),
+            (Some(tag), None)
+        );
     }
 }

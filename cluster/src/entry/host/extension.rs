@@ -77,6 +77,8 @@ pub(super) enum ExtensionMsg {
         tag: DomainTag,
         reply: oneshot::Sender<u64>,
     },
+    /// A domain was cleared, so its cached entries are to be dropped.
+    DropCached(DomainTag, oneshot::Sender<u64>),
     /// The node stops, and is about to sync its entry log for the last time.
     Close(oneshot::Sender<()>),
 }
@@ -458,6 +460,9 @@ impl ShardExtension for EntryShard {
                 }
                 ExtensionMsg::Export(export) => self.export(export, world),
                 ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),
+                ExtensionMsg::DropCached(tag, reply) => {
+                    self.sweeps.push(Sweep::of_cached(tag, reply))
+                }
                 ExtensionMsg::Close(reply) => {
                     self.close(world);
                     let _ = reply.send(());

@@ -1,6 +1,4 @@
-//! Deletes the entries of retired domains, box by box, in bounded steps.
-//!
-//! They can no longer be read, so this only frees memory.
+//! Deletes the entries of retired domains, and the cached ones of cleared domains, box by box, in bounded steps.
 
 use tokio::sync::oneshot;
 use ultrakv_actors::DomainTag;
@@ -16,6 +14,7 @@ const ENTRIES_MAX: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct Sweep {
     tag: DomainTag,
+    is_cached_only: bool,
     after: Option<EntryBox>,
     dropped: u64,
     replies: Vec<oneshot::Sender<u64>>,
@@ -26,14 +25,25 @@ impl Sweep {
     pub(super) const fn new(tag: DomainTag, dropped: u64) -> Self {
         Self {
             tag,
+            is_cached_only: false,
             after: None,
             dropped,
             replies: Vec::new(),
         }
     }
 
-    pub(super) const fn tag(&self) -> DomainTag {
-        self.tag
+    /// Creates a sweep that leaves the kept entries. Like an eviction, it is not replicated.
+    pub(super) fn of_cached(tag: DomainTag, reply: oneshot::Sender<u64>) -> Self {
+        Self {
+            is_cached_only: true,
+            replies: vec![reply],
+            ..Self::new(tag, 0)
+        }
+    }
+
+    /// The domain, if all of its entries are deleted.
+    pub(super) fn retired(&self) -> Option<DomainTag> {
+        (!self.is_cached_only).then_some(self.tag)
     }
 
     /// Returns the number of entries dropped so far.
@@ -51,14 +61,19 @@ impl Sweep {
         let mut left = ENTRIES_MAX;
         for _ in 0..BOXES_MAX {
             let Some(at) = entries.box_after(self.after) else {
-                entries.forget_removals(&EntryOwner(self.tag.0));
+                if let Some(tag) = self.retired() {
+                    entries.forget_removals(&EntryOwner(tag.0));
+                }
                 for reply in self.replies.drain(..) {
                     // The waiter may have gone.
                     let _ = reply.send(self.dropped);
                 }
                 return true;
             };
-            let dropped = entries.remove_beginning(at, &self.tag.0, left);
+            let dropped = match self.is_cached_only {
+                true => entries.remove_cached(at, &self.tag.0, left),
+                false => entries.remove_beginning(at, &self.tag.0, left),
+            };
             self.dropped += dropped;
             left = left.saturating_sub(usize::try_from(dropped).unwrap_or(usize::MAX));
             if left == 0 {

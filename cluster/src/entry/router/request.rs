@@ -120,7 +120,9 @@ impl EntryRefusal {
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::TooLarge => "store a smaller value: name and value together are limited to 1 MiB",
-            Self::Full => "delete kept entries or give them a TTL, or raise the entry budget",
+            Self::Full => {
+                "delete stored work or kept entries, or raise cache.entry_bytes_max or the service's bytes_max"
+            }
             Self::Exhausted => {
                 "use another name; only a fault or millions of years of writes can cause this"
             }

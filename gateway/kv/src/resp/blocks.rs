@@ -70,6 +70,10 @@ pub(super) async fn run(
         }
         "flushdb" | "flushall" => {
             check_flush(arguments)?;
+            if scope.state.settings.persistence.clear_keeps_work {
+                let cleared = cluster.clear_computed(service, scope.deadline).await;
+                return cleared.map(|_report| Reply::OK).map_err(failed);
+            }
             let purged = cluster.purge(service, scope.deadline).await;
             return purged.map(|_report| Reply::OK).map_err(failed);
         }

@@ -19,7 +19,9 @@ impl EntryShard {
     pub(super) fn sweep(&mut self, world: &mut ExtensionContext<'_>) {
         if let Some(sweep) = self.sweeps.first_mut() {
             let is_over = sweep.step(&mut world.entries);
-            self.swept.insert(sweep.tag(), sweep.dropped());
+            if let Some(tag) = sweep.retired() {
+                self.swept.insert(tag, sweep.dropped());
+            }
             if is_over {
                 self.sweeps.remove(0);
             }
@@ -29,7 +31,7 @@ impl EntryShard {
     /// Sends the number of dropped entries to `reply` once all of a domain's entries are gone.
     pub(super) fn retire(&mut self, tag: DomainTag, reply: oneshot::Sender<u64>) {
         let mut sweeps = self.sweeps.iter_mut();
-        if let Some(sweep) = sweeps.find(|sweep| sweep.tag() == tag) {
+        if let Some(sweep) = sweeps.find(|sweep| sweep.retired() == Some(tag)) {
             sweep.add_waiter(reply);
             return;
         }
