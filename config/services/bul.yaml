@@ -41,6 +41,7 @@ routes:
       title: "{{ title_of(request.query) }}"
       prefer_heading: true
       language: "{{ tag_of(request.language or language_of(request.query, none)) }}"
+      locale: "{{ tag_of(request.language) }}"
       area: "{{ request.business_area or '' }}"
       priority: "{{ request.priority }}"
       format: "{{ request.format }}"
@@ -97,6 +98,7 @@ routes:
       title: "{{ title_of(request.query) }}"
       prefer_heading: true
       language: "{{ tag_of(request.language or language_of(request.query, none)) }}"
+      locale: "{{ tag_of(request.language) }}"
       area: "{{ request.business_area or '' }}"
       priority: "{{ request.priority }}"
       format: "{{ request.format }}"
@@ -154,8 +156,11 @@ routes:
       format:
         enum: [markdown, html, pdf, docx, rtf, txt, json, xml, pptx, xlsx]
         description: {en: Another format than the one that was ordered., es: Un formato distinto del que se encargó.}
+      language:
+        maxLength: 35
+        description: {en: "How numbers and dates are written, such as `es-MX`.", es: "Cómo se escriben los números y las fechas, como `es-MX`."}
     action: task
-    with: {do: download, id: "{{ request.task_id }}", format: "{{ request.format }}"}
+    with: {do: download, id: "{{ request.task_id }}", format: "{{ request.format }}", locale: "{{ request.language }}"}
 
   - route: GET /tasks/{task_id}/status
     also: ["/tasks/{task_id}"]
@@ -185,7 +190,7 @@ routes:
   - route: GET /tasks
     summary: {en: "The service's tasks, newest first.", es: "Las tareas del servicio, la más nueva primero."}
     query: &pages
-      page: {type: integer, minimum: 1, maximum: 1000, default: 1}
+      page: {type: integer, minimum: 1, maximum: 1000000, default: 1}
       limit: {type: integer, minimum: 1, maximum: 100, default: 20}
       business_area: {minLength: 1, maxLength: 100}
     action: task
@@ -200,8 +205,10 @@ routes:
   - route: DELETE /tasks/{task_id}
     also: ["/task/{task_id}"]
     summary: {en: "Cancels an unfinished task, or deletes a finished one.", es: Cancela una tarea que no ha terminado; borra una que sí.}
+    query:
+      only_open: {type: boolean, default: false, description: {en: Refuses to delete a finished task., es: No borra una tarea terminada.}}
     action: task
-    with: {do: end, id: "{{ request.task_id }}", words: *words}
+    with: {do: "{{ 'cancel' if request.only_open else 'end' }}", id: "{{ request.task_id }}", words: *words}
     answer:
       task_id: "{{ result.task_id }}"
       status: "{{ result.status }}"
@@ -224,6 +231,13 @@ routes:
       page: "{{ result.page }}"
       limit: "{{ result.limit }}"
       pages: "{{ result.pages }}"
+
+  - route: PUT /documents/{task_id}
+    summary: {en: Replaces a document's text., es: Sustituye el texto de un documento.}
+    body:
+      content: {required: true, minLength: 1, maxLength: 1000000, description: {en: Markdown., es: Markdown.}}
+    action: task
+    with: {do: edit, id: "{{ request.task_id }}", text: "{{ request.content }}"}
 
   - route: GET /search
     summary: {en: Finds documents whose title or request contains all the given words., es: Documentos cuyo título o encargo tiene todas estas palabras.}

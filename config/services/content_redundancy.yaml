@@ -107,6 +107,31 @@ routes:
     with: {do: add, documents: "{{ request.documents }}"}
     answer: &corpus {success: true, data: "{{ result }}", error: null, timestamp: "{{ now }}"}
 
+  - route: GET /corpus/documents
+    summary: {en: Lists and counts the documents of the corpus., es: Enumera y cuenta los documentos del corpus.}
+    query:
+      page: {type: integer, minimum: 1, maximum: 10000000, default: 1}
+      limit: {type: integer, minimum: 1, maximum: 1000, default: 100}
+    action: corpus
+    with: {do: list, page: "{{ request.page }}", limit: "{{ request.limit }}"}
+    answer: *corpus
+
+  - route: PUT /corpus/documents/{document_id}
+    summary: {en: "Adds one document to the corpus, or replaces it.", es: "Añade un documento al corpus, o lo sustituye."}
+    query: &document {document_id: {required: true, minLength: 1, maxLength: 255, example: note-1}}
+    body:
+      content: {required: true, minLength: 1, maxLength: 50000, example: Más vale tarde que nunca.}
+    action: corpus
+    with: {do: add, documents: [{id: "{{ request.document_id }}", content: "{{ request.content }}"}]}
+    answer: *corpus
+
+  - route: GET /corpus/documents/{document_id}
+    summary: {en: One document of the corpus., es: Un documento del corpus.}
+    query: *document
+    action: corpus
+    with: {do: read, id: "{{ request.document_id }}"}
+    answer: *corpus
+
   - route: POST /corpus/search
     summary: {en: Finds the near-duplicates of a text in the corpus., es: Busca en el corpus los casi duplicados de un texto.}
     body:
@@ -119,7 +144,7 @@ routes:
 
   - route: DELETE /corpus/documents/{document_id}
     summary: {en: Deletes a document from the corpus., es: Borra un documento del corpus.}
-    query: {document_id: {required: true, minLength: 1, maxLength: 255, example: note-1}}
+    query: *document
     action: corpus
     with: {do: delete, id: "{{ request.document_id }}"}
     answer: *corpus
@@ -302,7 +327,7 @@ routes:
           properties:
             operation: {required: true, enum: [analyze, similarity, quality]}
             input: {type: object, required: true, example: {content: Más vale tarde que nunca.}}
-    keep: {name: "batch/{{ id }}", ttl: 1h, told_as: batch}
+    keep: {name: "batch/{{ id }}", ttl: 1h, firmly: true, told_as: batch}
     action: batch
     with: {jobs: "{{ request.jobs }}"}
     answer:
@@ -375,11 +400,30 @@ routes:
       error: null
       timestamp: "{{ now }}"
 
-  - route: POST /cache/clear
-    summary: {en: "Deletes everything that the service has cached or stored, its corpus too.", es: "Olvida todo lo que el servicio ha guardado, también su corpus."}
+  - route: POST /cache/clear/computed
+    summary: {en: "Drops what can be computed again, and keeps the corpus.", es: "Olvida lo que se puede volver a calcular, y conserva el corpus."}
     action: clear
-    answer:
+    with: {scope: computed}
+    answer: &cleared
       success: true
-      data: {blocks: "{{ result.blocks }}", entries: "{{ result.entries }}"}
+      data:
+        blocks: "{{ result.blocks }}"
+        entries: "{{ result.entries }}"
+        scope: "{{ result.scope }}"
+        deleted_work: "{{ result.deleted_work }}"
+        pending_nodes: "{{ result.pending_nodes }}"
       error: null
       timestamp: "{{ now }}"
+
+  - route: POST /cache/clear/all
+    summary: {en: "Deletes everything that the service has cached or stored, its corpus too.", es: "Olvida todo lo que el servicio ha guardado, también su corpus."}
+    action: clear
+    with: {scope: all}
+    answer: *cleared
+
+  - route: POST /cache/clear
+    summary:
+      en: "As `/cache/clear/all`, or with `cache.clear_keeps_work` as `/cache/clear/computed`."
+      es: "Como `/cache/clear/all` o, con `cache.clear_keeps_work`, como `/cache/clear/computed`."
+    action: clear
+    answer: *cleared

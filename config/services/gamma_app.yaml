@@ -61,7 +61,7 @@ routes:
         description:
           en: "Responds with server-sent events, which `Accept` can also request."
           es: "Responde con eventos (server-sent events), como también puede pedir `Accept`."
-    keep: {name: "content/{{ id }}", ttl: 24h}
+    keep: {name: "content/{{ id }}", ttl: 7days, firmly: true}
     action: generate
     with:
       stream: "{{ request.stream }}"
@@ -115,6 +115,7 @@ routes:
         model: "{{ result.model }}"
         word_count: "{{ result.text | split | length }}"
         language: "{{ tag_of(request.language or language_of([request.topic, request.description, request.custom_instructions] | join(' '), preferred_language)) }}"
+        locale: "{{ tag_of(request.language) }}"
         prompt_tokens: "{{ result.prompt_tokens }}"
         completion_tokens: "{{ result.completion_tokens }}"
         reused_tokens: "{{ result.reused_tokens }}"
@@ -143,7 +144,7 @@ routes:
       enhancement_type: {required: true, minLength: 1, maxLength: 100}
       instructions: {required: true, minLength: 1, maxLength: 2000}
     find: "content/{{ request.content_id }}"
-    keep: {name: "content/{{ id }}", ttl: 24h}
+    keep: {name: "content/{{ id }}", ttl: 7days, firmly: true}
     action: generate
     with:
       target_words: "{{ [1000, found.content.text | split | length] | max }}"
@@ -162,6 +163,7 @@ routes:
       cache_hit: "{{ result.cache_hit }}"
       metadata:
         enhanced_from: "{{ request.content_id }}"
+        locale: "{{ found.metadata.locale | default(none) }}"
         model: "{{ result.model }}"
         word_count: "{{ result.text | split | length }}"
         reused_tokens: "{{ result.reused_tokens }}"
@@ -191,15 +193,24 @@ routes:
         enum: [pdf, html, docx, markdown, rtf, txt, json, xml, pptx, xlsx, png, jpg]
         notBuilt: [png, jpg]
         example: html
+      language: &locale
+        maxLength: 35
+        description: {en: "How numbers and dates are written, such as `es-MX`.", es: "Cómo se escriben los números y las fechas, como `es-MX`."}
     find: "content/{{ request.content_id }}"
     action: render
     with:
       title: "{{ found.content.title }}"
       document_type: "{{ 'presentation' if found.content_type == 'presentation' else none }}"
       language: "{{ found.metadata.language | default(none) }}"
+      locale: "{{ request.language or found.metadata.locale | default(none) }}"
       sections: [{heading: "", content: "{{ found.content.text }}"}]
       format: "{{ request.format }}"
       warnings: "{{ found.warnings | default([]) }}"
+
+  - route: DELETE /content/file/{content_id}
+    summary: {en: Deletes generated content., es: Borra un contenido.}
+    action: delete
+    with: {name: "content/{{ request.content_id }}"}
 
   - route: GET /content/types
     summary: {en: The content types., es: Los tipos de contenido.}
@@ -301,11 +312,13 @@ routes:
       document_type:
         enum: [business_plan, report, proposal, presentation, manual, contract, letter, memo, newsletter, catalog]
       options: {type: object}
+      language: *locale
     action: render
     with: &written
       title: &title "{{ request.content.title or {'es': 'Documento', 'en': 'Document'}[language] }}"
       sections: &sections "{{ request.content.sections or [{'heading': '', 'content': request.content.content or request.content.description or ''}] }}"
       format: "{{ request.output_format }}"
+      locale: "{{ request.language }}"
       document_type: "{{ request.document_type }}"
 
   - route: POST /export/presentation
@@ -316,6 +329,7 @@ routes:
       title: *title
       sections: *sections
       format: "{{ request.output_format }}"
+      locale: "{{ request.language }}"
       document_type: "{{ request.document_type or 'presentation' }}"
 
   - route: POST /export/webpage

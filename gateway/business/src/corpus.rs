@@ -21,6 +21,8 @@ use ultrakv_cluster::{
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::{Fingerprint, Wording};
 
+use crate::storage;
+
 const BUCKETS: u64 = 16_384;
 /// Reached by about 8 million different documents, or by 13 000 equal ones.
 const BUCKET_BYTES_MAX: usize = 256 << 10;
@@ -59,7 +61,16 @@ pub(crate) struct Found {
 /// For each bucket, its postings to change, and whether each is to be present.
 type Changes = BTreeMap<u64, BTreeMap<Posting, bool>>;
 
+/// A document in a listing.
+#[derive(Debug, Serialize)]
+pub(crate) struct Listed {
+    id: String,
+    bytes: usize,
+    excerpt: String,
+}
+
 pub(crate) struct Corpus {
+    cluster: ClusterHandle,
     entries: EntryRouter,
     domain: Domain,
     deadline: Deadline,
@@ -72,6 +83,7 @@ impl Corpus {
         deadline: Deadline,
     ) -> Result<Self, Problem> {
         Ok(Self {
+            cluster: cluster.clone(),
             entries: cluster.entries(cluster.strongest_entry_ack()),
             // No header can carry the first character.
             domain: cluster.domain(service, Some(&format!("\u{0}corpus-1/{service}")))?,
@@ -106,6 +118,36 @@ impl Corpus {
             self.index(Vec::new(), present).await?;
         }
         Ok(existed)
+    }
+
+    /// The keys of all documents, in order.
+    pub(crate) async fn keys(&self) -> Result<Vec<Key>, EntryError> {
+        let key_of = |name: &[u8]| {
+            let digits = str::from_utf8(name.strip_prefix(b"d/")?).ok()?;
+            u64::from_str_radix(digits, 16).ok().map(u64::to_be_bytes)
+        };
+        let mut keys = storage::scan(&self.cluster, &self.domain, key_of, self.deadline).await?;
+        keys.sort_unstable();
+        Ok(keys)
+    }
+
+    pub(crate) async fn list(&self, keys: &[Key]) -> Result<Vec<Listed>, Problem> {
+        let mut listed = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(CALLS_MAX) {
+            for Document { id, content } in self.documents(keys).await? {
+                let excerpt = content.chars().take(EXCERPT_CHARACTERS).collect();
+                listed.push(Listed {
+                    id,
+                    bytes: content.len(),
+                    excerpt,
+                });
+            }
+        }
+        Ok(listed)
+    }
+
+    pub(crate) async fn get(&self, id: &str) -> Result<Option<Document>, Problem> {
+        Ok(self.documents(&[key(id)]).await?.pop())
     }
 
     /// The documents whose score reaches the threshold, best first.

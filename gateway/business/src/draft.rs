@@ -15,6 +15,7 @@ use ultrakv_gateway_inference::process::{
 };
 use ultrakv_services::draft::{Cleaner, clean, opened_thinking};
 
+use crate::references;
 use crate::task::Fault;
 use crate::warning::{CUT_BY_LENGTH, CUT_BY_TIME, PLACEHOLDER, Warning};
 
@@ -44,7 +45,27 @@ pub(crate) struct Draft {
 
 pub(crate) enum DraftError {
     Process(ProcessError),
+    /// The prompt does not fit the model's context, and has the reference documents with these names.
+    References(ProcessError, String),
     Empty,
+}
+
+impl DraftError {
+    /// Names the reference documents in the system text, if they may be the cause.
+    pub(crate) fn with_references(self, system: Option<&str>) -> Self {
+        let is_too_long = |error: &ProcessError| match error {
+            ProcessError::Refused { reason } => ["context", "max_model_len", "model length"]
+                .iter()
+                .any(|it| reason.contains(it)),
+            error => matches!(error, ProcessError::PromptTooLong { .. }),
+        };
+        match (self, system.and_then(references::named_in)) {
+            (Self::Process(error), Some(names)) if is_too_long(&error) => {
+                Self::References(error, names)
+            }
+            (error, _) => error,
+        }
+    }
 }
 
 pub(crate) enum DraftEvent {
@@ -271,10 +292,21 @@ impl Drafting {
 
 impl From<DraftError> for Fault {
     fn from(error: DraftError) -> Self {
-        let DraftError::Process(error) = error else {
-            let hint =
-                "try again; for a reasoning model, raise max_length or switch its reasoning off";
-            return Self::new("text_empty", "the model wrote no text", hint);
+        let error = match error {
+            DraftError::Process(error) => error,
+            DraftError::References(error, names) => {
+                let detail =
+                    format!("{error}; the prompt begins with the reference documents {names}");
+                return Self::new(
+                    error.code(),
+                    detail,
+                    "shorten or delete a reference document, or use a model with a longer context",
+                );
+            }
+            DraftError::Empty => {
+                let hint = "try again; for a reasoning model, raise max_length or switch its reasoning off";
+                return Self::new("text_empty", "the model wrote no text", hint);
+            }
         };
         if let ProcessError::Model { reason } = &error {
             tracing::error!(%reason, "the model failed to generate a document");

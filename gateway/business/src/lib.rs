@@ -1,10 +1,12 @@
 //! The business services: routes built from profiles, and the tasks, workflows, webhooks and HTTP cache behind them.
 
+pub mod clear;
 mod corpus;
 mod draft;
 pub mod forward;
 mod references;
 pub mod service;
+mod storage;
 pub mod task;
 mod warning;
 pub mod webhook;
@@ -63,6 +65,16 @@ impl BusinessState {
         Writer::new(self.processor.clone(), self.clock.clone())
             .with_settings(&self.settings)
             .awaited()
+    }
+
+    /// Whether the node has model servers, and none of them takes requests.
+    fn is_model_down(&self) -> bool {
+        let servers = self.processor.servers();
+        servers.is_some_and(|it| {
+            it.reports()
+                .iter()
+                .all(|server| server.prefill || server.state != "up")
+        })
     }
 
     /// The stored workflow definitions.

@@ -12,6 +12,18 @@ const DOCUMENTS_MAX: usize = 32;
 /// The limit on all documents as JSON: about 60 000 tokens.
 const BYTES_MAX: usize = 256 << 10;
 
+/// What precedes each document's name in a system text.
+const HEADING: &str = "Reference document ";
+
+/// The quoted names of the documents in a system text, if it has any.
+pub(crate) fn named_in(system: &str) -> Option<String> {
+    let names = system
+        .lines()
+        .filter_map(|line| line.strip_prefix(HEADING)?.strip_suffix(':'));
+    let names = Vec::from_iter(names.take(DOCUMENTS_MAX)).join(", ");
+    (!names.is_empty()).then_some(names)
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Reference {
     pub(crate) name: String,
@@ -81,7 +93,7 @@ impl References<'_> {
                 .to_owned();
         for Reference { name, content } in documents {
             text += &format!(
-                "Reference document {name:?}:\n{}\nEnd of {name:?}.\n\n",
+                "{HEADING}{name:?}:\n{}\nEnd of {name:?}.\n\n",
                 content.trim()
             );
         }

@@ -21,6 +21,11 @@ pub(crate) const CUT_BY_TIME: Warning = [
     "Este texto está inacabado: se agotó su tiempo. Suba `limits.request_timeout` o el `timeout` del paso, o pida menos.",
 ];
 
+pub(crate) const MODEL_DOWN: Warning = [
+    "The model server is down, so nothing can be written. Start it, or check `model.servers`.",
+    "El servidor del modelo no responde, así que no se puede escribir nada. Arránquelo, o revise `model.servers`.",
+];
+
 /// Whether the model is the built-in or the reference one, which follow no instructions.
 pub(crate) const fn is_placeholder(settings: &Settings) -> bool {
     let model = &settings.model;
@@ -56,7 +61,7 @@ fn stored(result: &Value) -> impl Iterator<Item = &str> {
     stored.into_iter().flatten().filter_map(Value::as_str)
 }
 
-fn translate(warning: &str, language: OutputLanguage) -> Option<&'static str> {
+pub(crate) fn translate(warning: &str, language: OutputLanguage) -> Option<&'static str> {
     let mut known = [PLACEHOLDER, CUT_BY_LENGTH, CUT_BY_TIME].into_iter();
     Some(in_language(
         known.find(|[english, _]| *english == warning)?,

@@ -3,6 +3,7 @@
 //! The names and shapes are those that the original system documented but never served; the nested details are UltraKV's.
 //! Clearing affects only the caller's service.
 
+pub(super) mod clear;
 mod response;
 mod settings;
 
@@ -21,7 +22,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 pub(crate) use self::response::{CheckResponse, health_label};
-use self::response::{ClearResponse, HealthResponse, ShortHealth, StatsResponse};
+use self::response::{HealthResponse, ShortHealth, StatsResponse};
 use self::settings::SettingsResponse;
 use crate::admin::self_test;
 use crate::state::AppState;
@@ -35,7 +36,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 pub(crate) fn cache() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(stats))
-        .routes(routes!(clear))
+        .merge(clear::router())
         .routes(routes!(erase))
         .routes(routes!(cache_health))
         .routes(routes!(self_test::test))
@@ -70,31 +71,6 @@ async fn stats(
         .misses
         .retain(|count| count.service == caller.service);
     Ok(Json(response))
-}
-
-/// Clears the caller's cache.
-///
-/// All blocks and responses that the caller's service stored become unreachable. The services of a share group have one cache, so
-/// it is cleared for all of them.
-#[utoipa::path(
-    post,
-    path = "/api/v1/kv-cache/clear",
-    tag = "cache",
-    responses((status = 200, description = "Counts of the deleted blocks and entries.", body = ClearResponse)),
-)]
-async fn clear(
-    State(state): State<AppState>,
-    caller: Caller,
-    ResponseDeadline(deadline): ResponseDeadline,
-) -> Result<Json<ClearResponse>, Problem> {
-    let report = state.cluster.purge(&caller.service, deadline).await?;
-    tracing::info!(
-        service = report.service,
-        generation = report.generation,
-        blocks = report.blocks,
-        "cache cleared"
-    );
-    Ok(Json(ClearResponse::from(report)))
 }
 
 /// The user to erase.
@@ -134,7 +110,9 @@ async fn erase(
     if cache_salt.is_empty() {
         let problem =
             Problem::bad_request("field_invalid", "cache_salt is empty").param("cache_salt");
-        return Err(problem.hint("name a user's salt, or clear the service's whole cache"));
+        return Err(
+            problem.hint("name a user's salt, or clear the service's cache with /clear/computed")
+        );
     }
     let (cluster, salt) = (&state.cluster, Some(cache_salt.as_str()));
     let (plain, numbers) = (

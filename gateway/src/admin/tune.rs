@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use ultrakv_cache::PolicyKind;
 use ultrakv_config::{Strategy, closest};
+use ultrakv_gateway_business::clear::ClearScope;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Json;
 use ultrakv_gateway_core::limits::ResponseDeadline;
@@ -21,12 +22,14 @@ use self::shape::{
     BudgetBody, BudgetResponse, PolicyBody, PolicyChanged, ServicePath, StrategyBody,
     StrategyResponse,
 };
+use super::cache::clear::{self, ClearResponse};
 use crate::state::AppState;
 
 /// Returns the tuning routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(strategy, strategy_set))
+        .routes(routes!(clear_service))
         .routes(routes!(budget, budget_set))
         .routes(routes!(policy_set))
 }
@@ -87,6 +90,24 @@ async fn strategy_set(
     state.cluster.set_strategy(&name, order, deadline).await?;
     tracing::info!(service = name, ?order, "a strategy was set");
     Ok(JsonResponse(StrategyResponse::of(&state, name)))
+}
+
+/// Drops a service's blocks and cached entries on every node, and keeps its users' work.
+#[utoipa::path(post, path = "/v1/services/{name}/clear/computed", tag = "policy",
+    params(("name" = String, Path, description = "The service.")),
+    responses(
+        (status = 200, description = "Counts of what was dropped.", body = ClearResponse),
+        (status = 404, description = "There is no such service.", content_type = "application/problem+json",
+            body = inline(ultrakv_gateway_core::problem::ProblemBody)),
+    ))]
+async fn clear_service(
+    State(state): State<AppState>,
+    _caller: Caller,
+    ResponseDeadline(deadline): ResponseDeadline,
+    ServicePath(name): ServicePath,
+) -> Result<JsonResponse<ClearResponse>, Problem> {
+    check_service(&state, &name)?;
+    clear::respond(&state, &name, Some(ClearScope::Computed), deadline).await
 }
 
 /// Returns this node's limits, and each shard's share and usage of them.

@@ -12,6 +12,8 @@ use super::action::ReplyKind;
 use super::check::PARAMETER_CHARS_MAX;
 use super::language::localized;
 use super::prepare::HEALTH;
+use super::response::put;
+use super::upload::FileField;
 use super::{Endpoint, Service};
 
 /// The error statuses that any route may return, with descriptions in English and Spanish.
@@ -196,7 +198,20 @@ fn operation(served: &Endpoint, language: OutputLanguage) -> Value {
         let required = fields.values().any(|field| field.required);
         let mut schema = object(fields, language);
         add_analysis_minimum(&mut schema, route);
-        let content = json!({"application/json": {"schema": schema}});
+        let mut content = json!({"application/json": {"schema": schema}});
+        if let Some(field) = served.file_field() {
+            let file = json!({"type": "string", "format": "binary"});
+            let form =
+                json!({"type": "object", "properties": {"file": file}, "required": ["file"]});
+            put(&mut content, "multipart/form-data", json!({"schema": form}));
+            if matches!(field, FileField::Content) {
+                put(
+                    &mut content,
+                    "text/plain",
+                    json!({"schema": {"type": "string", "minLength": 1}}),
+                );
+            }
+        }
         let body = json!({"required": required, "content": content});
         operation.insert("requestBody".to_owned(), body);
     }

@@ -16,6 +16,15 @@ pub(crate) fn preferred_language(headers: &HeaderMap) -> OutputLanguage {
 /// As [`preferred_language`], but `None` unless English or Spanish is the request's first choice.
 pub(crate) fn named_language(headers: &HeaderMap) -> Option<OutputLanguage> {
     let preferred = preferred_language(headers);
+    let language = first_choice(headers)?.split('-').next()?;
+    language
+        .eq_ignore_ascii_case(tag(preferred))
+        .then_some(preferred)
+}
+
+/// The tag that a request prefers, such as `es-MX`.
+pub(crate) fn first_choice(headers: &HeaderMap) -> Option<&str> {
+    const TAG_BYTES_MAX: usize = 35;
     let ranges = headers
         .get(header::ACCEPT_LANGUAGE)?
         .to_str()
@@ -27,12 +36,7 @@ pub(crate) fn named_language(headers: &HeaderMap) -> Option<OutputLanguage> {
             .map_or(1.0, |(_, it)| it.trim().parse().unwrap_or(0.0_f32))
     };
     let first = ranges.min_by(|a, b| weight(b).total_cmp(&weight(a)))?;
-    first
-        .trim()
-        .split(['-', ';'])
-        .next()?
-        .eq_ignore_ascii_case(tag(preferred))
-        .then_some(preferred)
+    Some(first.split(';').next()?.trim()).filter(|tag| tag.len() <= TAG_BYTES_MAX)
 }
 
 /// Converts a text language into the language type of errors.

@@ -21,7 +21,8 @@ mod request;
 mod response;
 pub mod routes;
 mod shape;
-mod store;
+pub(crate) mod store;
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,6 +38,7 @@ use self::journal::Journal;
 pub use self::prepare::ProfileError;
 pub(crate) use self::request::not_found;
 use self::shape::Shape;
+use crate::BusinessState;
 
 /// The header that carries one warning about a file, percent-encoded.
 const WARNING: &str = "x-warning";
@@ -144,6 +146,13 @@ impl Service {
     /// Returns all of the service's endpoints.
     pub(crate) fn served(&self) -> &[Endpoint] {
         &self.served
+    }
+
+    /// Whether the service has routes that need the model, and that is down.
+    fn lacks_model(&self, state: &BusinessState) -> bool {
+        const WRITING_ACTIONS: [&str; 4] = ["agent", "document", "generate", "workflow"];
+        let writes = |it: &Endpoint| WRITING_ACTIONS.contains(&it.route.route.action.as_str());
+        state.is_model_down() && self.served.iter().any(writes)
     }
 
     /// Iterates over one endpoint per route of the service, at the route's first path. Routes mounted from other services are skipped.

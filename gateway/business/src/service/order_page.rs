@@ -1,4 +1,4 @@
-//! The page on which a person orders, previews and downloads a document. It holds no data: its script calls BUL's routes.
+//! The page on which a person orders, corrects and downloads documents. It holds no data: its script calls BUL's routes.
 
 use axum::http::{HeaderMap, header};
 use axum::response::{Html, IntoResponse, Response};

@@ -183,6 +183,14 @@ impl Endpoint {
             put(&mut values, "found", stored.value);
             found = Some((name, stored.version));
         }
+        let kept = route.route.keep.as_ref().filter(|keep| keep.firmly);
+        if kept.is_some_and(|keep| route.route.find.as_ref() != Some(&keep.name)) {
+            let admitted = call
+                .state
+                .tasks
+                .admit(&call.caller.service, 0, call.deadline);
+            admitted.await.map_err(Problem::from)?;
+        }
         let with = self.fill("with", &route.with, &values)?;
         let with = match with {
             Value::Null => json!({}),

@@ -20,7 +20,7 @@ use ultrakv_config::Keep;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::events::{json_event, response};
 
-use super::action::Piece;
+use super::action::{Piece, view};
 use super::request::AttemptError;
 use super::store::{PutOptions, ServiceStore};
 use super::{Endpoint, KeepRule};
@@ -60,8 +60,8 @@ impl Finisher {
     ) -> Result<(StatusCode, Value), AttemptError> {
         let route = &self.served.route;
         put(&mut self.values, "result", result.clone());
-        let body = match &route.response {
-            Some(shape) => with_warnings(self.served.fill("answer", shape, &self.values)?, &result),
+        let mut body = match &route.response {
+            Some(shape) => with_notices(self.served.fill("answer", shape, &self.values)?, &result),
             None => result,
         };
         if let (Some(KeepRule { name, value }), Some(keep)) = (&route.keep, &route.route.keep) {
@@ -69,14 +69,26 @@ impl Finisher {
             let value = value
                 .as_ref()
                 .map(|value| self.served.fill("keep", value, &self.values));
-            let value = value.transpose()?;
+            let mut value = value.transpose()?;
+            let ttl = keep.ttl.unwrap_or(self.ttl);
+            if keep.firmly {
+                let expires_ms = self
+                    .cluster
+                    .clock()
+                    .unix()
+                    .0
+                    .saturating_add(ttl.as_secs().saturating_mul(1_000));
+                for object in value.iter_mut().chain([&mut body]) {
+                    put_new(object, "expires_at", view::instant(expires_ms).into());
+                }
+            }
             let options = PutOptions {
                 class: if keep.firmly {
                     EntryClass::Kept
                 } else {
                     EntryClass::Cached
                 },
-                ttl: keep.ttl.unwrap_or(self.ttl),
+                ttl,
                 only_if: replaces(&name, self.found.as_ref()),
             };
             let store = ServiceStore::of(&self.cluster, &self.service, self.deadline)?;
@@ -155,21 +167,28 @@ impl StreamingResponse {
     }
 }
 
-/// Adds the result's warnings to a response whose profile does not mention them, so that no service hides any.
-fn with_warnings(mut body: Value, result: &Value) -> Value {
-    let warnings = result.get("warnings").and_then(Value::as_array);
-    if let (Some(fields), Some(warnings)) = (body.as_object_mut(), warnings)
-        && !warnings.is_empty()
-    {
-        fields.entry("warnings").or_insert_with(|| json!(warnings));
+/// Adds the result's warnings and its expiry to a response whose profile does not mention them, so that no service hides any.
+fn with_notices(mut body: Value, result: &Value) -> Value {
+    if let Some(warnings) = result.get("warnings").filter(|it| it.get(0).is_some()) {
+        put_new(&mut body, "warnings", warnings.clone());
+    }
+    if let Some(time) = result.get("expires_at").filter(|it| it.is_string()) {
+        put_new(&mut body, "expires_at", time.clone());
     }
     body
 }
 
-/// Sets a variable for the profile's template expressions.
-pub(super) fn put(values: &mut Value, name: &str, value: Value) {
-    if let Some(values) = values.as_object_mut() {
-        values.insert(name.to_owned(), value);
+/// Sets a field of an object.
+pub(super) fn put(object: &mut Value, name: &str, value: Value) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.insert(name.to_owned(), value);
+    }
+}
+
+/// Sets a field that an object lacks.
+fn put_new(object: &mut Value, name: &str, value: Value) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.entry(name).or_insert(value);
     }
 }
 

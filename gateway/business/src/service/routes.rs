@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{RawPathParams, State};
+use axum::extract::{FromRequest as _, RawPathParams, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, delete, get, on};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use ultrakv_config::Method;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::edge::RequestId;
-use ultrakv_gateway_core::extract::{Document, JsonOrDefault, Params};
+use ultrakv_gateway_core::extract::{Body, Document, JsonOrDefault, Params, require_json};
 use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_core::problem::Problem;
@@ -24,8 +24,10 @@ use super::check::RawRequest;
 use super::language::{localized, preferred_language, tag};
 use super::prepare::HEALTH;
 use super::request::{ServiceRequest, ServiceResponse};
-use super::{Endpoint, Service, document, order_page};
+use super::response::put;
+use super::{Endpoint, Service, document, order_page, upload};
 use crate::BusinessState;
+use crate::warning::{MODEL_DOWN, in_language};
 use crate::webhook::routes;
 
 /// How long a health check waits for the number of tasks.
@@ -54,39 +56,59 @@ pub fn routes(
             Method::Delete => MethodFilter::DELETE,
         };
         let own = Arc::new(served.clone());
-        let handler =
-            move |State(state): State<BusinessState>,
-                  caller: Caller,
-                  ResponseDeadline(deadline): ResponseDeadline,
-                  (request_id, path): (RequestId, RawPathParams),
-                  Params(query): Params<Vec<(String, String)>>,
-                  headers: HeaderMap,
-                  JsonOrDefault(Document(body)): JsonOrDefault<Document>| async move {
-                let path = path.iter();
-                let request = ServiceRequest {
-                    caller,
-                    sent: RawRequest {
-                        path: path
-                            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                            .collect(),
-                        query,
-                        body,
-                    },
-                    deadline,
-                    language: preferred_language(&headers),
-                    request_id: request_id.as_str().to_owned(),
-                    cache: cache_control(&headers),
-                    events: Events::of(&headers),
-                    prefix: format!("{}{}", forwarded_prefix(&headers), own.prefix),
-                    headers,
-                };
-                respond(&own, &state, request).await
+        let handler = move |State(state): State<BusinessState>,
+                            caller: Caller,
+                            ResponseDeadline(deadline): ResponseDeadline,
+                            (request_id, path): (RequestId, RawPathParams),
+                            Params(query): Params<Vec<(String, String)>>,
+                            headers: HeaderMap,
+                            request: Request| async move {
+            let (body, _reserved) = read_body(&own, &headers, request).await?;
+            let path = path.iter();
+            let request = ServiceRequest {
+                caller,
+                sent: RawRequest {
+                    path: path
+                        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                        .collect(),
+                    query,
+                    body,
+                },
+                deadline,
+                language: preferred_language(&headers),
+                request_id: request_id.as_str().to_owned(),
+                cache: cache_control(&headers),
+                events: Events::of(&headers),
+                prefix: format!("{}{}", forwarded_prefix(&headers), own.prefix),
+                headers,
             };
+            respond(&own, &state, request).await
+        };
         router = router.route(&served.path, on(filter, handler));
     }
     paths.extend(service.served().iter().map(|served| served.path.clone()));
     paths.extend(["/", "/health", "/openapi.json", "/docs"].map(str::to_owned));
     (standard(service, router, base), paths)
+}
+
+/// A request's body as JSON. An upload is also returned as it came, since that holds its share of the listener's memory.
+async fn read_body(
+    endpoint: &Endpoint,
+    headers: &HeaderMap,
+    request: Request,
+) -> Result<(Value, Option<Body>), Problem> {
+    let Some(field) = endpoint
+        .file_field()
+        .filter(|_| require_json(headers).is_err())
+    else {
+        let JsonOrDefault(Document(json)) = JsonOrDefault::from_request(request, &()).await?;
+        return Ok((json, None));
+    };
+    let body = Body::from_request(request, &()).await?;
+    Ok((
+        upload::read(field, headers, body.bytes.clone()).await?,
+        Some(body),
+    ))
 }
 
 /// Adds the routes that every service listener has. `base` describes the listener's non-profile routes.
@@ -98,7 +120,10 @@ fn standard(
     let (root, documented) = (Arc::clone(service), Arc::clone(service));
     for path in HEALTH {
         let service = Arc::clone(service);
-        router = router.route(path, get(move |state| healthy(service, state)));
+        router = router.route(
+            path,
+            get(move |state, headers| healthy(service, state, headers)),
+        );
     }
     if service.profile.webhooks {
         let (list, register) = (routes::list_webhooks, routes::register_webhook);
@@ -177,16 +202,19 @@ fn about(service: &Service, headers: &HeaderMap) -> Response {
     (vary, Json(about)).into_response()
 }
 
-/// Reports the service's health, which is its node's readiness.
+/// Reports the service's health, which is its node's readiness. Without its model it is `degraded`, with status 200: its stored work can
+/// still be read, and a restart would not help.
 pub(super) async fn healthy(
     service: Arc<Service>,
     State(state): State<BusinessState>,
+    headers: HeaderMap,
 ) -> (StatusCode, Json<Value>) {
     let ready = StatsSnapshot::gather(&state.stats).await.ready();
-    let (status, health) = if ready {
-        (StatusCode::OK, "healthy")
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "unhealthy")
+    let lacks_model = service.lacks_model(&state);
+    let (status, health) = match (ready, lacks_model) {
+        (true, false) => (StatusCode::OK, "healthy"),
+        (true, true) => (StatusCode::OK, "degraded"),
+        (false, _) => (StatusCode::SERVICE_UNAVAILABLE, "unhealthy"),
     };
     // This route needs no token, so it reveals the task count only if the node has no authentication.
     let active_tasks = if ready && state.access.is_open() {
@@ -197,10 +225,15 @@ pub(super) async fn healthy(
     } else {
         None
     };
-    (
-        status,
-        Json(json!({"status": health, "service": service.name, "active_tasks": active_tasks})),
-    )
+    let mut body = json!({"status": health, "service": service.name, "active_tasks": active_tasks});
+    if lacks_model {
+        put(
+            &mut body,
+            "detail",
+            in_language(MODEL_DOWN, preferred_language(&headers)).into(),
+        );
+    }
+    (status, Json(body))
 }
 
 /// Returns the listener's OpenAPI document, in the reader's language.

@@ -9,8 +9,11 @@ use serde_json::Value;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::EntryClass;
-use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions, OnlyIf};
+use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
+use ultrakv_config::Profile;
 use ultrakv_gateway_core::problem::Problem;
+
+use crate::storage;
 
 /// The key prefix that separates a service's own keys from its clients': it is not UTF-8, and theirs are.
 const PREFIX: &[u8] = b"\xffultrakv:service:";
@@ -94,10 +97,44 @@ impl<'a> ServiceStore<'a> {
         };
         let value = Bytes::from(value.to_string());
         let key = key(name);
-        let put = self
-            .cluster
-            .entry_put(&self.domain, &key, value, options, self.deadline);
+        let entries = self.cluster.entries(match put_options.class {
+            EntryClass::Kept => self.cluster.strongest_entry_ack(),
+            EntryClass::Cached => EntryAck::All,
+        });
+        let put = entries.put(&self.domain, &key, value, options, self.deadline);
         put.await.map(|_version| ())
+    }
+
+    /// Deletes the value under a name, and returns whether there was one.
+    pub(crate) async fn delete(&self, name: &str) -> Result<bool, EntryError> {
+        self.cluster
+            .entry_delete(&self.domain, &key(name), OnlyIf::Always, self.deadline)
+            .await
+    }
+
+    /// The number of values that a profile's routes have kept firmly. They are told by the fixed start of their names.
+    pub(crate) async fn count_kept(&self, profile: &Profile) -> Result<usize, EntryError> {
+        let keeps = profile
+            .routes
+            .iter()
+            .filter_map(|route| route.keep.as_ref());
+        let starts = Vec::from_iter(
+            keeps
+                .filter(|keep| keep.firmly)
+                .filter_map(|keep| keep.name.split('{').next())
+                .map(key),
+        );
+        let select = |name: &[u8]| {
+            starts
+                .iter()
+                .any(|start| name.starts_with(start))
+                .then_some(())
+        };
+        Ok(
+            storage::scan(self.cluster, &self.domain, select, self.deadline)
+                .await?
+                .len(),
+        )
     }
 }
 

@@ -191,7 +191,7 @@ impl Attempt {
         let packed = insist!(self.tasks, deadline => self.tasks.pack_files(
             &self.service,
             record,
-            done.files.clone(),
+            &done,
             deadline,
         ));
         let (files, fault) = match packed {

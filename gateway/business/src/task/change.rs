@@ -9,7 +9,7 @@ use super::error::TaskError;
 use super::id::TaskId;
 use super::index::{Row, TaskIndex};
 use super::records::{Decision, RecordRef};
-use super::task_record::{FileRecord, Status, TaskRecord};
+use super::task_record::{FileRecord, Payload, Status, TaskRecord};
 use super::work::TaskOutput;
 use super::{Tasks, index};
 
@@ -43,7 +43,14 @@ impl Tasks {
     ) -> Result<TaskRecord, TaskError> {
         let mut task = self.draft(&new);
         task.input = self.pack(service, &task, new.input, deadline).await?;
-        let opened = self.open(service, &task, deadline).await;
+        let admit_and_open = async {
+            // After the input is stored, so that concurrent orders count each other.
+            if self.is_kept(new.kind) {
+                self.admit(service, 0, deadline).await?;
+            }
+            self.open(service, &task, deadline).await
+        };
+        let opened = admit_and_open.await;
         if opened.is_err() {
             self.erase(service, &task, deadline).await;
         }
@@ -127,9 +134,7 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<TaskRecord, TaskError> {
         let mut task = self.draft(&new);
-        task.files = self
-            .pack_files(service, &task, done.files, deadline)
-            .await?;
+        task.files = self.pack_files(service, &task, &done, deadline).await?;
         task.result = done.result;
         task.status = Status::Completed;
         task.progress = 1.0;
@@ -138,6 +143,36 @@ impl Tasks {
         self.put_new(service, &task, deadline).await?;
         self.list_ended(service, &task, deadline).await?;
         Ok(task)
+    }
+
+    /// Replaces the output of a completed task, which is then kept as long as a new one.
+    pub(crate) async fn edit(
+        &self,
+        service: &str,
+        task: &TaskRecord,
+        output: &TaskOutput,
+        deadline: Deadline,
+    ) -> Result<TaskRecord, TaskError> {
+        let edited_ms = Some(self.now_ms());
+        let files = self.pack_files(service, task, output, deadline).await?;
+        let mut replaced = Vec::new();
+        let edited = self.change_record(service, task.id, deadline, |task| {
+            // On a retry after an unknown outcome, this call's own write may already be there.
+            if task.files != files {
+                replaced = std::mem::replace(&mut task.files, files.clone());
+            }
+            task.result.clone_from(&output.result);
+            task.edited_ms = edited_ms;
+            Ok(true)
+        });
+        let edited = edited.await?;
+        for file in replaced {
+            self.records()
+                .discard(service, &file.payload, deadline)
+                .await;
+        }
+        self.archive(service, &edited, deadline).await?;
+        Ok(edited)
     }
 
     /// The earlier name of [`Self::read_record`].
@@ -183,10 +218,10 @@ impl Tasks {
         file: &FileRecord,
         deadline: Deadline,
     ) -> Result<Bytes, TaskError> {
-        self.inner
-            .records
-            .unpack(service, &file.payload, deadline)
-            .await
+        match &file.payload {
+            Payload::Rendered { task, .. } => self.render(service, *task, deadline).await,
+            stored => self.records().unpack(service, stored, deadline).await,
+        }
     }
 
     /// Reads a task's input.
@@ -264,6 +299,7 @@ impl Tasks {
     ) -> Result<TaskRecord, TaskError> {
         let task = self.read_record(service, id, deadline).await?;
         self.forget(service, &[id], deadline).await?;
+        self.unarchive(service, &task, deadline).await?;
         self.erase(service, &task, deadline).await;
         Ok(task)
     }

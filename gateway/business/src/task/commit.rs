@@ -13,7 +13,7 @@ use super::id::TaskId;
 use super::index::TaskIndex;
 use super::records::{Decision, RecordRef};
 use super::task_record::{FileRecord, Payload, TaskRecord};
-use super::work::OutputFile;
+use super::work::TaskOutput;
 use super::{Tasks, ended, index};
 
 /// How long the write of an attempt's outcome or state is retried while the store is unavailable.
@@ -71,8 +71,8 @@ impl Tasks {
         changed.await?
     }
 
-    /// Finalizes an ended task: deletes its input, adds it to the ended list, notifies the listener, and removes it from the index.
-    /// Idempotent.
+    /// Finalizes an ended task: deletes an input that is no longer needed, adds it to the ended list, notifies the listener, and removes
+    /// it from the index. Idempotent.
     pub(super) async fn finalize(
         &self,
         service: &str,
@@ -85,7 +85,7 @@ impl Tasks {
             .inner
             .records
             .change(key, deadline, |found: Option<TaskRecord>| {
-                let Some(mut record) = found else {
+                let Some(mut record) = found.filter(|it| !it.needs_input()) else {
                     return Decision::Leave(None);
                 };
                 let input = std::mem::replace(&mut record.input, Payload::Text(String::new()));
@@ -101,7 +101,7 @@ impl Tasks {
         self.remove_from_index(service, record.id, deadline).await
     }
 
-    /// Adds an ended task to the ended list, and deletes the tasks that this evicts.
+    /// Adds an ended task to the ended list, and moves out the oldest if that is full.
     pub(super) async fn list_ended(
         &self,
         service: &str,
@@ -113,16 +113,14 @@ impl Tasks {
         let mut added = None;
         let listed = records.change(ended(service), deadline, |found: Option<Ended>| {
             let mut ended = found.unwrap_or_default();
-            match ended.add(record, bytes_max) {
-                Some(evicted) => {
-                    added = Some(evicted);
-                    Decision::Write(ended, ())
-                }
-                None => Decision::Leave(()),
+            if !ended.add(record) {
+                return Decision::Leave(());
             }
+            added = Some(ended.overflow(bytes_max));
+            Decision::Write(ended, ())
         });
         listed.await?;
-        let Some(evicted) = added else {
+        let Some(overflow) = added else {
             // It was listed before, and counted then.
             return Ok(());
         };
@@ -131,10 +129,11 @@ impl Tasks {
             ("status", record.status.name().to_owned()),
         ];
         metrics::counter!(ENDED, &labels).increment(1);
-        for id in evicted {
-            if let Ok(record) = self.read_record(service, id, deadline).await {
-                self.erase(service, &record, deadline).await;
-            }
+        if let Err(error) = self.move_out(service, &overflow, deadline).await {
+            tracing::debug!(
+                code = error.code(),
+                "the ended list stays too long until the next task ends"
+            );
         }
         Ok(())
     }
@@ -212,15 +211,28 @@ impl Tasks {
         &self,
         service: &str,
         record: &TaskRecord,
-        files: Vec<OutputFile>,
+        output: &TaskOutput,
         deadline: Deadline,
     ) -> Result<Vec<FileRecord>, TaskError> {
-        let mut packed = Vec::with_capacity(files.len());
-        for file in files {
-            let payload = self.pack(service, record, file.bytes, deadline).await?;
+        let mut packed = Vec::with_capacity(output.files.len());
+        for (index, file) in output.files.iter().enumerate() {
+            let payload = if self.is_renderable(record, output, index) {
+                let bytes = file
+                    .bytes
+                    .len()
+                    .try_into()
+                    .map_err(|_| TaskError::TooLarge)?;
+                Payload::Rendered {
+                    task: record.id,
+                    bytes,
+                }
+            } else {
+                self.pack(service, record, file.bytes.clone(), deadline)
+                    .await?
+            };
             packed.push(FileRecord {
-                name: file.name,
-                media_type: file.media_type,
+                name: file.name.clone(),
+                media_type: file.media_type.clone(),
                 payload,
             });
         }

@@ -1,11 +1,10 @@
-//! Document generation by the model. The text is stored as Markdown, together with a file in the requested format.
+//! Document generation by the model. The text is stored as Markdown.
 //!
 //! The service's own text comes first in the prompt, so that all its prompts share a prefix. Identical requests produce identical
 //! prompts, so a repeated document is a cache hit on any node.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -16,13 +15,11 @@ use ultrakv_gateway_core::auth::{Caller, Payer};
 use ultrakv_gateway_inference::process::{
     CacheControl, CacheUse, Priority, ProcessError, ProcessRequest, Processor, Sampling,
 };
-use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::draft;
-use ultrakv_services::export::{
-    DocumentType, ExportError, FileFormat, Format, SectionSource, Source, file_name,
-};
+use ultrakv_services::export::{DocumentType, FileFormat, Format, Locale};
 
 use super::error::TaskError;
+use super::render::Rendering;
 use super::task_record::Fault;
 use super::work::{Job, OutputFile, Stop, TaskOutput, Work};
 use crate::draft::{Draft, DraftError, Drafter};
@@ -37,8 +34,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const BUSY_WAIT: Duration = Duration::from_millis(500);
 /// The longest backoff when the generation queue is full.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(15);
-/// The characters of a document that its task record keeps as an excerpt.
-const EXCERPT_CHARACTERS: usize = 200;
 /// The share of a document's progress that is generation; the rest is rendering its file.
 const WRITING_PART: f64 = 0.95;
 
@@ -95,6 +90,7 @@ pub(crate) struct FullOrder {
     pub(crate) format: Option<FileFormat>,
     pub(crate) document_type: Option<DocumentType>,
     pub(crate) language: Option<String>,
+    pub(crate) locale: Locale,
     pub(crate) max_length: Option<u32>,
     pub(crate) temperature: Option<f64>,
     pub(crate) priority: Option<u8>,
@@ -183,6 +179,7 @@ impl Writer {
             title: order.title,
             format: Some(order.format.into()),
             document_type: order.document_type,
+            locale: Locale::new(order.language.clone(), None),
             language: order.language,
             max_length: order.max_length,
             temperature: order.temperature,
@@ -203,37 +200,20 @@ impl Writer {
     ) -> Result<Written, Fault> {
         let request = self.request(&order).map_err(DraftError::Process)?;
         let caller = Caller::paid_by(service, order.payer.as_ref());
-        let draft = self.draft(&caller, request, deadline, progressed).await?;
+        let draft = self.draft(&caller, request, deadline, progressed).await;
+        let draft = draft.map_err(|error| error.with_references(order.system.as_deref()))?;
         if let Some(title) = draft::title(&draft.text).filter(|_| order.prefers_heading) {
             order.title = title;
         }
         let format = order.format.unwrap_or(Format::Markdown.into());
-        let mut files = vec![OutputFile {
-            name: file_name(&order.title, Format::Markdown),
-            media_type: Format::Markdown.media_type().to_owned(),
-            bytes: Bytes::copy_from_slice(draft.text.as_bytes()),
-        }];
-        let mut metadata = self.metadata(&order, format, &draft);
-        let mut warnings = Vec::from_iter(draft.warning.map(|[english, _]| english.to_owned()));
-        if format != Format::Markdown.into() {
-            let source = source(
-                &metadata,
-                draft.text.clone(),
-                self.drafter.clock.unix().seconds(),
-            );
-            let (file, losses) = export(source, format, OutputLanguage::English).await?;
-            files.push(file);
-            warnings.extend(losses);
-        }
-        if let (Some(metadata), Some(file)) = (metadata.as_object_mut(), files.last()) {
-            metadata.insert("file_name".to_owned(), json!(file.name));
-            metadata.insert("size_bytes".to_owned(), json!(file.bytes.len()));
-            metadata.insert("warnings".to_owned(), warnings.into());
-        }
+        let metadata = self.metadata(&order, format, &draft);
+        let warnings = Vec::from_iter(draft.warning.map(|[english, _]| english.to_owned()));
+        let rendering = Rendering::new(self.drafter.clock.unix().seconds(), order.locale);
+        let output = rendering.document(metadata, &draft.text, warnings).await?;
         Ok(Written {
             text: draft.text,
-            facts: metadata,
-            files,
+            facts: output.result,
+            files: output.files,
         })
     }
 
@@ -313,8 +293,6 @@ impl Writer {
             "format": format,
             "document_type": order.document_type,
             "language": order.language,
-            "word_count": draft.text.split_whitespace().count(),
-            "excerpt": draft.text.chars().take(EXCERPT_CHARACTERS).collect::<String>(),
             "model": self.drafter.processor.model().name,
             "cache_hit": outcome.cache == CacheUse::Response,
             "cache": outcome.cache.name(),
@@ -329,6 +307,10 @@ impl Writer {
 impl Work for Writer {
     fn kind(&self) -> &'static str {
         DOCUMENT
+    }
+
+    fn is_kept(&self) -> bool {
+        true
     }
 
     fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
@@ -363,68 +345,8 @@ impl Work for Writer {
     }
 }
 
-/// The source of a written document's files, from its metadata and its text.
-pub(crate) fn source(metadata: &Value, content: String, created_s: u64) -> Source {
-    let text = |name: &str| metadata.get(name)?.as_str().map(str::to_owned);
-    let heading = String::new();
-    Source {
-        title: text("title").unwrap_or_default(),
-        sections: vec![SectionSource { heading, content }],
-        document_type: text("document_type").and_then(|name| document_type(&name)),
-        language: text("language"),
-        created_s: Some(created_s),
-        ..Source::default()
-    }
-}
-
 /// The document type with this name, if there is one.
 pub(crate) fn document_type(name: &str) -> Option<DocumentType> {
     let name = name.to_lowercase().replace("presentación", "presentation");
     serde_json::from_value(name.into()).ok()
-}
-
-/// Returns a document as a file, with the warnings of its export.
-pub(crate) async fn export(
-    source: Source,
-    format: FileFormat,
-    language: OutputLanguage,
-) -> Result<(OutputFile, Vec<String>), Fault> {
-    off_thread(move || {
-        let document = format.read(source)?;
-        Ok((
-            format.render(&document)?.into(),
-            format.warnings(&document, language),
-        ))
-    })
-    .await
-}
-
-impl From<ultrakv_services::export::File> for OutputFile {
-    fn from(file: ultrakv_services::export::File) -> Self {
-        Self {
-            name: file.name,
-            media_type: file.media_type.to_owned(),
-            bytes: file.bytes.into(),
-        }
-    }
-}
-
-/// Runs document parsing or rendering on a blocking thread, and converts its error or panic into a [`Fault`].
-pub(crate) async fn off_thread<T: Send + 'static>(
-    compute: impl FnOnce() -> Result<T, ExportError> + Send + 'static,
-) -> Result<T, Fault> {
-    match tokio::task::spawn_blocking(compute).await {
-        Ok(outcome) => {
-            outcome.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))
-        }
-        Err(panicked) => {
-            tracing::error!(%panicked, "document rendering panicked");
-            let hint = "try another format, and report this with the document";
-            Err(Fault::new(
-                "export_failed",
-                "the document could not be rendered",
-                hint,
-            ))
-        }
-    }
 }

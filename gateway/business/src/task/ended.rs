@@ -1,8 +1,7 @@
-//! The list of a service's ended tasks, and totals over all of them. No I/O.
+//! The list of a service's latest ended tasks, and totals over all of them. No I/O.
 //!
 //! # Invariants
-//! 1. The list holds at most [`ENDED_MAX`] tasks, within a byte limit. The oldest are dropped first, and the node that updated
-//!    the list deletes their data.
+//! 1. The list holds about [`ENDED_MAX`] tasks at most, within a byte limit. The node that adds to it moves the oldest out.
 //! 2. A task is counted once, however often its end is reported.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,6 +13,8 @@ use super::task_record::{Status, TaskRecord};
 
 /// The maximum length of a service's list of ended tasks. A full list is one entry of about 60 KiB.
 pub const ENDED_MAX: usize = 400;
+/// The fewest rows that leave a full list at once, since each change rewrites it.
+const LEAVING_MIN: usize = 16;
 /// The most business areas that the task totals count separately; further ones count as `other`.
 const AREAS_MAX: usize = 32;
 
@@ -28,7 +29,7 @@ pub(crate) struct EndedRow {
     pub(crate) bytes: u64,
 }
 
-/// Totals over a service's ended tasks, including those evicted from the list.
+/// Totals over a service's ended tasks, including those that have left the list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// Tasks that succeeded.
@@ -66,10 +67,21 @@ impl Ended {
         &self.totals
     }
 
-    /// Adds an ended task. Returns the tasks evicted for it, or `None` if it was already listed.
-    pub(crate) fn add(&mut self, record: &TaskRecord, bytes_max: u64) -> Option<Vec<TaskId>> {
+    /// Whether every task that has ended is still listed.
+    pub(crate) fn is_complete(&self) -> bool {
+        let Totals {
+            completed,
+            failed,
+            cancelled,
+            ..
+        } = self.totals;
+        u64::try_from(self.rows.len()) == Ok(completed + failed + cancelled)
+    }
+
+    /// Adds an ended task, and returns whether it is new.
+    pub(crate) fn add(&mut self, record: &TaskRecord) -> bool {
         if self.rows.iter().any(|row| row.id == record.id) {
-            return None;
+            return false;
         }
         self.totals.add(record);
         self.rows.push_back(EndedRow {
@@ -79,16 +91,27 @@ impl Ended {
             status: record.status,
             bytes: record.bytes(),
         });
+        true
+    }
+
+    /// The oldest tasks, which must leave for the list to meet its limits.
+    pub(crate) fn overflow(&self, bytes_max: u64) -> Vec<TaskId> {
+        let surplus = self
+            .rows
+            .len()
+            .saturating_sub(ENDED_MAX)
+            .next_multiple_of(LEAVING_MIN);
         let mut bytes: u64 = self.rows.iter().map(|row| row.bytes).sum();
-        let mut evicted = Vec::new();
+        let mut leaving = Vec::new();
         // The newest task always stays, because its caller is waiting for it.
-        while self.rows.len() > 1 && (self.rows.len() > ENDED_MAX || bytes > bytes_max) {
-            if let Some(row) = self.rows.pop_front() {
-                bytes -= row.bytes;
-                evicted.push(row.id);
+        for row in self.rows.iter().take(self.rows.len().saturating_sub(1)) {
+            if leaving.len() >= surplus && bytes <= bytes_max {
+                break;
             }
+            bytes -= row.bytes;
+            leaving.push(row.id);
         }
-        Some(evicted)
+        leaving
     }
 
     /// Removes tasks from the list but not from the totals. Returns whether any was listed.
@@ -133,32 +156,15 @@ mod tests {
     }
 
     #[test]
-    fn oldest_tasks_are_evicted_by_count_and_by_bytes() {
+    fn oldest_tasks_leave_by_count_and_by_bytes() {
         let mut ended = Ended::default();
-        let first = record(0);
-        assert_eq!(ended.add(&first, u64::MAX), Some(Vec::new()));
-        for _ in 1..ENDED_MAX {
-            assert_eq!(ended.add(&record(0), u64::MAX), Some(Vec::new()));
-        }
-        assert_eq!(ended.add(&record(0), u64::MAX), Some(vec![first.id]));
-        let bytes: u64 = ended.rows().iter().map(|row| row.bytes).sum();
-        let evicted = ended.add(&record(10_000), bytes).expect("it is new");
-        assert!(
-            evicted.len() >= 10 && ended.rows().len() > 1,
-            "{}",
-            evicted.len()
-        );
-        // A task that alone exceeds the byte limit evicts all others and stays.
-        let large = record(100_000);
-        ended.add(&large, 50_000);
-        assert_eq!(
-            ended.rows().iter().map(|row| row.id).collect::<Vec<_>>(),
-            [large.id]
-        );
-        assert_eq!(
-            ended.totals().completed,
-            u64::try_from(ENDED_MAX).unwrap() + 3
-        );
+        assert!((0..ENDED_MAX).all(|_| ended.add(&record(0))));
+        assert_eq!(ended.overflow(u64::MAX), []);
+        ended.add(&record(100_000));
+        let ids = Vec::from_iter(ended.rows().iter().map(|row| row.id));
+        assert_eq!(ended.overflow(u64::MAX), ids[..LEAVING_MIN]);
+        // A task that alone exceeds the byte limit stays.
+        assert_eq!(ended.overflow(50_000), ids[..ENDED_MAX]);
     }
 
     #[test]
@@ -167,9 +173,9 @@ mod tests {
         record.area = "legal".to_owned();
         record.result = serde_json::json!({"prompt_tokens": 10, "reused_tokens": 4});
         (record.began_ms, record.ended_ms) = (Some(5), Some(12));
-        assert!(ended.add(&record, u64::MAX).is_some());
+        assert!(ended.add(&record));
         for _ in 0..2 {
-            assert_eq!(ended.add(&record, u64::MAX), None);
+            assert!(!ended.add(&record));
         }
         let totals = ended.totals().clone();
         assert_eq!(
@@ -187,7 +193,7 @@ mod tests {
         for area in 0..100 {
             let mut record = record(0);
             record.area = format!("area-{area}");
-            ended.add(&record, u64::MAX);
+            ended.add(&record);
         }
         assert_eq!(ended.totals().areas.len(), AREAS_MAX + 1);
         assert_eq!(ended.totals().areas["other"], 68);

@@ -5,9 +5,9 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_services::agents::OutputLanguage;
-use ultrakv_services::export::{FileFormat, Format, Scores, Source, validate};
+use ultrakv_services::export::{FileFormat, Format, Locale, Scores, Source, validate};
 
-use super::document::off_thread;
+use super::render::{Rendering, off_thread};
 use super::work::{Job, Stop, TaskOutput, Work};
 
 /// The task kind of exports.
@@ -59,6 +59,15 @@ pub struct Order<F = Format> {
     pub in_spanish: bool,
 }
 
+/// An export's task input: an [`Order`] and what that has no field for.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StoredOrder {
+    #[serde(flatten)]
+    pub(crate) order: Order<FileFormat>,
+    #[serde(default)]
+    pub(crate) locale: Locale,
+}
+
 /// Exports documents.
 pub struct Exporter;
 
@@ -67,16 +76,21 @@ impl Work for Exporter {
         EXPORT
     }
 
+    fn is_kept(&self) -> bool {
+        true
+    }
+
     fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
         async move {
-            let mut order: Order<FileFormat> = job.order()?;
+            let StoredOrder { mut order, locale } = job.order()?;
+            let rendering = Rendering::new(job.card.created_ms / 1_000, locale.clone());
             let (title, source) = (
                 order.source.title.clone(),
                 std::mem::take(&mut order.source),
             );
             let (format, language) = (order.format, language(order.in_spanish));
             let (document, scores) = off_thread(move || {
-                let document = format.read(source)?;
+                let document = format.read(source)?.with_locale(locale);
                 let scores = validate(&document, language);
                 Ok((document, scores))
             })
@@ -97,6 +111,7 @@ impl Work for Exporter {
                 "file_name": file.name,
                 "file_size": file.bytes.len(),
                 "warnings": warnings,
+                "rendering": rendering,
             });
             Ok(TaskOutput {
                 result,

@@ -3,6 +3,7 @@
 use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
 
+use super::archive::Summary;
 use super::ended::{Ended, Totals};
 use super::error::TaskError;
 use super::id::TaskId;
@@ -12,6 +13,8 @@ use super::{Tasks, ended, index};
 
 /// Most tasks of one page.
 const PAGE_MAX: usize = 100;
+/// The number of newest tasks that a search reads.
+const SEARCHED_MAX: usize = 10_000;
 
 /// The filter and pagination of a task listing.
 #[derive(Clone, Debug, Default)]
@@ -37,19 +40,11 @@ pub struct TaskPage {
     pub total: usize,
 }
 
-/// A task in the form that the open and the ended list have in common.
-struct ListItem<'a> {
-    id: TaskId,
-    kind: &'a str,
-    area: &'a str,
-    status: Option<Status>,
-}
-
 impl TaskFilter {
-    fn matches(&self, line: &ListItem<'_>) -> bool {
-        self.kind.is_none_or(|kind| kind == line.kind)
-            && self.area.as_deref().is_none_or(|area| area == line.area)
-            && (!self.is_completed || line.status == Some(Status::Completed))
+    fn matches(&self, task: &Summary) -> bool {
+        self.kind.is_none_or(|kind| kind == task.kind)
+            && self.area.as_deref().is_none_or(|area| area == task.area)
+            && (!self.is_completed || task.status == Status::Completed)
     }
 }
 
@@ -64,27 +59,78 @@ impl Tasks {
         filter: &TaskFilter,
         deadline: Deadline,
     ) -> Result<TaskPage, TaskError> {
+        let ids = self.matching(service, filter, deadline).await?;
+        let page = ids
+            .iter()
+            .skip(filter.skip)
+            .take(filter.limit.min(PAGE_MAX));
+        let page = Vec::from_iter(page.copied());
+        let cards = self.read_page(service, &page, deadline).await?;
+        let total = ids.len() - (page.len() - cards.len());
+        Ok(TaskPage { cards, total })
+    }
+
+    /// The newest tasks that the filter and `is_match` select, up to the filter's limit.
+    pub(crate) async fn search(
+        &self,
+        service: &str,
+        filter: &TaskFilter,
+        is_match: impl Fn(&TaskRecord) -> bool,
+        deadline: Deadline,
+    ) -> Result<Vec<TaskRecord>, TaskError> {
+        let mut ids = self.matching(service, filter, deadline).await?;
+        ids.truncate(SEARCHED_MAX);
+        let mut found = Vec::new();
+        for page in ids.chunks(PAGE_MAX) {
+            let tasks = self.read_page(service, page, deadline).await?;
+            found.extend(tasks.into_iter().filter(&is_match));
+            if found.len() >= filter.limit {
+                break;
+            }
+        }
+        found.truncate(filter.limit);
+        Ok(found)
+    }
+
+    /// The tasks on all pages of a listing, newest first.
+    async fn matching(
+        &self,
+        service: &str,
+        filter: &TaskFilter,
+        deadline: Deadline,
+    ) -> Result<Vec<TaskId>, TaskError> {
         let (open, over) = self.lists(service, deadline).await?;
-        let open = open.open().map(|row| ListItem {
-            id: row.id,
-            kind: &row.kind,
-            area: &row.area,
-            status: None,
-        });
-        let over = over.rows().iter().map(|row| ListItem {
-            id: row.id,
-            kind: &row.kind,
-            area: &row.area,
-            status: Some(row.status),
-        });
-        let wanted_lines = over.chain(open).filter(|line| filter.matches(line));
-        let mut ids: Vec<TaskId> = wanted_lines.map(|line| line.id).collect();
-        // Ids sort by creation time. A task that is just ending may be on both lists.
-        ids.sort_unstable();
+        let mut ids = match over.is_complete() {
+            true => Vec::new(),
+            false => {
+                self.archived(service, |task| filter.matches(task), deadline)
+                    .await?
+            }
+        };
+        let open = open
+            .open()
+            .map(|row| Summary::new(row.id, &row.kind, &row.area, Status::Queued));
+        let over = over
+            .rows()
+            .iter()
+            .map(|row| Summary::new(row.id, &row.kind, &row.area, row.status));
+        ids.extend(
+            open.chain(over)
+                .filter(|task| filter.matches(task))
+                .map(|task| task.id),
+        );
+        // Ids sort by creation time. A task may be on two lists.
+        ids.sort_unstable_by(|one, other| other.cmp(one));
         ids.dedup();
-        let total = ids.len();
-        let page = ids.iter().rev().skip(filter.skip);
-        let page: Vec<TaskId> = page.take(filter.limit.min(PAGE_MAX)).copied().collect();
+        Ok(ids)
+    }
+
+    async fn read_page(
+        &self,
+        service: &str,
+        page: &[TaskId],
+        deadline: Deadline,
+    ) -> Result<Vec<TaskRecord>, TaskError> {
         let read = page
             .iter()
             .map(|id| self.read_record(service, *id, deadline));
@@ -100,10 +146,7 @@ impl Tasks {
             // Their records have expired.
             self.forget(service, &lost, deadline).await?;
         }
-        Ok(TaskPage {
-            cards: tasks,
-            total,
-        })
+        Ok(tasks)
     }
 
     /// The tasks of a service and a kind that have not ended.

@@ -8,15 +8,15 @@
 //! ```
 //!
 //! All task state is in `kept` cluster entries, which are linearizable and replicated. Each task has a **record**. A
-//! service's **index** lists its queued and running tasks and their claims, and its **ended** list holds the finished ones. On
+//! service's **index** lists its queued and running tasks and their claims, and its **ended** list holds the latest finished ones. On
 //! each node, one actor polls the indexes every [`POLL_INTERVAL`], and immediately after a local change.
 //!
 //! # Invariants
 //! 1. Only the attempt named in a record writes to it; an older attempt detects this and stops.
 //! 2. A record is written before its row is added, and is marked as ended before its row is removed. So every row has a record, and
 //!    any node that finds the row of an ended task removes it. Listeners are notified between those last two steps.
-//! 3. Everything is bounded: open tasks by [`OPEN_MAX`] and [`TasksPlan::further_max`], ended tasks by [`ENDED_MAX`] and a byte
-//!    limit, running tasks by [`RUNNING_SERVICE_MAX`] and [`TasksPlan::running_max`], and retention by [`KEPT_FOR`].
+//! 3. Everything is bounded: open tasks by [`OPEN_MAX`] and [`TasksPlan::further_max`], running tasks by
+//!    [`RUNNING_SERVICE_MAX`] and [`TasksPlan::running_max`], and ended tasks by [`KEPT_FOR`] and the entry budget.
 //! 4. Only running tasks use runner capacity. A deferred task waits in its index, and the first node to poll after its pause
 //!    resumes it.
 //!
@@ -24,11 +24,14 @@
 //! |---|---|
 //! | `index`, `watch`, `ended`, `task_record` | task state and its rules, without I/O or clocks |
 //! | `records` | storage in `kept` entries, with compare-and-set |
+//! | `archive` | the tasks that have left the ended list |
+//! | `render` | files that are made when they are read |
 //! | `actor`, `attempt` | claiming and running tasks |
 //! | `work` | the interface that each kind of task implements |
 //! | `document`, `export` | two kinds of task |
 
 mod actor;
+mod archive;
 mod attempt;
 mod change;
 mod commit;
@@ -40,6 +43,7 @@ mod id;
 mod index;
 mod list;
 mod records;
+pub(crate) mod render;
 mod task_record;
 mod watch;
 mod work;
@@ -84,7 +88,7 @@ pub const RUNNING_SERVICE_MAX: usize = 4;
 pub const RUNNING_NODE_MAX: usize = 16;
 /// How long a task is kept after its last change, whether it has ended or is paused.
 pub const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The ended tasks of one service may use a node's entry capacity divided by this.
+/// The tasks in a service's ended list may use a node's entry capacity divided by this.
 const ENDED_PART: u64 = 8;
 
 /// The task store and its workers on this node. Cheap to clone; clones share.
@@ -98,7 +102,7 @@ struct Inner {
     clock: Clock,
     works: Vec<Arc<dyn Work>>,
     listener: Option<Arc<dyn Listener>>,
-    /// Bytes that the ended tasks of a service may take.
+    /// Bytes that the tasks in a service's ended list may take.
     ended_bytes_max: u64,
     running_max: usize,
     overflow_max: usize,
@@ -200,6 +204,10 @@ impl Tasks {
 
     fn work(&self, kind: &str) -> Option<&Arc<dyn Work>> {
         self.inner.works.iter().find(|work| work.kind() == kind)
+    }
+
+    fn is_kept(&self, kind: &str) -> bool {
+        self.work(kind).is_some_and(|work| work.is_kept())
     }
 
     /// Returns the storage layer of tasks.

@@ -1,6 +1,6 @@
 //! The storage layer of tasks: non-evictable cluster entries, updated by compare-and-set, with large values split into chunks.
 //!
-//! Each service's records use a salt that no caller can send, so the entry API cannot reach them. Clearing a service's cache
+//! Each service's records use a salt that no caller can send, so the entry API cannot reach them. Purging a service
 //! invalidates them along with the service's other data.
 
 use std::time::Duration;
@@ -80,7 +80,6 @@ impl Records {
         }
     }
 
-    #[cfg(test)]
     pub(crate) const fn cluster(&self) -> &ClusterHandle {
         &self.cluster
     }
@@ -90,7 +89,7 @@ impl Records {
         self.cluster.services()
     }
 
-    fn domain(&self, service: &str) -> Result<Domain, TaskError> {
+    pub(super) fn domain(&self, service: &str) -> Result<Domain, TaskError> {
         // Headers cannot carry the first character, and the second part keeps services of one share group apart.
         let salt = format!("\u{0}{}/{service}", self.store);
         Ok(self.cluster.domain(service, Some(&salt))?)
@@ -206,6 +205,11 @@ impl Records {
         let pieces: Vec<Bytes> = pieces
             .map(|from| bytes.slice(from..bytes.len().min(from + PIECE_BYTES_MAX)))
             .collect();
+        let payload = Payload::Pieces {
+            stem: record.name.to_owned(),
+            count: u32::try_from(pieces.len()).unwrap_or(u32::MAX),
+            bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
+        };
         let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
         for (index, piece) in pieces.iter().enumerate() {
             let name = piece_name(record.name, index);
@@ -220,15 +224,14 @@ impl Records {
                     {
                         self.back_off(record, 0).await;
                     }
-                    Err(error) => return Err(error.into()),
+                    Err(error) => {
+                        self.discard(record.service, &payload, deadline).await;
+                        return Err(error.into());
+                    }
                 }
             }
         }
-        Ok(Payload::Pieces {
-            stem: record.name.to_owned(),
-            count: u32::try_from(pieces.len()).unwrap_or(u32::MAX),
-            bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
-        })
+        Ok(payload)
     }
 
     /// Reads the bytes of a payload.
@@ -241,6 +244,7 @@ impl Records {
         let (stem, count, bytes) = match payload {
             Payload::Text(text) => return Ok(Bytes::copy_from_slice(text.as_bytes())),
             Payload::Pieces { stem, count, bytes } => (stem, *count, *bytes),
+            Payload::Rendered { .. } => return Err(TaskError::Unreadable),
         };
         let domain = self.domain(service)?;
         let pieces = (0..usize::try_from(count).unwrap_or(0)).map(|index| {

@@ -9,6 +9,7 @@ use ultrakv_gateway_core::edge::trace::OrderedBy;
 use ultrakv_gateway_core::problem::spanish;
 use ultrakv_services::analysis::OutputLanguage;
 
+use super::KEPT_FOR;
 use super::id::TaskId;
 
 /// The status of a task.
@@ -104,13 +105,15 @@ pub(crate) enum Payload {
         count: u32,
         bytes: u64,
     },
+    /// A file of this size that is rendered from the task's source when it is read.
+    Rendered { task: TaskId, bytes: u64 },
 }
 
 impl Payload {
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Text(text) => u64::try_from(text.len()).unwrap_or(u64::MAX),
-            Self::Pieces { bytes, .. } => *bytes,
+            Self::Pieces { bytes, .. } | Self::Rendered { bytes, .. } => *bytes,
         }
     }
 }
@@ -176,6 +179,9 @@ pub struct TaskRecord {
     pub(crate) saved: Option<Payload>,
     #[serde(default)]
     pub(crate) ordered_by: OrderedBy,
+    /// When a user last replaced the task's text, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) edited_ms: Option<u64>,
 }
 
 impl TaskRecord {
@@ -202,6 +208,7 @@ impl TaskRecord {
             input: Payload::Text(input),
             saved: None,
             ordered_by: OrderedBy::current(),
+            edited_ms: None,
         }
     }
 
@@ -215,6 +222,11 @@ impl TaskRecord {
     #[must_use]
     pub fn busy_ms(&self) -> Option<u64> {
         Some(self.ended_ms?.saturating_sub(self.began_ms?))
+    }
+
+    /// Until when the task is kept at least, in Unix milliseconds. Each of its entries lasts [`KEPT_FOR`] from a later write.
+    pub(crate) fn expires_ms(&self) -> u64 {
+        self.edited_ms.unwrap_or(self.created_ms) + KEPT_FOR.as_secs() * 1_000
     }
 
     /// Returns the task's approximate size in the store, in bytes.

@@ -29,6 +29,11 @@ pub trait Work: Send + Sync + 'static {
         false
     }
 
+    /// Whether its tasks are a user's work, and stay until they expire. Otherwise only the latest ones stay.
+    fn is_kept(&self) -> bool {
+        false
+    }
+
     /// Performs a task's work. The future may be dropped at any await, and the work may be repeated from the last checkpoint.
     fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>>;
 }

@@ -99,6 +99,10 @@ impl Work for Workflows {
         true
     }
 
+    fn is_kept(&self) -> bool {
+        true
+    }
+
     fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
         let workflows = self.clone();
         async move { Driver::new(job, workflows)?.drive().await }.boxed()

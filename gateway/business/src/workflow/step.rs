@@ -10,7 +10,7 @@ use ultrakv_gateway_core::auth::Payer;
 use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_services::agents::OutputLanguage;
 use ultrakv_services::draft::language_name;
-use ultrakv_services::export::{DocumentType, FileFormat, Format};
+use ultrakv_services::export::{DocumentType, FileFormat, Format, Locale};
 use ultrakv_services::workflow::{Definition, Start, StepSource, StepType};
 
 use super::agent;
@@ -18,9 +18,6 @@ use super::outbound::{OutboundStep, StepClient, StepFailure};
 use crate::references::References;
 use crate::task::document::{DOCUMENT, FullOrder, Writer, Written};
 use crate::task::{Fault, NewTask, TaskError, TaskId, TaskOutput, Tasks};
-
-/// The maximum characters of text in a step's output. Longer text is truncated there; the document has all of it.
-const OUTPUT_CHARACTERS_MAX: usize = 12_000;
 
 /// Runs workflow steps.
 #[derive(Clone)]
@@ -158,7 +155,7 @@ impl Steps {
         Ok(json!({
             "agent": capability.agent,
             "capability": capability.name,
-            "text": shortened(&written.text),
+            "text": written.text,
             "cache_hit": metadata.get("cache_hit"),
             "reused_tokens": metadata.get("reused_tokens"),
             "finish_reason": metadata.get("finish_reason"),
@@ -173,6 +170,11 @@ impl Steps {
         deadline: Deadline,
     ) -> Result<Value, StepFailure> {
         let parameters: DocumentParameters = read(&start.parameters)?;
+        context
+            .tasks
+            .admit(&context.service, 0, deadline)
+            .await
+            .map_err(transient)?;
         let began_ms = self.clock.unix().0;
         let format = parameters.format.unwrap_or(Format::Markdown.into());
         let order = FullOrder {
@@ -180,6 +182,7 @@ impl Steps {
             title: parameters.title.clone(),
             format: Some(format),
             document_type: parameters.document_type,
+            locale: Locale::new(parameters.language.clone(), None),
             language: parameters.language,
             max_length: parameters.max_length,
             ..FullOrder::default()
@@ -212,7 +215,7 @@ impl Steps {
             "reused_tokens": metadata.get("reused_tokens"),
             "finish_reason": metadata.get("finish_reason"),
             "warnings": metadata.get("warnings"),
-            "text": shortened(&written.text),
+            "text": written.text,
         }))
     }
 }
@@ -329,8 +332,4 @@ fn refused(fault: Fault) -> StepFailure {
     ];
     let may_retry = TRANSIENT.contains(&&*fault.code);
     StepFailure { fault, may_retry }
-}
-
-fn shortened(text: &str) -> String {
-    text.chars().take(OUTPUT_CHARACTERS_MAX).collect()
 }

@@ -5,7 +5,7 @@
 use serde::Serialize;
 use ultrakv_actors::GpuShardReport;
 use ultrakv_cluster::prompt::MissCount;
-use ultrakv_cluster::{Check, ModelLookups, PurgeReport};
+use ultrakv_cluster::{Check, ModelLookups};
 use ultrakv_gateway_inference::process::LatencyStats;
 use ultrakv_gateway_inference::service_actor::ServiceStats;
 use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
@@ -150,22 +150,6 @@ pub(super) struct MemoryResponse {
     pinned_bytes: u64,
     /// Physical memory that the arenas hold.
     resident_bytes: u64,
-}
-
-/// The result of clearing a cache.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ClearAnswer)]
-pub(super) struct ClearResponse {
-    /// The caller's service.
-    service: String,
-    /// The owner of the cleared cache; a share group is cleared as a whole.
-    shares: String,
-    /// The domain's new generation. Data stored under earlier generations is unreachable.
-    generation: u64,
-    /// The number of blocks that clearing the cache dropped.
-    blocks: u64,
-    /// The number of entries that clearing the cache dropped.
-    entries: u64,
 }
 
 /// A detailed health report.
@@ -359,25 +343,6 @@ impl From<&Check> for CheckResponse {
             name: check.name,
             ok: check.ok,
             detail: check.detail.clone(),
-        }
-    }
-}
-
-impl From<PurgeReport> for ClearResponse {
-    fn from(report: PurgeReport) -> Self {
-        let PurgeReport {
-            service,
-            shares,
-            generation,
-            blocks,
-            entries,
-        } = report;
-        Self {
-            service,
-            shares,
-            generation,
-            blocks,
-            entries,
         }
     }
 }

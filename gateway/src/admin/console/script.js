@@ -183,6 +183,19 @@ function finding({ code, is_problem, node, detail, advice }) {
   return element("li", "", label, node ? `${node}: ${detail}` : detail, element("small", "", advice));
 }
 
+// A share group's row has all its names, and any of them clears it.
+function clearButton({ name }) {
+  const button = element("button", "", "Clear cache");
+  button.addEventListener("click", async () => {
+    if (!confirm(`Drop the blocks and cached responses of ${name}? Stored work stays.`)) return;
+    const service = encodeURIComponent(name.split(", ")[0]);
+    const request = send(`v1/services/${service}/clear/computed`, "POST").then((response) => response.json());
+    const { detail } = await request.catch((error) => ({ detail: error.message }));
+    byId("cleared").textContent = detail ?? `Cleared the cache of ${name}.`;
+  });
+  return button;
+}
+
 function draw({ cluster, nodes, tiers, services, activity, servers, misses, curve, jobs, findings }) {
   samples.push({ at: performance.now(), ...rates(nodes), services: serviceRates(nodes, activity) });
   if (samples.length > HISTORY_MAX) samples.shift();
@@ -210,8 +223,8 @@ function draw({ cluster, nodes, tiers, services, activity, servers, misses, curv
   byId("findings").parentElement.hidden = !findings.length;
   table("nodes", ["Node", "State", "Role", "Slots owned", "Replicated", "Host memory", "Operations"], nodes.map(nodeRow));
   table("tiers", ["Tier", "Used", "Blocks"], tiers.map((tier) => [tier.name, usage(tier.used_bytes, tier.limit_bytes), count(tier.blocks)]));
-  table("services", ["Service", "Host memory", "Quota", "Blocks"], services.map((service) => [
-    service.name, bytes(service.used_bytes), shown(service.quota_bytes, bytes), count(service.blocks),
+  table("services", ["Service", "Host memory", "Quota", "Blocks", ""], services.map((service) => [
+    service.name, bytes(service.used_bytes), shown(service.quota_bytes, bytes), count(service.blocks), clearButton(service),
   ]));
   table("gpus", ["Node", "GPU", "State", "Used", "Hits"], nodes.flatMap((node) => (node.stats?.gpus ?? []).map((gpu) => [
     node.label, gpu.name, badge(gpu.status), usage(gpu.used_bytes, gpu.limit_bytes), count(gpu.hits),
@@ -238,14 +251,14 @@ function askForToken(reason) {
   byId("token").focus();
 }
 
-function get(path) {
+function send(path, method = "GET") {
   const headers = token ? { authorization: `Bearer ${token}` } : {};
-  return fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+  return fetch(path, { method, headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
 }
 
 async function poll() {
   try {
-    const response = await get("v1/overview");
+    const response = await send("v1/overview");
     const body = await response.json();
     // Polling stops, because the node limits failed attempts.
     if ([401, 403].includes(response.status)) return askForToken(token ? body.detail : "It needs the scope admin:read, and is not saved.");
@@ -263,7 +276,7 @@ async function poll() {
 byId("find").addEventListener("submit", async (event) => {
   event.preventDefault();
   const query = new URLSearchParams({ key: byId("block").value.trim(), kind: "block" });
-  const request = get(`v1/policy/explain?${query}`).then((response) => response.json());
+  const request = send(`v1/policy/explain?${query}`).then((response) => response.json());
   const { chain = [], detail = "" } = await request.catch((error) => ({ detail: error.message }));
   byId("not-found").textContent = detail;
   table("chain", ["Node", "Id", "Blocks"], chain.map(({ node, node_id, blocks }) => [

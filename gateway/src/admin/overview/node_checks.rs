@@ -1,5 +1,7 @@
 //! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips, RDMA, disk and upstream servers.
 
+use std::time::Duration;
+
 use bytesize::ByteSize;
 use ultrakv_actors::{DiskStatus, GpuReport};
 use ultrakv_config::Warning;
@@ -18,12 +20,19 @@ const REFUSALS_MIN: u64 = 16;
 /// Free space below which Raft's log and the entry log are at risk.
 const FREE_BYTES_MIN: u64 = 128 << 20;
 
+const SHARDS_TIMEOUT: Duration = Duration::from_millis(250);
+
 const BEYOND_MEMORY: &str = "config.beyond_memory";
 
-pub(super) fn findings(state: &AppState, stats: &StatsSnapshot, gpus: &GpuReport) -> Vec<Finding> {
+pub(super) async fn findings(
+    state: &AppState,
+    stats: &StatsSnapshot,
+    gpus: &GpuReport,
+) -> Vec<Finding> {
     let mut found = Vec::new();
     caching(&mut found, state, stats);
     memory(&mut found, state, stats);
+    found.extend(stored_work(state).await);
     gpu(&mut found, gpus);
     for warning in state.certificates.warnings(state.clock.unix()) {
         found.push(of_warning("certificates", warning.code, &warning));
@@ -221,6 +230,32 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
             advice,
         ));
     }
+}
+
+/// Names the business services that refuse new work, or are about to.
+async fn stored_work(state: &AppState) -> Option<Finding> {
+    let settings = &state.settings;
+    let deadline = state.clock.deadline(SHARDS_TIMEOUT);
+    let budget = state.cluster.budget().entry_bytes_max;
+    let mut full = Vec::new();
+    for (name, service) in &settings.services {
+        if settings.service_doors.open && service.profile.is_some() {
+            let quota = state.cluster.quota(name).bytes_max.or(service.bytes_max);
+            let limit = quota.map_or(budget, |it| budget.min(it / state.cluster.quota_parts()));
+            let room = state
+                .cluster
+                .room_to_keep(name, limit / 20, deadline)
+                .await
+                .ok()?;
+            full.extend((!room.is_enough).then_some(name.as_str()));
+        }
+    }
+    let detail = format!(
+        "there is little or no space for new work of {}",
+        full.join(", ")
+    );
+    let advice = "raise cache.entry_bytes_max or the service's quota, or delete stored work";
+    (!full.is_empty()).then(|| Finding::problem("memory", "work_store_full", detail, advice))
 }
 
 fn gpu(found: &mut Vec<Finding>, gpus: &GpuReport) {

@@ -52,7 +52,7 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         tiers: tiers(state, &stats, &gpus.devices),
         gpus: devices.collect(),
         services: services.collect(),
-        findings: node_checks::findings(state, &stats, &gpus),
+        findings: node_checks::findings(state, &stats, &gpus).await,
     })
 }
 

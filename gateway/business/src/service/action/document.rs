@@ -27,6 +27,8 @@ struct Parameters {
     document_type: Option<String>,
     format: Option<String>,
     language: Option<String>,
+    /// The language if the caller gave it, and it is no guess.
+    locale: Option<String>,
     max_length: Option<u32>,
     temperature: Option<f64>,
     priority: Option<u8>,
@@ -48,6 +50,7 @@ impl Action for Document {
                 "document_type",
                 "format",
                 "language",
+                "locale",
                 "max_length",
                 "temperature",
                 "priority",
@@ -82,6 +85,7 @@ async fn make(call: Call) -> Result<Reply, Problem> {
         document_type: kind.and_then(document_type),
         cache: call.cache,
         language: parameters.language,
+        locale: call.locale(parameters.locale),
         max_length: parameters.max_length,
         temperature: parameters.temperature,
         priority: parameters.priority,
@@ -99,6 +103,7 @@ async fn make(call: Call) -> Result<Reply, Problem> {
     };
     let (tasks, service) = (&call.state.tasks, &call.caller.service);
     if parameters.wait {
+        tasks.admit(service, 0, call.deadline).await?;
         let began_ms = tasks.now_ms();
         let writer = call.state.writer();
         order.system = call.references().before(order.system).await?;
@@ -111,7 +116,7 @@ async fn make(call: Call) -> Result<Reply, Problem> {
         let record = tasks
             .record(service, new, (done, began_ms), call.deadline)
             .await;
-        let mut result = view::task(&record?, &parameters.words, call.language);
+        let mut result = view::task(&record?, &parameters.words, &call);
         if let Some(result) = result.as_object_mut() {
             result.insert("content".to_owned(), json!(written.text));
         }
@@ -120,7 +125,7 @@ async fn make(call: Call) -> Result<Reply, Problem> {
     let input = serde_json::to_vec(&order).map_err(|_| Problem::internal("order_unwritable"))?;
     new.input = input.into();
     let record = tasks.create(service, new, call.deadline).await?;
-    let mut result = view::task(&record, &parameters.words, call.language);
+    let mut result = view::task(&record, &parameters.words, &call);
     // The estimate is the mean duration of earlier tasks. It is optional, and null if the totals cannot be read.
     let totals = tasks.totals(service, call.deadline).await.ok();
     let mean = totals.and_then(|(_, totals)| totals.busy_ms.checked_div(totals.completed));

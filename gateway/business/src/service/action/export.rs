@@ -13,8 +13,8 @@ use ultrakv_services::export::{Document, DocumentType, Source, validate};
 use super::{Action, ActionSignature, Call, Reply, view};
 use crate::service::language::tag;
 use crate::task::NewTask;
-use crate::task::document::off_thread;
-use crate::task::export::{EXPORT, Order, Quality};
+use crate::task::export::{EXPORT, Order, Quality, StoredOrder};
+use crate::task::render::off_thread;
 
 /// The `export` action: converts a document to a file, as a background task.
 pub(super) struct Export;
@@ -73,6 +73,7 @@ impl Action for Export {
             // An invalid document is refused now, not later by its task.
             let mut source = parameters.document;
             source.created_s = Some(call.state.clock.unix().seconds());
+            let locale = call.locale(source.language.clone());
             let fallback = tag(call.language);
             let source = off_thread(move || {
                 source.language = Some(source.language_or(fallback).to_owned());
@@ -89,8 +90,8 @@ impl Action for Export {
                 quality_level: parameters.quality_level.unwrap_or_default(),
                 in_spanish: call.language == OutputLanguage::Spanish,
             };
-            let input =
-                serde_json::to_vec(&order).map_err(|_| Problem::internal("order_unwritable"))?;
+            let input = serde_json::to_vec(&StoredOrder { order, locale })
+                .map_err(|_| Problem::internal("order_unwritable"))?;
             let new = NewTask {
                 kind: EXPORT,
                 input: input.into(),
@@ -103,7 +104,7 @@ impl Action for Export {
                 .state
                 .tasks
                 .create(&call.caller.service, new, call.deadline);
-            let mut result = view::task(&created.await?, &parameters.words, call.language);
+            let mut result = view::task(&created.await?, &parameters.words, &call);
             if let Some(result) = result.as_object_mut() {
                 result.insert("template".to_owned(), json!(template.flatten()));
             }
@@ -152,13 +153,18 @@ impl Action for Validate {
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let ValidateParameters { document, format } = call.parameters()?;
+            let ValidateParameters {
+                mut document,
+                format,
+            } = call.parameters()?;
             let (format, language) = (
                 view::format(format.as_deref().unwrap_or("pdf"))?,
                 call.language,
             );
+            let locale = call.locale(document.language.clone());
+            document.language = Some(document.language_or(tag(language)).to_owned());
             let (scores, warnings) = off_thread(move || {
-                let document = format.read(document)?;
+                let document = format.read(document)?.with_locale(locale);
                 Ok((
                     validate(&document, language),
                     format.warnings(&document, language),

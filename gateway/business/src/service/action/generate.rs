@@ -53,6 +53,8 @@ struct Parameters {
 struct ResultBuilder {
     model: String,
     language: OutputLanguage,
+    /// The prompt's system text.
+    system: Option<String>,
 }
 
 impl Action for Generate {
@@ -105,13 +107,14 @@ impl Action for Generate {
             let builder = ResultBuilder {
                 model: drafter.processor.model().name.clone(),
                 language: call.language,
+                system: system_text(&call).await?,
             };
             let (is_streamed, may_be_empty) = (
                 call.events.are_sent(parameters.stream),
                 parameters.may_be_empty,
             );
             let labels = std::mem::take(&mut parameters.labels);
-            let request = request(&call, parameters, drafter).await?;
+            let request = request(&call, parameters, drafter, builder.system.clone())?;
             if !labels.is_empty() {
                 let (outcome, choice) = classify(&call, request, &labels).await?;
                 let (text, warning) = (
@@ -138,29 +141,37 @@ impl Action for Generate {
                 drafting.streams_to = Some(call.headers);
                 return Ok(Reply::Pieces(pieces(drafting, builder)));
             }
-            let draft = drafting.whole(|_| {}).await.map_err(problem)?;
+            let draft = drafting
+                .whole(|_| {})
+                .await
+                .map_err(|error| problem(error, &builder))?;
             Ok(Reply::Data(builder.result(&draft, None)))
         }
         .boxed()
     }
 }
 
-/// Builds the request for the inference pipeline.
-async fn request(
-    call: &Call,
-    parameters: Parameters,
-    drafter: &Drafter,
-) -> Result<ProcessRequest, Problem> {
-    let mut system = call.service.system.clone();
-    // A service that cannot have any does not depend on reading them.
+async fn system_text(call: &Call) -> Result<Option<String>, Problem> {
+    let system = call.service.system.clone();
+    // A service that cannot have reference documents does not depend on reading them.
     if call
         .service
         .routes
         .iter()
-        .any(|it| it.action == "references")
+        .all(|it| it.action != "references")
     {
-        system = call.references().before(system).await?;
+        return Ok(system);
     }
+    Ok(call.references().before(system).await?)
+}
+
+/// Builds the request for the inference pipeline.
+fn request(
+    call: &Call,
+    parameters: Parameters,
+    drafter: &Drafter,
+    system: Option<String>,
+) -> Result<ProcessRequest, Problem> {
     let sampling = Sampling {
         tokens_max: Some(drafter.tokens_max(parameters.max_length, parameters.target_words)),
         temperature: parameters.temperature.unwrap_or(1.0),
@@ -183,10 +194,17 @@ async fn request(
     })
 }
 
-fn problem(error: DraftError) -> Problem {
-    match error {
-        DraftError::Process(error) => error.problem(PROMPT),
-        DraftError::Empty => Fault::from(error).into(),
+fn problem(error: DraftError, builder: &ResultBuilder) -> Problem {
+    let error = error.with_references(builder.system.as_deref());
+    let parameter = match &error {
+        DraftError::Process(error) => return error.clone().problem(PROMPT),
+        DraftError::References(error, _) => error.parameter(PROMPT),
+        DraftError::Empty => None,
+    };
+    let problem = Problem::from(Fault::from(error));
+    match parameter {
+        Some(name) => problem.param(name),
+        None => problem,
     }
 }
 
@@ -201,7 +219,7 @@ fn pieces(
             Ok(DraftEvent::Done(rest, draft)) => {
                 (rest, Some(Ok(Piece::Result(builder.result(&draft, None)))))
             }
-            Err(error) => (String::new(), Some(Err(problem(error)))),
+            Err(error) => (String::new(), Some(Err(problem(error, &builder)))),
         };
         let text = (!text.is_empty()).then_some(Ok(Piece::Text(text)));
         Some((

@@ -7,6 +7,7 @@ mod agent;
 mod analyze;
 mod batch;
 mod corpus;
+mod delete;
 mod document;
 mod export;
 mod forward;
@@ -19,7 +20,7 @@ mod semantic;
 mod stats;
 mod systems;
 mod task;
-mod view;
+pub(super) mod view;
 mod workflow;
 
 use std::sync::Arc;
@@ -38,11 +39,12 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::request_head::accepted;
 use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_services::analysis::OutputLanguage;
+use ultrakv_services::export::Locale;
 
 use self::analyze::{Analyze, Measure};
 pub use self::semantic::SentenceModel;
 use super::Prepared;
-use super::language::named_language;
+use super::language::{first_choice, named_language};
 use crate::BusinessState;
 use crate::references::References;
 
@@ -58,6 +60,11 @@ pub(crate) trait Action: Send + Sync {
 
     /// Whether the action can stream its text, if the caller requests that.
     fn can_stream(&self) -> bool {
+        false
+    }
+
+    /// Whether text files can stand for a route's body, if that has the field `content` or `documents`.
+    fn takes_files(&self) -> bool {
         false
     }
 
@@ -182,6 +189,11 @@ impl Call {
         named_language(&self.headers)
     }
 
+    /// The caller's locale, with the tag that it has `given` for a document.
+    pub(crate) fn locale(&self, given: Option<String>) -> Locale {
+        Locale::new(given, first_choice(&self.headers).map(str::to_owned))
+    }
+
     pub(crate) fn references(&self) -> References<'_> {
         References {
             tasks: &self.state.tasks,
@@ -244,6 +256,7 @@ const ACTIONS: &[(&str, &dyn Action)] = &[
     ("not_built", &reply::NotBuilt),
     ("batch", &batch::Batch),
     ("clear", &stats::Clear),
+    ("delete", &delete::Delete),
     ("document", &document::Document),
     ("export", &export::Export),
     ("validate", &export::Validate),

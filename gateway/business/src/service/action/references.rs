@@ -27,6 +27,10 @@ impl Action for References {
         }
     }
 
+    fn takes_files(&self) -> bool {
+        true
+    }
+
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let references = call.references();

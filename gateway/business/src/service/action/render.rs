@@ -8,7 +8,7 @@ use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::export::{
-    DocumentType, ExportError, File, FileFormat, SectionSource, Source,
+    DocumentType, ExportError, File, FileFormat, Locale, SectionSource, Source,
 };
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
@@ -25,6 +25,8 @@ struct Parameters {
     format: String,
     document_type: Option<DocumentType>,
     language: Option<String>,
+    /// The language if the caller gave it, and it is no guess.
+    locale: Option<String>,
     /// Warnings about the content, sent before those of the export.
     #[serde(default)]
     warnings: Vec<String>,
@@ -34,7 +36,7 @@ impl Action for Render {
     fn signature(&self) -> ActionSignature {
         ActionSignature {
             required: &["title", "sections", "format"],
-            optional: &["document_type", "language", "warnings"],
+            optional: &["document_type", "language", "locale", "warnings"],
             result_fields: &["nothing"],
         }
     }
@@ -51,6 +53,7 @@ impl Action for Render {
                 format,
                 document_type,
                 language,
+                locale,
                 mut warnings,
             } = call.parameters()?;
             let source = Source {
@@ -60,9 +63,12 @@ impl Action for Render {
                 language,
                 ..Source::default()
             };
+            let locale = call.locale(locale);
             let caller_language = call.language;
-            let written =
-                tokio::task::spawn_blocking(move || write(source, &format, caller_language)).await;
+            let written = tokio::task::spawn_blocking(move || {
+                write(source, locale, &format, caller_language)
+            })
+            .await;
             let written = written.map_err(|_panicked| Problem::internal("render_failed"))?;
             let (file, losses) = written.map_err(|error| refusal(&error))?;
             warnings.extend(losses);
@@ -76,12 +82,13 @@ impl Action for Render {
 /// Renders a document in `format`. Returns the file and the export's warnings.
 fn write(
     mut source: Source,
+    locale: Locale,
     format: &str,
     language: OutputLanguage,
 ) -> Result<(File, Vec<String>), ExportError> {
     source.language = Some(source.language_or(tag(language)).to_owned());
     let format = FileFormat::parse(format)?;
-    let document = format.read(source)?;
+    let document = format.read(source)?.with_locale(locale);
     Ok((
         format.render(&document)?,
         format.warnings(&document, language),

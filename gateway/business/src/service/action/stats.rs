@@ -2,17 +2,24 @@
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
 
 use super::{Action, ActionSignature, Call, Reply};
+use crate::clear::{ClearScope, clear};
 
 /// The `figures` action: the service's statistics on this node, and the node's memory use.
 pub(super) struct ServiceStats;
 
-/// The `clear` action: purges everything that the service has cached.
+/// The `clear` action: empties the service's cache.
 pub(super) struct Clear;
+
+#[derive(Deserialize)]
+struct ClearParameters {
+    scope: Option<ClearScope>,
+}
 
 impl Action for ServiceStats {
     fn signature(&self) -> ActionSignature {
@@ -83,18 +90,31 @@ impl Action for Clear {
     fn signature(&self) -> ActionSignature {
         ActionSignature {
             required: &[],
-            optional: &[],
-            result_fields: &["blocks", "entries"],
+            optional: &["scope"],
+            result_fields: &[
+                "blocks",
+                "entries",
+                "scope",
+                "deleted_work",
+                "pending_nodes",
+            ],
         }
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let cluster = &call.state.cluster;
+            let ClearParameters { scope } = call.parameters()?;
+            let state = &call.state;
             ultrakv_gateway_core::edge::audit_this();
-            let report = cluster.purge(&call.caller.service, call.deadline).await?;
-            let result: Value = json!({"blocks": report.blocks, "entries": report.entries});
-            Ok(Reply::Data(result))
+            let cleared = clear(
+                &state.tasks,
+                &state.settings,
+                &call.caller.service,
+                scope,
+                call.deadline,
+            )
+            .await?;
+            Ok(Reply::Data(json!(cleared)))
         }
         .boxed()
     }

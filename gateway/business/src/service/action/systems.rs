@@ -144,7 +144,11 @@ impl Action for Route {
             }
             let service = find(&call, &parameters.system, "target_system")?;
             if method == Method::Get && HEALTH.contains(&&*parameters.endpoint) {
-                let health = healthy(Arc::clone(service), State(call.state.clone()));
+                let health = healthy(
+                    Arc::clone(service),
+                    State(call.state.clone()),
+                    call.headers.clone(),
+                );
                 let health = health.map(|(status, Json(body))| (status, body));
                 let operation = format!("GET {}", parameters.endpoint);
                 let recorded =
@@ -375,6 +379,9 @@ async fn describe_system(
     let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
     let (status, error) = match (stats, readiness) {
         (None, _) => ("offline", Some("the service's actor does not respond")),
+        (Some(_), ReadinessStatus::Ready) if service.lacks_model(&call.state) => {
+            ("warning", Some("the model server is down"))
+        }
         (Some(_), ReadinessStatus::Ready) => ("healthy", None),
         (Some(_), ReadinessStatus::Degraded) => (
             "warning",

@@ -1,22 +1,23 @@
-//! The `task` action: reads, lists, cancels and deletes a service's tasks, serves their files and totals, and controls whether
+//! The `task` action: reads, lists, edits, cancels and deletes a service's tasks, serves their files and totals, and controls whether
 //! new tasks start.
 
+use axum::response::Response;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
+use ultrakv_services::draft;
 use ultrakv_services::export::FileFormat;
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
-use crate::task::document::{DOCUMENT, export, source};
+use crate::task::document::DOCUMENT;
 use crate::task::export::EXPORT;
+use crate::task::render::Rendering;
 use crate::task::{TaskError, TaskFilter, TaskRecord, Tasks};
 use crate::warning::{stored_warnings, text_warnings};
 use crate::workflow::WORKFLOW;
 
-/// The number of newest tasks that a search scans.
-const SEARCHED_MAX: usize = 200;
 /// The default page size.
 const LIMIT_DEFAULT: usize = 20;
 
@@ -31,8 +32,12 @@ enum Operation {
     Read,
     /// Returns a page of tasks, or those whose text contains certain words.
     List,
+    /// Replaces a written document's text.
+    Edit,
     /// Cancels a task that is open, deletes one that has ended.
     End,
+    /// Cancels a task that is open.
+    Cancel,
     /// Returns the file that a task produced.
     Download,
     /// Returns the totals over all tasks.
@@ -55,6 +60,10 @@ struct Parameters {
     search: Option<String>,
     /// The format in which a written document is downloaded, if not the one that was ordered.
     format: Option<FileFormat>,
+    /// The tag by which its numbers and dates are read, if not that of the order.
+    locale: Option<String>,
+    /// The new text of a document.
+    text: Option<String>,
     #[serde(default)]
     completed: bool,
     #[serde(default)]
@@ -75,6 +84,8 @@ impl Action for Task {
                 "limit",
                 "search",
                 "format",
+                "locale",
+                "text",
                 "completed",
                 "content",
                 "words",
@@ -94,24 +105,20 @@ impl Action for Task {
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let parameters: Parameters = call.parameters()?;
-            perform(&call, &parameters).await?
+            perform(&call, &parameters).await
         }
         .boxed()
     }
 }
 
-/// Performs the operation. The inner error is a failure to build the response.
-async fn perform(
-    call: &Call,
-    parameters: &Parameters,
-) -> Result<Result<Reply, Problem>, TaskError> {
+async fn perform(call: &Call, parameters: &Parameters) -> Result<Reply, Problem> {
     let (tasks, service, deadline) = (&call.state.tasks, &call.caller.service, call.deadline);
     let id = || view::id(parameters.id.as_deref());
     let status_names = &parameters.words;
     let result = match parameters.r#do {
         Operation::Read => {
             let record = tasks.read_record(service, id()?, deadline).await?;
-            let mut result = view::task(&record, status_names, call.language);
+            let mut result = view::task(&record, status_names, call);
             if parameters.content
                 && let Some(result) = result.as_object_mut()
             {
@@ -120,7 +127,7 @@ async fn perform(
             result
         }
         Operation::List => list(call, parameters).await?,
-        Operation::End => {
+        Operation::End | Operation::Cancel => {
             let id = id()?;
             let cancelled = match tasks.cancel(service, id, deadline).await {
                 Err(TaskError::Over) => None,
@@ -129,9 +136,12 @@ async fn perform(
             let was_open = cancelled.is_some();
             let record = match cancelled {
                 Some(record) => record,
+                None if matches!(parameters.r#do, Operation::Cancel) => {
+                    return Err(TaskError::Over.into());
+                }
                 None => tasks.delete(service, id, deadline).await?,
             };
-            let mut result = view::task(&record, status_names, call.language);
+            let mut result = view::task(&record, status_names, call);
             if let Some(result) = result.as_object_mut() {
                 result.insert("was_open".to_owned(), json!(was_open));
             }
@@ -139,16 +149,15 @@ async fn perform(
         }
         Operation::Download => {
             let record = tasks.read_record(service, id()?, deadline).await?;
-            if let Some(format) = parameters.format.filter(|_| record.kind == DOCUMENT) {
-                let text = content(tasks, call, &record).await?;
-                let text = text.as_str().ok_or(TaskError::FileMissing)?;
-                return Ok(convert(call, &record, text, format).await);
-            }
-            let file = record.files.last().ok_or(TaskError::FileMissing)?;
-            let bytes = tasks.file(service, file, deadline).await?;
-            let warnings = stored_warnings(&record.result, call.language);
-            let result = view::attachment(&file.name, &file.media_type, bytes, &warnings);
-            return Ok(result.map(Reply::Whole));
+            return download(call, &record, parameters).await.map(Reply::Whole);
+        }
+        Operation::Edit => {
+            let record = tasks.read_record(service, id()?, deadline).await?;
+            let text = parameters
+                .text
+                .as_deref()
+                .ok_or_else(|| Problem::internal("profile_broken"))?;
+            view::task(&edit(call, &record, text).await?, status_names, call)
         }
         Operation::Totals => totals(call).await?,
         Operation::Start | Operation::Stop => {
@@ -157,22 +166,40 @@ async fn perform(
             json!({ "is_running": !is_halted })
         }
     };
-    Ok(Ok(Reply::Data(result)))
+    Ok(Reply::Data(result))
 }
 
-/// A written document as a file in any format.
-async fn convert(
+/// A task's file, or a written document in any format.
+async fn download(
     call: &Call,
     record: &TaskRecord,
-    text: &str,
-    format: FileFormat,
-) -> Result<Reply, Problem> {
-    let source = source(
-        &record.result,
-        text.to_owned(),
-        record.ended_ms.unwrap_or_default() / 1_000,
-    );
-    let (file, losses) = export(source, format, call.language).await?;
+    parameters: &Parameters,
+) -> Result<Response, Problem> {
+    // Only a workbook depends on the locale.
+    let is_workbook = record.result.get("format").is_some_and(|it| it == "xlsx");
+    let format = parameters
+        .format
+        .or(is_workbook.then_some(FileFormat::Xlsx));
+    let Some(format) = format.filter(|_| record.kind == DOCUMENT) else {
+        let file = record.files.last().ok_or(TaskError::FileMissing)?;
+        let bytes = call
+            .state
+            .tasks
+            .file(&call.caller.service, file, call.deadline)
+            .await?;
+        return view::attachment(
+            &file.name,
+            &file.media_type,
+            bytes,
+            &stored_warnings(&record.result, call.language),
+        );
+    };
+    let mut rendering = Rendering::of(record);
+    if parameters.locale.is_some() {
+        rendering.locale.given.clone_from(&parameters.locale);
+    }
+    let source = rendering.source(&record.result, document_text(call, record).await?);
+    let (file, losses) = rendering.file(source, format, call.language).await?;
     let warnings = text_warnings(&record.result, call.language)
         .map(str::to_owned)
         .chain(losses);
@@ -182,7 +209,37 @@ async fn convert(
         file.bytes,
         &Vec::from_iter(warnings),
     )
-    .map(Reply::Whole)
+}
+
+/// Replaces a written document's text. A title that came from the text follows it.
+async fn edit(call: &Call, record: &TaskRecord, text: &str) -> Result<TaskRecord, Problem> {
+    let tasks = &call.state.tasks;
+    let earlier = document_text(call, record).await?;
+    if text.len() > earlier.len() {
+        tasks
+            .admit(&call.caller.service, text.len(), call.deadline)
+            .await?;
+    }
+    let mut metadata = record.result.clone();
+    if let Some(title) = metadata.get_mut("title")
+        && draft::title(&earlier).is_none_or(|it| *title == it)
+        && let Some(own) = draft::title(text)
+    {
+        *title = own.into();
+    }
+    let output = Rendering::of(record)
+        .document(metadata, text, Vec::new())
+        .await?;
+    Ok(tasks
+        .edit(&call.caller.service, record, &output, call.deadline)
+        .await?)
+}
+
+async fn document_text(call: &Call, record: &TaskRecord) -> Result<String, TaskError> {
+    match content(&call.state.tasks, call, record).await? {
+        Value::String(text) if record.kind == DOCUMENT => Ok(text),
+        _ => Err(TaskError::FileMissing),
+    }
 }
 
 /// Reads a task's first output file as a JSON string; null if there is none or its media type is not text.
@@ -202,7 +259,7 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     let page = parameters.page.unwrap_or(1).max(1);
     let kinds = [DOCUMENT, EXPORT, WORKFLOW];
     let kind = parameters.kind.as_deref();
-    let mut wanted = TaskFilter {
+    let wanted = TaskFilter {
         kind: kind.and_then(|kind| kinds.into_iter().find(|known| *known == kind)),
         area: parameters.area.clone(),
         is_completed: parameters.completed,
@@ -221,29 +278,15 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
             &parameters.words,
         ));
     };
-    let (mut matching, words) = (Vec::new(), lower(text));
-    (wanted.skip, wanted.limit) = (0, SEARCHED_MAX / 2);
-    while wanted.skip < SEARCHED_MAX && matching.len() < limit {
-        let found = tasks.list(service, &wanted, call.deadline).await?;
-        let is_last = found.cards.len() < wanted.limit;
-        let matches = found.cards.into_iter().filter(|record| {
-            let about_values = record
-                .about
-                .as_object()
-                .into_iter()
-                .flat_map(|about| about.values());
-            let written = ["title", "excerpt"].map(|name| record.result.get(name));
-            let texts = about_values.chain(written.into_iter().flatten());
-            let haystack = lower(&Vec::from_iter(texts.filter_map(Value::as_str)).join(" "));
-            words.split_whitespace().all(|word| haystack.contains(word))
-        });
-        matching.extend(matches);
-        wanted.skip += wanted.limit;
-        if is_last {
-            break;
-        }
-    }
-    matching.truncate(limit);
+    let words = text.to_lowercase();
+    let matching = tasks
+        .search(
+            service,
+            &wanted,
+            |record| has_words(record, &words),
+            call.deadline,
+        )
+        .await?;
     let total = matching.len();
     Ok(page_json(
         call,
@@ -265,7 +308,7 @@ fn page_json(
 ) -> Value {
     let views: Vec<Value> = records
         .iter()
-        .map(|record| view::task(record, status_names, call.language))
+        .map(|record| view::task(record, status_names, call))
         .collect();
     json!({
         "tasks": views,
@@ -276,8 +319,19 @@ fn page_json(
     })
 }
 
-fn lower(text: &str) -> String {
-    text.to_lowercase()
+/// Whether a task's title, order or beginning has all these words, which are in lower case.
+fn has_words(record: &TaskRecord, words: &str) -> bool {
+    let about = record
+        .about
+        .as_object()
+        .into_iter()
+        .flat_map(|about| about.values());
+    let written = ["title", "excerpt"].map(|name| record.result.get(name));
+    let texts = about
+        .chain(written.into_iter().flatten())
+        .filter_map(Value::as_str);
+    let haystack = Vec::from_iter(texts).join(" ").to_lowercase();
+    words.split_whitespace().all(|word| haystack.contains(word))
 }
 
 async fn totals(call: &Call) -> Result<Value, TaskError> {

@@ -13,9 +13,11 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::export::{FileFormat, ascii_file_name};
 
+use super::Call;
 use crate::service::WARNING;
+use crate::task::export::EXPORT;
 use crate::task::{Fault, FileRecord, TaskError, TaskId, TaskRecord};
-use crate::warning::stored_warnings;
+use crate::warning::{MODEL_DOWN, in_language, stored_warnings};
 
 /// What is percent-encoded in a warning header, besides all that is not ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -24,11 +26,10 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 pub(super) type StatusNames = BTreeMap<String, String>;
 
 /// Returns the JSON view of a task.
-pub(super) fn task(
-    record: &TaskRecord,
-    status_names: &StatusNames,
-    language: OutputLanguage,
-) -> Value {
+pub(super) fn task(record: &TaskRecord, status_names: &StatusNames, call: &Call) -> Value {
+    let language = call.language;
+    let mut warnings = stored_warnings(&record.result, language);
+    warnings.extend(waiting_reason(record, call));
     let status = record.status.name();
     let documents: Vec<Value> = record
         .files
@@ -48,16 +49,24 @@ pub(super) fn task(
         "created_at": instant(record.created_ms),
         "started_at": record.began_ms.map(instant),
         "completed_at": record.ended_ms.map(instant),
+        "edited_at": record.edited_ms.map(instant),
+        "expires_at": instant(record.expires_ms()),
         "processing_time": record.busy_ms().map(seconds),
         "attempt": record.attempt,
         "node": record.node(),
         "result": record.result,
-        "warnings": stored_warnings(&record.result, language),
+        "warnings": warnings,
         "documents": documents,
         "file_name": main.map(|file| &file.name),
         "file_size": main.map(FileRecord::bytes),
         "error": error(record, language),
     })
+}
+
+/// Why an unfinished task makes no progress, as far as this node knows.
+pub(super) fn waiting_reason(record: &TaskRecord, call: &Call) -> Option<&'static str> {
+    let needs_model = !record.status.has_ended() && record.kind != EXPORT;
+    (needs_model && call.state.is_model_down()).then(|| in_language(MODEL_DOWN, call.language))
 }
 
 /// Returns why a task failed, in the caller's language.
@@ -78,7 +87,7 @@ fn document(record: &TaskRecord, file: &FileRecord) -> Value {
 }
 
 /// Formats Unix milliseconds as RFC 3339.
-pub(super) fn instant(unix_ms: u64) -> String {
+pub(crate) fn instant(unix_ms: u64) -> String {
     let instant = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms));
     humantime::format_rfc3339_millis(instant.unwrap_or(SystemTime::UNIX_EPOCH)).to_string()
 }

@@ -9,11 +9,12 @@ use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::agents::OutputLanguage;
 use ultrakv_services::draft::language_name;
-use ultrakv_services::workflow::{Definition, StepType, Workflow as Checked};
+use ultrakv_services::workflow::{Definition, Run, Workflow as Checked};
 
 use super::{Action, ActionSignature, Call, Reply, view};
+use crate::service::response::put;
 use crate::task::{Fault, NewTask, TaskError, TaskId, TaskRecord};
-use crate::warning::stored_warnings;
+use crate::warning::{PLACEHOLDER, translate};
 use crate::workflow::{Order, RunOptions, StoredOrder, StoredWorkflow, WORKFLOW, check, run_of};
 
 /// The maximum number of a definition's problems that one error reports.
@@ -40,7 +41,7 @@ enum Operation {
     Pause,
     /// Resumes a workflow's runs.
     Resume,
-    /// Returns a workflow's last run.
+    /// Returns a run of a workflow; by default the last.
     Status,
 }
 
@@ -49,6 +50,7 @@ enum Operation {
 struct Parameters {
     r#do: Operation,
     id: Option<String>,
+    run: Option<String>,
     definition: Option<Value>,
     inputs: Option<Map<String, Value>>,
     area: Option<String>,
@@ -58,7 +60,7 @@ impl Action for Workflow {
     fn signature(&self) -> ActionSignature {
         ActionSignature {
             required: &["do"],
-            optional: &["id", "definition", "inputs", "area"],
+            optional: &["id", "run", "definition", "inputs", "area"],
             result_fields: &[],
         }
     }
@@ -107,6 +109,10 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
     check(checked.definition())
         .map_err(|(step, fault)| Problem::from(fault).param(format!("steps.{step}")))?;
     let definition = checked.definition().clone();
+    call.state
+        .tasks
+        .admit(&call.caller.service, 0, call.deadline)
+        .await?;
     let store = call.state.workflows();
     let added = store.add(&call.caller.service, definition, call.deadline);
     Ok(workflow_json(call, &added.await?, None))
@@ -147,26 +153,49 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
             cancel_runs(call, &stored).await?;
             Ok(workflow_json(call, &stored, None))
         }
-        Operation::Status => {
-            let record = match stored.last_run {
-                Some(run) => Some(tasks.read_record(service, run, deadline).await?),
-                None => None,
-            };
-            let mut result = workflow_json(call, &stored, record.as_ref());
-            if let (Some(record), Some(result)) = (&record, result.as_object_mut()) {
-                let steps = steps(call, record).await?;
-                result.insert(
-                    "warnings".to_owned(),
-                    json!(warnings(call, &stored, &steps)),
-                );
-                result.insert("steps".to_owned(), steps);
-            }
-            Ok(result)
-        }
+        Operation::Status => status(call, &stored, parameters.run.as_deref()).await,
         Operation::Create | Operation::List | Operation::Read => {
             Ok(workflow_json(call, &stored, None))
         }
     }
+}
+
+async fn status(
+    call: &Call,
+    stored: &StoredWorkflow,
+    wanted: Option<&str>,
+) -> Result<Value, TaskError> {
+    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let Some(id) = wanted
+        .map(|id| view::id(Some(id)))
+        .transpose()?
+        .or(stored.last_run)
+    else {
+        return Ok(workflow_json(call, stored, None));
+    };
+    let record = match tasks.read_record(service, id, call.deadline).await {
+        // The workflow outlasts its runs.
+        Err(TaskError::Missing) if wanted.is_none() => {
+            return Ok(workflow_json(call, stored, None));
+        }
+        Ok(record) if !is_run_of(&record, stored) => return Err(TaskError::Missing),
+        record => record?,
+    };
+    let saved = tasks.saved(service, &record, call.deadline).await?;
+    let run = saved.as_deref().map(run_of).transpose()?;
+    let steps = run.as_ref().map_or_else(|| json!({}), steps);
+    let mut warnings = run
+        .map(|run| warnings(&run, call.language))
+        .unwrap_or_default();
+    warnings.extend(view::waiting_reason(&record, call).map(str::to_owned));
+    let mut result = workflow_json(call, stored, Some(&record));
+    put(&mut result, "warnings", warnings.into());
+    put(&mut result, "steps", steps);
+    Ok(result)
+}
+
+fn is_run_of(record: &TaskRecord, stored: &StoredWorkflow) -> bool {
+    record.about.get("workflow_id") == Some(&json!(stored.id))
 }
 
 /// Applies `change` to every unfinished run of a workflow. Returns the newest run for which it succeeded, or else the reason why it
@@ -178,8 +207,10 @@ async fn for_each_run<F: Future<Output = Result<TaskRecord, TaskError>>>(
 ) -> Result<TaskRecord, TaskError> {
     let (tasks, service) = (&call.state.tasks, &call.caller.service);
     let open = tasks.unfinished(service, WORKFLOW, call.deadline).await?;
-    let own = |record: &&TaskRecord| record.about.get("workflow_id") == Some(&json!(stored.id));
-    let open = open.iter().filter(own).map(|record| record.id);
+    let open = open
+        .iter()
+        .filter(|it| is_run_of(it, stored))
+        .map(|record| record.id);
     let runs: BTreeSet<TaskId> = open.chain(stored.last_run).collect();
     let mut done = Err(TaskError::Missing);
     for run in runs {
@@ -216,6 +247,8 @@ async fn execute(
     // A step's own text may be the English of a template, so Spanish inputs decide for the whole run.
     let given = Vec::from_iter(inputs.values().filter_map(Value::as_str)).join("\n");
     let in_spanish = language_name(&given, call.preferred_language()) == "Spanish";
+    let warnings =
+        Run::new(workflow.clone(), inputs.clone()).map(|run| run.warnings(call.language));
     let order = Order {
         workflow,
         inputs,
@@ -246,7 +279,10 @@ async fn execute(
         // The workflow was deleted in the meantime, so nothing else could cancel this run.
         cancel_runs(call, stored).await?;
     }
-    recorded.map(|()| workflow_json(call, stored, Some(&record)))
+    recorded?;
+    let mut result = workflow_json(call, stored, Some(&record));
+    put(&mut result, "warnings", warnings.unwrap_or_default().into());
+    Ok(result)
 }
 
 /// Returns the JSON view of a workflow and its last run.
@@ -265,33 +301,28 @@ fn workflow_json(call: &Call, stored: &StoredWorkflow, run: Option<&TaskRecord>)
         "progress": run.map(|record| record.progress),
         "started_at": run.and_then(|record| record.began_ms).map(view::instant),
         "completed_at": run.and_then(|record| record.ended_ms).map(view::instant),
+        "expires_at": run.map(|record| view::instant(record.expires_ms())),
         "attempt": run.map(|record| record.attempt),
         "node": run.and_then(TaskRecord::node),
         "error": run.and_then(|record| view::error(record, call.language)),
     })
 }
 
-/// The distinct warnings of the steps that generate text. The outputs of other steps come from other servers.
-fn warnings<'a>(call: &Call, stored: &StoredWorkflow, steps: &'a Value) -> BTreeSet<&'a str> {
-    let generating = [StepType::Task, StepType::DocumentGeneration].map(StepType::name);
-    let defined = stored.definition.steps.iter();
-    defined
-        .filter(|step| generating.contains(&step.step_type.as_str()))
-        .filter_map(|step| steps.get(&step.name)?.get("output"))
-        .flat_map(|output| stored_warnings(output, call.language))
-        .collect()
+/// The run's own warnings, and those about its texts with the names of their steps.
+fn warnings(run: &Run, language: OutputLanguage) -> Vec<String> {
+    let mut warnings = run.warnings(language);
+    for (warning, steps) in run.output_warnings() {
+        let text = translate(warning, language).unwrap_or(warning);
+        warnings.push(match PLACEHOLDER.contains(&warning) {
+            true => text.to_owned(),
+            false => format!("{text} (`{}`)", Vec::from_iter(steps).join("`, `")),
+        });
+    }
+    warnings
 }
 
-/// Returns the counts, times, error and output of each step of a workflow run as JSON, from the run's last checkpoint.
-async fn steps(call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
-    let saved = call
-        .state
-        .tasks
-        .saved(&call.caller.service, record, call.deadline);
-    let Some(saved) = saved.await? else {
-        return Ok(json!({}));
-    };
-    let run = run_of(&saved)?;
+/// Returns the counts, times, error and output of each step of a workflow run as JSON.
+fn steps(run: &Run) -> Value {
     let steps = run.records().iter().map(|(name, step_record)| {
         let step = json!({
             "runs": step_record.runs,
@@ -304,5 +335,5 @@ async fn steps(call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
         });
         (name.clone(), step)
     });
-    Ok(Value::Object(steps.collect()))
+    Value::Object(steps.collect())
 }
