@@ -185,7 +185,7 @@ pub(crate) struct SettingsArguments {
     /// Directory from `ultrakv certs node`; enables clustering [setting cluster.certs].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) certs: Option<String>,
-    /// Directory for cluster metadata [setting node.data].
+    /// Directory for cluster metadata and the services' work [setting node.data].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: Option<String>,
     /// Where peers reach this node, such as 10.0.0.2:7802. Its other ports and its name follow [setting cluster.address].
@@ -219,8 +219,7 @@ Examples:
   ultrakv start --config kv.yaml --env-file production.env
   ultrakv start --http 127.0.0.1:0 --admin 127.0.0.1:0 --announce /run/ultrakv.json
   ultrakv start --nodes 3     a temporary cluster on this machine
-  ultrakv start --services    with the six business services on 8000 to 8005
-  ultrakv start --nodes 3 --services --model http://127.0.0.1:8080    the same as a cluster, on a model server
+  ultrakv start --services --data ultrakv-data --model http://127.0.0.1:8080    with the six business services
 
 The first node of a cluster, and each further one:
   ultrakv start --certs node-1 --data data --address 10.0.0.1:7802 --found
@@ -237,12 +236,12 @@ pub(crate) struct StartArguments {
     /// Once ready, write the node's addresses, process id and node id to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub(crate) announce: Option<PathBuf>,
-    /// Run a temporary cluster of so many nodes on this machine. Each node's ports are at least 10 above the previous one's.
+    /// Run a cluster of so many nodes on this machine, which is temporary without --data. Each node's ports are at least 10 above the previous one's.
     #[arg(
         long,
         value_name = "N",
         value_parser = clap::value_parser!(u16).range(1..=9),
-        conflicts_with_all = ["certs", "data", "address", "join", "found", "announce"]
+        conflicts_with_all = ["certs", "address", "join", "found", "announce"]
     )]
     pub(crate) nodes: Option<u16>,
     /// Stop when stdin closes, so that the node cannot outlive whoever started it.

@@ -33,7 +33,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     match &arguments.command {
         Command::Start(arguments) => match arguments.nodes {
             Some(count) => demo::local::run(&arguments.settings, count),
-            None => start::run(arguments),
+            None => {
+                demo::local::refuse_its_folder(&arguments.settings)?;
+                start::run(arguments)
+            }
         },
         Command::Bench(arguments) => bench::run(arguments),
         Command::Demo(arguments) => demo::run(arguments),

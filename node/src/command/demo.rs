@@ -5,6 +5,7 @@ mod child;
 mod client;
 mod cluster;
 mod entries;
+mod folder;
 pub(super) mod local;
 mod outcome;
 mod report;

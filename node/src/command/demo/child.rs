@@ -98,6 +98,8 @@ impl DemoNode {
         } = spec;
         let file = |ending: &str| folder.join(format!("{name}.{ending}"));
         let (announce, log) = (file("json"), file("log"));
+        // A node that was killed has left it.
+        let _absent = std::fs::remove_file(&announce);
         let cannot = |error: std::io::Error| Failure::caused("starting a demo node", &error);
         let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
         let defaults = DEFAULTS.iter().filter(|_| files.is_none());

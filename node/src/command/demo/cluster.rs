@@ -1,4 +1,4 @@
-//! The demo's cluster: creates a CA and certificates in a temporary directory, and starts and kills nodes.
+//! The demo's cluster: creates a CA and certificates, and starts and kills nodes.
 
 use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener};
@@ -7,20 +7,19 @@ use std::time::Duration;
 
 use ultrakv_actors::ProgressTimeout;
 use ultrakv_actors::clock::Clock;
-use ultrakv_cluster::LayoutReport;
 use ultrakv_cluster::metadata::MemberState;
 use ultrakv_cluster::transport::tls::{ClusterName, NODE_DAYS_DEFAULT};
+use ultrakv_cluster::{LayoutReport, NodeId};
 use ultrakv_config::ports;
 
 use super::child::{DemoNode, DemoNodeSpec};
 use super::client::DemoClient;
+use super::folder::Folder;
 use crate::command::certs::{self, NodeCertOptions};
 use crate::exit::{Failure, Status};
 
 /// The cluster's name in its certificates.
 const NAME: &str = "demo";
-/// The number of names to try for the demo's temporary folder.
-const FOLDERS_TRIED: u32 = 100;
 /// The timeouts for the slots to match the plan: they move slowly on a slow machine.
 const SETTLE_TIMEOUT: ProgressTimeout = ProgressTimeout {
     still_max: Duration::from_secs(60),
@@ -72,47 +71,24 @@ pub(super) struct DemoCluster {
     has_services: bool,
 }
 
-/// The demo's temporary folder, removed when dropped.
-struct Folder(PathBuf);
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
-impl Folder {
-    /// Creates a new folder, so that no other process can have put anything into it.
-    fn make() -> Result<Self, Failure> {
-        let base = std::env::temp_dir();
-        let pid = std::process::id();
-        // A demo that was killed leaves its folder behind, and process ids are reused.
-        for attempt in 0..FOLDERS_TRIED {
-            let path = base.join(format!("ultrakv-demo-{pid}-{attempt}"));
-            match std::fs::create_dir(&path) {
-                Ok(()) => return Ok(Self(path)),
-                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-                Err(error) => {
-                    let message = format!("{}: cannot be created: {error}", path.display());
-                    return Err(Failure::new(Status::Failed, message));
-                }
-            }
-        }
-        let message = format!(
-            "{}: has too many directories from earlier demos",
-            base.display()
-        );
-        Err(Failure::new(Status::Failed, message).hint("remove its ultrakv-demo-* directories"))
-    }
-}
-
 impl DemoCluster {
     /// Creates the certificate authority of a cluster that has no node yet.
     pub(super) fn new(clock: &Clock, model: Option<&Path>) -> Result<Self, Failure> {
-        let folder = Folder::make()?;
+        Self::in_folder(Folder::temporary()?, clock, model)
+    }
+
+    /// As [`Self::new`], but uses the authority that the folder may have.
+    pub(super) fn in_folder(
+        folder: Folder,
+        clock: &Clock,
+        model: Option<&Path>,
+    ) -> Result<Self, Failure> {
         let name = ClusterName::parse(NAME)
             .ok_or_else(|| Failure::new(Status::Failed, "the demo's cluster name is invalid"))?;
-        certs::make_authority(&folder.0.join("ca"), name, false, clock.unix())?;
+        let authority = folder.path.join("ca");
+        if !authority.exists() {
+            certs::make_authority(&authority, name, false, clock.unix())?;
+        }
         Ok(Self {
             nodes: Vec::new(),
             folder,
@@ -150,21 +126,36 @@ impl DemoCluster {
 
     /// Issues a certificate for one more node and starts it. The first node founds the cluster, and the others join through all
     /// ready nodes.
-    fn spawn(&mut self, settings: Vec<String>, files: Option<&[OsString]>) -> Result<(), Failure> {
+    fn spawn(
+        &mut self,
+        mut settings: Vec<String>,
+        files: Option<&[OsString]>,
+    ) -> Result<(), Failure> {
         let number = self.nodes.len() + 1;
         let name = format!("node-{number}");
-        let certs = self.folder.0.join(format!("{name}.certs"));
+        let certs = self.folder.path.join(format!("{name}.certs"));
+        let id = match self.folder.peer_addresses(self.nodes.len()) {
+            Some([control, bulk]) => {
+                settings.extend([
+                    format!("cluster.bind={control}"),
+                    format!("cluster.bulk_bind={bulk}"),
+                ]);
+                // The same at each start, which can thus renew the certificate. Ids are shown by their first digits.
+                NodeId::from_u128(u128::from(control.port()) << 112)
+            }
+            None => certs::random_node_id()?,
+        };
         let options = NodeCertOptions {
-            ca: &self.folder.0.join("ca"),
+            ca: &self.folder.path.join("ca"),
             out: &certs,
-            id: certs::random_node_id()?,
+            id,
             days: NODE_DAYS_DEFAULT,
-            force: false,
+            force: true,
         };
         certs::make_node(&options, self.clock.unix())?;
         let spec = DemoNodeSpec {
             name,
-            folder: &self.folder.0,
+            folder: &self.folder.path,
             certs,
             model: self.model.as_deref(),
             seeds: self.seeds()?,
@@ -175,8 +166,16 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// Returns the cluster addresses of the nodes that are ready.
+    /// Returns the cluster addresses through which the next node joins.
     fn seeds(&self) -> Result<Vec<SocketAddr>, Failure> {
+        let seed = match self.nodes.len() {
+            // A first node that has lost its data must not found a second cluster.
+            0 => (!self.folder.has_data_of(0) && self.folder.has_data_of(1)).then_some(1),
+            _ => Some(0),
+        };
+        if let Some([address, _]) = seed.and_then(|index| self.folder.peer_addresses(index)) {
+            return Ok(vec![address]);
+        }
         let ready = |node: &&DemoNode| !node.killed && node.announced.node_id.is_some();
         self.nodes
             .iter()
@@ -197,22 +196,32 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// Starts one more node with the user's settings, and waits until it is ready.
-    pub(super) async fn add(
+    /// Starts a node with each of the user's lists of settings, and waits until all are ready.
+    pub(super) async fn start_with(
         &mut self,
-        settings: Vec<String>,
+        settings: Vec<Vec<String>>,
         files: &[OsString],
     ) -> Result<(), Failure> {
-        self.spawn(settings, Some(files))?;
-        match self.nodes.last_mut() {
-            Some(node) => node.ready().await,
-            None => Ok(()),
+        // Members that return need each other to become ready.
+        let is_new = !(0..settings.len()).any(|index| self.folder.has_data_of(index));
+        for own in settings {
+            if is_new {
+                self.ready().await?;
+            }
+            self.spawn(own, Some(files))?;
         }
+        self.ready().await
+    }
+
+    async fn ready(&mut self) -> Result<(), Failure> {
+        futures::future::try_join_all(self.nodes.iter_mut().map(DemoNode::ready))
+            .await
+            .map(drop)
     }
 
     /// The directory of the nodes' logs and data.
     pub(super) fn folder(&self) -> &Path {
-        &self.folder.0
+        &self.folder.path
     }
 
     /// The nodes, in the order of their start.
@@ -314,7 +323,7 @@ fn is_settled(layout: &LayoutReport, running: usize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use ultrakv_cluster::{NodeId, NodeLayout};
+    use ultrakv_cluster::NodeLayout;
 
     use super::*;
 

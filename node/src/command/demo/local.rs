@@ -1,13 +1,15 @@
-//! `ultrakv start --nodes N`: a temporary cluster on this machine, with the user's settings.
+//! `ultrakv start --nodes N`: a cluster on this machine, with the user's settings.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::path::Path;
 
 use ultrakv_actors::clock::Clock;
 use ultrakv_config::{Loaded, ModelSource, Origin, Sources};
 
 use super::child::DEFAULTS;
 use super::cluster::{DemoCluster, LONG_TIMEOUTS};
+use super::folder::Folder;
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
 use crate::hub::{self, Part};
@@ -37,9 +39,28 @@ fn is_set(loaded: &Loaded, key: &str) -> bool {
     origin.is_some_and(|origin| *origin != Origin::Default)
 }
 
+/// Refuses to start a single node in the folder of `--nodes`, where it would seem to have lost everything.
+pub(crate) fn refuse_its_folder(arguments: &SettingsArguments) -> Result<(), Failure> {
+    match arguments
+        .data
+        .as_deref()
+        .map(Path::new)
+        .filter(|path| Folder::is_at(path))
+    {
+        Some(path) => Err(Failure::new(
+            Status::Usage,
+            format!("{}: has the data of a local cluster", path.display()),
+        )
+        .hint("add --nodes, as before")),
+        None => Ok(()),
+    }
+}
+
 /// Runs the nodes until SIGTERM or Ctrl-C.
 pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failure> {
-    let sources = settings::sources(arguments)?;
+    let mut sources = settings::sources(arguments)?;
+    // Each node has a folder within it.
+    sources.flags.retain(|flag| flag.key != "node.data");
     let loaded = settings::resolve(&sources).map_err(|error| settings::refuse(&error))?;
     if let Some(key) = SINGLE_NODE_KEYS.iter().find(|key| is_set(&loaded, key)) {
         let message = format!("{key}: cannot be shared by the nodes of --nodes");
@@ -49,15 +70,20 @@ pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failu
     }
     crate::command::block_on(async {
         let mut interrupts = Interrupts::listen()?;
-        let mut cluster = DemoCluster::new(&Clock::machine(), None)?;
+        let (folder, fate) = match &arguments.data {
+            Some(path) => (Folder::kept(Path::new(path), count)?, ""),
+            None => (
+                Folder::temporary()?,
+                ", which is removed at the end; --data keeps them",
+            ),
+        };
+        let mut cluster = DemoCluster::in_folder(folder, &Clock::machine(), None)?;
         tokio::select! {
             started = start(&mut cluster, &sources, &loaded, count) => started?,
             _ = interrupts.next() => return Ok(()),
         }
         let folder = cluster.folder().display();
-        output::message(&format!(
-            "logs and data are in {folder}, which is removed at the end"
-        ));
+        output::message(&format!("logs and data are in {folder}{fate}"));
         // Unlike in the demo, killing a node is an intended use, so it is no failure.
         super::keep(&mut cluster, &mut interrupts).await?;
         cluster.stop().await
@@ -100,12 +126,16 @@ async fn start(
     if LONG_TIMEOUTS.iter().all(is_unset) {
         defaults.extend(LONG_TIMEOUTS);
     }
+    if Folder::is_at(cluster.folder()) && !is_set(loaded, "persistence.enabled") {
+        defaults.push("persistence.enabled=true");
+    }
     let services = || settings.services.iter().filter(|it| it.1.profile.is_some());
     let ports = listeners
         .iter()
         .filter_map(|(_, it)| Some(it.as_ref()?.port()));
     let ports = Vec::from_iter(ports.chain(services().filter_map(|it| it.1.port)));
     let step = port_step(&ports, count);
+    let mut nodes = Vec::new();
     for index in 0..count {
         let offset = step.saturating_mul(index);
         let mut own = Vec::from_iter(defaults.iter().map(|&it| it.to_owned()));
@@ -127,9 +157,9 @@ async fn start(
                 shifted(address, offset)?.port()
             ));
         }
-        cluster.add(own, &files).await?;
+        nodes.push(own);
     }
-    Ok(())
+    cluster.start_with(nodes, &files).await
 }
 
 /// The distance between consecutive nodes' ports at which no two listeners get the same.

@@ -97,7 +97,7 @@ impl Route {
             _ if self.method == Method::DELETE => 5,
             "stop" => 3,
             "start" | "webhooks" => 4,
-            "clear" => 6,
+            _ if self.path.contains("/clear") => 6,
             _ if is_post && !self.path.contains('{') => 0,
             _ if is_post => 1,
             _ => 2,
