@@ -7,7 +7,7 @@
 # ULTRAKV_TOKENS names the token file on the host; the user 10001 must be able to read it. integration-system founds the cluster
 # once bul reports that it belongs to no cluster, so the first start needs both. If its volume is lost, it joins bul's cluster.
 x-service: &service
-  extends: {file: node.yaml, service: business}
+  extends: {file: node.yaml, service: business-with-disk}
   depends_on:
     certs: {condition: service_completed_successfully}
 

@@ -65,6 +65,15 @@ services:
       # UltraKV at info, libraries at warn, and the cache outcome of each response.
       ULTRAKV_LOG__LEVEL: warn,openraft=off,ultrakv=info,ultrakv_gateway::process=debug
 
+  # The same without a settings file. It keeps users' work across restarts, and when its cache is cleared.
+  business-with-disk:
+    extends:
+      service: business
+    environment:
+      ULTRAKV_PERSISTENCE__ENABLED: "true"
+      ULTRAKV_PERSISTENCE__BYTES_MAX: 1GiB
+      ULTRAKV_CACHE__CLEAR_KEEPS_WORK: "true"
+
   # Creates the CA and a certificate directory for each node in NODES; later runs renew them, and running nodes reload them.
   # The CA key stays in a separate volume that no node mounts. With several hosts, create the directories with
   # `ultrakv certs` and give each host its own.

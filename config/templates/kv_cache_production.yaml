@@ -28,6 +28,10 @@ kv_cache:
   enable_prefetch: true
   prefetch_size: 16
 
+cache:
+  # Clearing a service drops only what can be computed again, and keeps its users' work.
+  clear_keeps_work: true
+
 # The six business services, on ports 8000 to 8005.
 service_doors:
   open: true

@@ -98,7 +98,7 @@ class UltraAdaptiveKVCacheEngine:
             backups use ``ULTRAKV_ADMIN_URL``, or else the default node's listener, and nothing is applied.
         admin_token: The token for ``admin_url``.
         private: Whether the engine starts a node of its own with ``config``, at its first request, until :meth:`close` or the
-            program's end. By default it does if ``config`` has settings for a node, no address is given, and none runs at the
+            program's end. By default it does if there is a ``config``, no address is given, and none runs at the
             default address.
 
     Raises:
@@ -141,7 +141,7 @@ class UltraAdaptiveKVCacheEngine:
         self._admin_url = admin_url if url or admin_url is not None else _default_admin_url()
         self._admin_options = {"token": admin_token, "timeout": timeout, "context": context}
         is_named = url or admin_url or token or os.environ.get("ULTRAKV_URL") or os.environ.get("ULTRAKV_ADMIN_URL")
-        self._wants_private = False if private is None and (is_named or len(self.config.settings()) == 1) else private
+        self._wants_private = False if private is None and (is_named or config is None) else private
         self._node: _private.PrivateNode | None = None
         self._unmet: list[str] = []
         self._starting = threading.Lock()
@@ -225,17 +225,22 @@ class UltraAdaptiveKVCacheEngine:
             "gpu_utilization": gpu_used / gpu_limit if gpu_limit else None,
         }
 
-    def clear_cache(self) -> dict[str, Any]:
-        """Lets nothing that the service stored be found again; other services keep theirs.
+    def clear_cache(self, *, keep_work: bool | None = None) -> dict[str, Any]:
+        """Clears the service's cache; other services keep theirs.
+
+        Args:
+            keep_work: Whether documents, references, workflows and other ``kept`` entries stay. By default they are deleted, unless
+                the node has ``cache.clear_keeps_work``.
 
         Returns:
-            ``service``, and the ``blocks`` and ``entries`` that were dropped.
+            ``service``, the ``blocks`` and ``entries`` that were dropped, and the ``deleted_work``.
 
         Raises:
             EngineError: When the node refuses.
             EngineUnreachableError: When no answer came.
         """
-        return self._ask("POST", f"{_API}/clear")
+        scope = {None: "", True: "/computed", False: "/all"}[keep_work]
+        return self._ask("POST", f"{_API}/clear{scope}")
 
     def validate_configuration(self) -> ConfigurationReport:
         """Says what is wrong with ``config`` and with the node, and where they differ. It raises nothing: a node that does not answer
