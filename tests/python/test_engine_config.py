@@ -88,4 +88,7 @@ def test_a_config_starts_a_private_node_only_if_no_other_runs(binary, monkeypatc
         with UltraAdaptiveKVCacheEngine(config) as engine:
             engine.url = default_url
             assert engine.get_stats()["settings"]["cache_strategy"] == strategy
+    with UltraAdaptiveKVCacheEngine(KVCacheConfig()) as engine:
+        engine.url = absent
+        assert engine.get_stats()["total_requests"] == 0
     assert not UltraAdaptiveKVCacheEngine(config, url=absent).validate_configuration()["valid"]

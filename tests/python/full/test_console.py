@@ -64,6 +64,18 @@ def test_the_console_shows_each_business_service(binary: str) -> None:
         assert page.events("Log.entryAdded") + page.events("Runtime.exceptionThrown") == []
 
 
+def test_the_console_clears_a_cache_and_keeps_its_work(binary: str) -> None:
+    with testbed.start_node(binary) as node, browser.visit(f"http://{node.admin}/") as page:
+        api = persistence.Api(node)
+        api.store(["a"])
+        api.entry("PUT", "order?class=kept", b"paid")
+        page.await_text("Clear cache")
+        row = "[...document.querySelectorAll('#services tr')].find((row) => row.innerText.startsWith('default'))"
+        page.evaluate(f"window.confirm = () => true; {row}.querySelector('button').click()")
+        page.await_text("Cleared the cache of default.")
+        assert (api.read(["a"]), api.entry("GET", "order")) == ({}, (200, b"paid"))
+
+
 def test_the_console_shows_nothing_without_the_admin_token(binary: str, tmp_path: pathlib.Path) -> None:
     tokens = tmp_path / "tokens"
     tokens.write_text(f"admin {TOKEN}\ndefault token-of-default-0123456789\n")

@@ -1,13 +1,17 @@
 """A client of the business services that knows only the Integration System's listener."""
 
+import base64
 import contextlib
 import http.client
 import json
+import random
 import re
+import struct
 import subprocess
 import threading
 import time
 import urllib.parse
+import zlib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -39,7 +43,8 @@ class Services:
     def send(self, path: str, body: Any = None, method: str | None = None, **headers: str) -> Response:
         connection = http.client.HTTPConnection(self.address, timeout=self.seconds)
         headers = {"content-type": "application/json"} | {name.replace("_", "-"): value for name, value in headers.items()}
-        connection.request(method or ("GET" if body is None else "POST"), path, None if body is None else json.dumps(body), headers)
+        content = body if body is None or isinstance(body, bytes) else json.dumps(body)
+        connection.request(method or ("GET" if body is None else "POST"), path, content, headers)
         with connection.getresponse() as response:
             warnings = [urllib.parse.unquote(text) for text in response.headers.get_all("x-warning", [])]
             return Response(response.status, response.read(), warnings)
@@ -74,6 +79,19 @@ class Services:
         path = f"{AGENTS}/workflows/{self.json(f'{AGENTS}/workflows', template)['workflow_id']}"
         self.json(f"{path}/execute", {"inputs": inputs})
         return self.ended(f"{path}/status")
+
+
+def picture(side: int) -> str:
+    """Markdown with a square PNG of noise."""
+
+    def chunk(body: bytes) -> bytes:
+        return struct.pack(">I", len(body) - 4) + body + struct.pack(">I", zlib.crc32(body))
+
+    noise = random.Random(side)
+    rows = zlib.compress(b"".join(bytes(1) + noise.randbytes(3 * side) for _ in range(side)))
+    chunks = [b"IHDR" + struct.pack(">2I2B3x", side, side, 8, 2), b"IDAT" + rows, b"IEND"]
+    file = b"\x89PNG\r\n\x1a\n" + b"".join(map(chunk, chunks))
+    return f"![Noise](data:image/png;base64,{base64.b64encode(file).decode()})"
 
 
 @contextlib.contextmanager
