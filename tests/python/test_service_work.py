@@ -210,12 +210,14 @@ def test_each_run_passes_whole_texts_and_names_what_it_lacked(services, model):
     assert contract in json.loads(model.bodies[-1])["messages"][-1]["content"]
 
     model.play(stream({"content": contract * 4}))
-    services.json(f"{path}/execute", {"inputs": {"customer": "Ana"}})
+    second = services.json(f"{path}/execute", {"inputs": {"customer": "Ana"}})
     error = services.ended(f"{path}/status")["error"]
     assert (error["code"], "`draft`" in error["detail"]) == ("outputs_too_large", True)
     earlier = f"/status?execution_id={first['execution_id']}"
     assert services.json(path + earlier)["steps"]["copy"]["output"]["text"] == contract
     assert services.send(workflow(services, writing("other")) + earlier).status == 404
+    services.json(f"{AGENTS}/documents/{second['execution_id']}", method="DELETE")
+    assert services.json(f"{path}/status")["status"] == "expired"
 
 
 def test_text_files_are_stored_as_people_save_them_and_others_name_a_converter(services, tmp_path):

@@ -21,7 +21,7 @@ use ultrakv_cluster::{
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::{Fingerprint, Wording};
 
-use crate::storage;
+use crate::names;
 
 const BUCKETS: u64 = 16_384;
 /// Reached by about 8 million different documents, or by 13 000 equal ones.
@@ -126,7 +126,7 @@ impl Corpus {
             let digits = str::from_utf8(name.strip_prefix(b"d/")?).ok()?;
             u64::from_str_radix(digits, 16).ok().map(u64::to_be_bytes)
         };
-        let mut keys = storage::scan(&self.cluster, &self.domain, key_of, self.deadline).await?;
+        let mut keys = names::scan(&self.cluster, &self.domain, key_of, self.deadline).await?;
         keys.sort_unstable();
         Ok(keys)
     }

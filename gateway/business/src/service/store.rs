@@ -13,7 +13,7 @@ use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf}
 use ultrakv_config::Profile;
 use ultrakv_gateway_core::problem::Problem;
 
-use crate::storage;
+use crate::names;
 
 /// The key prefix that separates a service's own keys from its clients': it is not UTF-8, and theirs are.
 const PREFIX: &[u8] = b"\xffultrakv:service:";
@@ -131,7 +131,7 @@ impl<'a> ServiceStore<'a> {
                 .then_some(())
         };
         Ok(
-            storage::scan(self.cluster, &self.domain, select, self.deadline)
+            names::scan(self.cluster, &self.domain, select, self.deadline)
                 .await?
                 .len(),
         )

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Deadline;
 
 use super::{Decision, RecordRef, Status, TaskError, TaskId, TaskRecord, Tasks};
-use crate::storage;
+use crate::names;
 
 const PREFIX: &str = "archived-1/";
 /// The most tasks that are moved at once.
@@ -127,7 +127,7 @@ impl Tasks {
         let records = self.records();
         let domain = records.domain(service)?;
         let select = |name: &[u8]| Some(Summary::parse(name).filter(&is_wanted)?.id);
-        Ok(storage::scan(records.cluster(), &domain, select, deadline).await?)
+        Ok(names::scan(records.cluster(), &domain, select, deadline).await?)
     }
 }
 

@@ -24,6 +24,7 @@
 //! |---|---|
 //! | `index`, `watch`, `ended`, `task_record` | task state and its rules, without I/O or clocks |
 //! | `records` | storage in `kept` entries, with compare-and-set |
+//! | `admission` | refusing new work when the store is full |
 //! | `archive` | the tasks that have left the ended list |
 //! | `render` | files that are made when they are read |
 //! | `actor`, `attempt` | claiming and running tasks |
@@ -31,6 +32,7 @@
 //! | `document`, `export` | two kinds of task |
 
 mod actor;
+mod admission;
 mod archive;
 mod attempt;
 mod change;
@@ -55,7 +57,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use ractor::ActorRef;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{ChildSpec, Node, StartError};
 use ultrakv_cluster::{ClusterHandle, Incarnation, NodeId};
@@ -107,6 +109,7 @@ struct Inner {
     running_max: usize,
     overflow_max: usize,
     poll_interval: Duration,
+    admissions: Semaphore,
     /// The services whose index this node has changed since the actor's last poll.
     changed: Mutex<BTreeSet<String>>,
     /// The current incarnation of the task runner actor.
@@ -152,6 +155,7 @@ impl Tasks {
                 running_max: plan.running_max,
                 overflow_max: plan.further_max,
                 poll_interval: plan.look_every,
+                admissions: Semaphore::new(admission::ADMISSIONS_MAX),
                 changed: Mutex::default(),
                 actor: ArcSwapOption::empty(),
             }),

@@ -176,7 +176,9 @@ async fn status(
     let record = match tasks.read_record(service, id, call.deadline).await {
         // The workflow outlasts its runs.
         Err(TaskError::Missing) if wanted.is_none() => {
-            return Ok(workflow_json(call, stored, None));
+            let mut result = workflow_json(call, stored, None);
+            put(&mut result, "status", "expired".into());
+            return Ok(result);
         }
         Ok(record) if !is_run_of(&record, stored) => return Err(TaskError::Missing),
         record => record?,
