@@ -85,10 +85,11 @@ def test_numbers_are_numbers_and_text_is_never_a_formula(services):
     assert (table.title, ("Sin IVA.",) in rest.values, file.warnings) == ("1 Año  1 2", True, [])
 
 
-def test_a_number_that_could_be_misread_stays_text(services):
+@pytest.mark.parametrize(("options", "price"), [({}, "1.200 €"), ({"language": "es"}, 1200)])
+def test_a_number_with_two_readings_follows_the_callers_language_or_stays_text(services, options, price):
     content = "| Apartado | Precio | Tel. |\n|---|---|---|\n| 1.1 | 1.200 € | 600 123 456 |\n| 1.2 | 80 € | |"
-    file = services.export(content, "xlsx", output_options={"language": "es"})
-    assert list(openpyxl.load_workbook(io.BytesIO(file.body)).active.values)[1:] == [(1.1, "1.200 €", "600 123 456"), (1.2, 80, None)]
+    file = services.export(content, "xlsx", output_options=options)
+    assert list(openpyxl.load_workbook(io.BytesIO(file.body)).active.values)[1:] == [(1.1, price, "600 123 456"), (1.2, 80, None)]
 
 
 def test_a_turned_photograph_and_an_overfull_slide_give_warnings(services):
