@@ -125,18 +125,19 @@ async fn a_full_shard_keeps_more_blocks_in_fewer_bytes_and_every_bit_of_them() {
     );
 
     let mut smaller = 0;
-    let stored = fixture.stored(&addresses).await;
-    for ((address, stored), plain) in addresses
-        .iter()
-        .zip(stored)
-        .zip(fixture.decoded(&addresses).await)
-    {
-        let Some(stored) = stored else {
+    for address in &addresses {
+        // Each block is read once, because eviction may continue.
+        let one = std::slice::from_ref(address);
+        let stored = fixture.stored(one).await;
+        let Some(block) = &stored[0] else {
             continue;
         };
-        assert!(stored.header.is_exact());
-        smaller += u64::from(stored.header.codec != Codec::Raw);
-        assert_eq!(plain.expect("it is here").payload, numbers(address));
+        assert!(block.header.is_exact());
+        smaller += u64::from(block.header.codec != Codec::Raw);
+        let coder = fixture.rig.cache.coder();
+        let decoding = coder.decode(&fixture.domain, one, stored, fixture.rig.deadline());
+        let plain = decoding.await.remove(0).expect("the block decodes");
+        assert_eq!(plain.payload, numbers(address));
     }
     assert!(smaller > 0);
 }
