@@ -94,8 +94,11 @@ impl Fixture {
         blocks.unwrap()
     }
 
-    async fn decoded(&self, addresses: &[BlockAddress]) -> Vec<Option<LeasedBlock>> {
-        let blocks = self.stored(addresses).await;
+    async fn decoded(
+        &self,
+        addresses: &[BlockAddress],
+        blocks: Vec<Option<LeasedBlock>>,
+    ) -> Vec<Option<LeasedBlock>> {
         let coder = self.rig.cache.coder();
         let deadline = self.rig.deadline();
         coder
@@ -134,10 +137,8 @@ async fn a_full_shard_keeps_more_blocks_in_fewer_bytes_and_every_bit_of_them() {
         };
         assert!(block.header.is_exact());
         smaller += u64::from(block.header.codec != Codec::Raw);
-        let coder = fixture.rig.cache.coder();
-        let decoding = coder.decode(&fixture.domain, one, stored, fixture.rig.deadline());
-        let plain = decoding.await.remove(0).expect("the block decodes");
-        assert_eq!(plain.payload, numbers(address));
+        let plain = fixture.decoded(one, stored).await.remove(0);
+        assert_eq!(plain.expect("the block decodes").payload, numbers(address));
     }
     assert!(smaller > 0);
 }
@@ -170,11 +171,9 @@ async fn lossy_encoding_is_applied_only_under_memory_pressure() {
         .flatten()
         .filter(|block| !block.header.is_exact());
     assert!(lossy.count() > 0);
-    let plain = fixture.decoded(&addresses).await;
-    assert_eq!(
-        plain.iter().flatten().count(),
-        stored.iter().flatten().count()
-    );
+    let stored_count = stored.iter().flatten().count();
+    let plain = fixture.decoded(&addresses, stored).await;
+    assert_eq!(plain.iter().flatten().count(), stored_count);
 }
 
 #[tokio::test]
