@@ -38,6 +38,8 @@ class Scheduler:
 
     def update_from_output(self, scheduler_output, output):
         self.connector.update_connector_output(output)
+        if self.kv_event_publisher and (events := self.connector.take_events()):
+            self.kv_event_publisher.publish(Object(ts=time.time(), events=events))
         return {0: Object(outputs=[Object(request_id=name, finished=True) for name in output.answered])}
 
 
@@ -124,7 +126,7 @@ MODULES = {
     "vllm": {"__version__": RECORDED["vllm"]},
     "vllm.distributed": {"get_tp_group": lambda: tensor_group, "get_pp_group": lambda: Object(rank_in_group=0, world_size=1)},
     "vllm.config.kv_transfer": {"KVCacheAccess": Object(IN_PROCESS=0, LEGACY_IPC=8)},
-    "vllm.distributed.kv_events": {"MEDIUM_STORAGE": None},
+    "vllm.distributed.kv_events": {"MEDIUM_STORAGE": "STORAGE", "KVEventBatch": Object},
     f"{CONNECTORS}.factory": {"KVConnectorFactory": Object(register_connector=lambda *_: None)},
     f"{CONNECTORS}.utils": {"get_current_attn_backends": lambda c, _: [Object(get_name=lambda: c.backend)]},
     f"{CONNECTORS}.v1.base": {
@@ -134,7 +136,11 @@ MODULES = {
     },
     f"{CONNECTORS}.v1.metrics": {"KVConnectorPromMetrics": object, "KVConnectorStats": Stats},
     "vllm.lora.utils": {"get_adapter_absolute_path": str},
-    "vllm.v1.core.kv_cache_utils": dict.fromkeys(["generate_block_hash_extra_keys", "maybe_convert_block_hash", "to_event_extra_keys"]),
+    "vllm.v1.core.kv_cache_utils": {
+        "generate_block_hash_extra_keys": lambda *_: (None, 0),
+        "maybe_convert_block_hash": lambda key: int.from_bytes(key[-8:], "big"),
+        "to_event_extra_keys": list,
+    },
     "vllm.v1.engine.core": {"EngineCore": EngineCore},
     "vllm.v1.worker.worker_base": {"WorkerBase": Worker},
 }
@@ -153,7 +159,7 @@ CHECKED = {
 }
 for name in MODULES | CHECKED:
     sys.modules[name] = ModuleType(name)
-    vars(sys.modules[name]).update(MODULES.get(name, {}), **{kind: Complete(kind, (), {}) for kind in CHECKED.get(name, "").split()})
+    vars(sys.modules[name]).update(MODULES.get(name, {}), **{it: Complete(it, (Object,), {}) for it in CHECKED.get(name, "").split()})
 
 
 class Memory:
@@ -274,6 +280,7 @@ class Engine:
             coordinator=Object(single_type_managers=specs),
             kv_cache_config=cache_config,
             enable_kv_cache_events=False,
+            kv_cache_event_metadata=[("full_attention", None)] * len(specs),
             allocate_slots=lambda request: None if request.lacks_pages else [],
             reset_prefix_cache=lambda: not self.pool.held(),
         )
@@ -281,6 +288,11 @@ class Engine:
         self.core = EngineCore(self)
         # The requests whose responses have left the engine.
         self.responses = []
+
+    def publish_events(self, publisher):
+        self.manager.enable_kv_cache_events = True
+        self.core.scheduler.kv_event_publisher = publisher
+        self.scheduler._scheduler.events.publisher = publisher
 
     def step(self, scheduled=None, call=vllm_calls.settled, answered=(), **options):
         """Runs a step in which the model finishes `answered`, and returns the pages and the requests that failed to load."""

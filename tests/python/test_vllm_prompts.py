@@ -1,15 +1,13 @@
-"""The vLLM connector keeps prompts, and withdraws the KV events of blocks that are gone."""
+"""The vLLM connector keeps prompts."""
 
 import json
-from types import SimpleNamespace as Object
 
 import fake_vllm
 import pytest
 from fake_vllm import Engine
-from harness import prompts, testbed
-from harness.testbed import chain, wait_until
-from test_vllm_connector import BY_LAYER, compute, matched, new_request
-from ultrakv.vllm import _events
+from harness import testbed
+from harness.testbed import chain
+from test_vllm_connector import BY_LAYER, matched, new_request
 
 
 @pytest.mark.parametrize(
@@ -32,20 +30,3 @@ def test_the_parts_of_all_ranks_are_kept_as_one_prompt(own_node, parameters, out
     listed = json.loads(own_node.get("/v1/prompts", "admin")[1])
     assert [row["tokens"] for row in listed["prompts"]] == tokens
     assert listed["bytes"].get("default", 0) == sum(tokens) // 4 * 2 * 1024
-
-
-def test_an_erased_users_blocks_are_missed_and_announced_as_removed(own_node, monkeypatch):
-    def stored_events(parts, manager, request, start, end):
-        yield Object(group_idx=0, block_size=4, block_hashes=request.block_hashes[start:end])
-
-    monkeypatch.setattr(_events, "_stored_events", stored_events)
-    monkeypatch.setattr(_events.kv_events, "BlockRemoved", Object)
-    keys = {user: chain(3) for user in ("ann", "bob")}
-    with Engine(testbed.url(own_node), BY_LAYER) as engine:
-        engine.scheduler._scheduler._has_events = True
-        for user in keys:
-            compute(engine, keys[user], cache_salt=user)
-        assert [event.block_hashes for event in engine.scheduler.take_events()] == list(keys.values())
-        prompts.send(own_node, {"cache_salt": "ann"}, "/api/v1/kv-cache/erase")
-        assert [event.block_hashes for event in wait_until(engine.scheduler.take_events, "the removal")] == [keys["ann"][::-1]]
-        assert [matched(engine, new_request(keys[user], cache_salt=user)) for user in keys] == [0, 12]

@@ -1,5 +1,8 @@
 """Describes stored and removed blocks as vLLM's KV events, for routers.
 
+A block is announced once, after its parent, and withdrawn once, before its parent. Routers that
+keep a set and routers that count references thus hold the same blocks.
+
 Nodes do not tell engines what they evict, so the announced blocks are looked up again, in turn and
 at a limited rate.
 """
@@ -7,11 +10,12 @@ at a limited rate.
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
+import contextlib
+import itertools
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from typing import Any
 
 from vllm.distributed import kv_events
 from vllm.v1.core.kv_cache_utils import (
@@ -20,113 +24,149 @@ from vllm.v1.core.kv_cache_utils import (
     to_event_extra_keys,
 )
 
-from ..client import Namespace
 from ..errors import UltraKVError
+from ._announced import Announced, Branch, Pages
+from ._catalog import Catalog
 from ._components import Components
+from ._lookups import OpenCache
+from ._names import Division, Scope
+from ._requests import RequestState
 
-# The most keys of announced chains. Older announcements are withdrawn, since their removal would go
-# unnoticed.
-_KEYS_MAX = 1 << 21
 # The keys that are looked up each second, and the keys that a lookup's fixed cost is worth.
 _KEYS_PER_SECOND = 100_000
 _LOOKUP_KEYS = 256
-
-
-class _Announced(NamedTuple):
-    # The chains under their present names. After a change of the weights, the blocks are gone for
-    # this engine.
-    chains: Callable[[], list[Namespace]]
-    keys: list[bytes]
-    start: int
-    # For each group, the pages of a block, and the hashes of those from `start` on.
-    hashes: dict[int, tuple[int, list[Any]]]
+_ROUND_PAUSE_SECONDS = 1.0
+_INNER_CHECKS_MIN = 64
 
 
 class Events:
-    def __init__(self, components: Components, manager: Any, timeout: float) -> None:
+    def __init__(
+        self,
+        components: Components,
+        manager: Any,
+        catalog: Catalog,
+        open_cache: OpenCache,
+        timeout: float,
+    ) -> None:
         self._components = components
         self._manager = manager
+        self._catalog = catalog
+        self._open = open_cache
         self._timeout = timeout
         self.publisher: Any = None
-        self._events: deque[Any] = deque()
-        # Oldest first, by a number.
-        self._announced: dict[int, _Announced] = {}
-        self._count = 0
-        self._keys = 0
-        self._lock = threading.Lock()
+        # The scheduler holds it from `take` until it has published, so that no removal overtakes.
+        self.lock = threading.RLock()
+        self._events: list[Any] = []
+        self._announced = Announced()
+        # Those that the engine has loaded from. A block is gone once none of them has it.
+        self._divisions: frozenset[Division | None] = frozenset()
         self._closed = threading.Event()
-        self._checker = threading.Thread(target=self._check, name="ultrakv-events", daemon=True)
+        self._checker = threading.Thread(target=self._run, name="ultrakv-events", daemon=True)
 
     def take(self) -> list[Any]:
-        return [self._events.popleft() for _ in range(len(self._events))]
+        with self.lock:
+            events = self._events
+            self._events = []
+        return events
 
-    def stored(
-        self, request: Any, chains: Callable[[], list[Namespace]], keys: list[bytes], start: int
-    ) -> None:
-        if not (
-            events := list(
-                _stored_events(self._components, self._manager, request, start, len(keys))
-            )
-        ):
+    def loads_from(self, division: Division | None) -> None:
+        self._divisions |= {division}
+
+    def announce(self, state: RequestState, keys: list[bytes], cached: int) -> None:
+        """Announces those of a request's first `cached` blocks that routers do not know."""
+        # Streamed input may have replaced the tokens that the keys stand for.
+        if not self._manager.enable_kv_cache_events or keys is not state.prompt().keys:
             return
-        self._events += events
-        hashes = {
-            event.group_idx: (self._components.block_tokens // event.block_size, event.block_hashes)
-            for event in events
-        }
-        with self._lock:
-            self._announced[self._count] = _Announced(chains, keys, start, hashes)
-            self._count += 1
-            self._keys += len(keys) + _LOOKUP_KEYS
-        while self._keys > _KEYS_MAX:
-            with self._lock:
-                oldest = next(iter(self._announced), 0)
-            self._events += self._withdraw(oldest, 0)
-        if self._count == 1:
+        request = state.request
+        hashes = self._components.keys(request, cached)
+        with self.lock:
+            parent, start = self._announced.confirm(hashes)
+            events = list(_stored_events(self._components, self._manager, request, start, cached))
+            if not events:
+                return
+            self._events += events
+            branch = Branch(parent, start, state.adapter, state.scope.cache_salt)
+            branch.hashes = hashes[start:]
+            branch.keys = keys[start:cached]
+            branch.pages = {event.group_idx: list(event.block_hashes) for event in events}
+            self._announced.add(branch)
+            self._withdraw(self._announced.trim())
+        if self._checker.ident is None:
             self._checker.start()
 
-    def _withdraw(self, number: int, cached: int) -> list[Any]:
-        """The events that remove an announcement's blocks after the first `cached`."""
-        with self._lock:
-            if (announced := self._announced.get(number)) is None or cached >= len(announced.keys):
-                return []
-            chains, keys, start, hashes = announced
-            if (left := max(cached - start, 0)) == 0:
-                self._keys -= len(self._announced.pop(number).keys) + _LOOKUP_KEYS
-            else:
-                rest = {
-                    group: (each, pages[: left * each]) for group, (each, pages) in hashes.items()
-                }
-                self._announced[number] = _Announced(chains, keys[:cached], start, rest)
-                self._keys -= len(keys) - cached
-        removed = ((group, pages[left * each :][::-1]) for group, (each, pages) in hashes.items())
-        return [
-            kv_events.BlockRemoved(
-                block_hashes=pages, medium=kv_events.MEDIUM_STORAGE, group_idx=group
-            )
-            for group, pages in removed
-        ]
+    def reset(self) -> None:
+        """Starts anew, because vLLM's `AllBlocksCleared` makes routers forget every medium."""
+        with self.lock:
+            self._withdraw(self._announced.clear())
 
-    def _check(self) -> None:
-        while not self._closed.wait(1):
-            with self._lock:
-                announced = list(self._announced.items())
-            for number, (chains, keys, _, _) in announced:
-                if not (caches := chains()):
-                    continue
-                if self._closed.wait(len(caches) * (len(keys) + _LOOKUP_KEYS) / _KEYS_PER_SECOND):
-                    return
-                try:
-                    events = self._withdraw(
-                        number,
-                        min(cache.match(keys, timeout=self._timeout).blocks for cache in caches),
-                    )
-                except UltraKVError:
-                    break
-                if events and self.publisher and not self._closed.is_set():
-                    self.publisher.publish(kv_events.KVEventBatch(ts=time.time(), events=events))
-                else:
-                    self._events += events
+    def _withdraw(self, removed: list[Pages]) -> None:
+        events = [
+            kv_events.BlockRemoved(
+                block_hashes=hashes, medium=kv_events.MEDIUM_STORAGE, group_idx=group
+            )
+            for pages in removed
+            for group, hashes in pages.items()
+        ]
+        # Waiting events mean that a step is in progress. An idle engine takes none.
+        if self._events or not self.publisher:
+            self._events += events
+        elif events and not self._closed.is_set():
+            self.publisher.publish(kv_events.KVEventBatch(ts=time.time(), events=events))
+
+    def _run(self) -> None:
+        for number in itertools.count(1):
+            if self._closed.wait(_ROUND_PAUSE_SECONDS):
+                return
+            with contextlib.suppress(UltraKVError):
+                for branch in self._due():
+                    if self._closed.is_set():
+                        return
+                    branch.checked_round = number
+                    self._check(branch)
+
+    def _due(self) -> list[Branch]:
+        """The branches of a round: all leaves, and as many others, which take turns.
+
+        A leaf's check covers its whole prompt. What lies beyond a fork is mostly generated text
+        that the next turn has left out.
+        """
+        with self.lock:
+            branches = self._announced.branches()
+        branches.sort(key=lambda branch: branch.checked_round)
+        leaves = [branch for branch in branches if not branch.children]
+        inner = [branch for branch in branches if branch.children]
+        return inner[: max(len(leaves), _INNER_CHECKS_MIN)] + leaves
+
+    def _check(self, last: Branch) -> None:
+        """Withdraws what is gone of the prompt that ends with this branch."""
+        keys: list[bytes] = []
+        with self.lock:
+            if not last.keys:
+                return
+            path = last.path()
+            for branch, end in path:
+                keys += branch.keys[: end - branch.start]
+                branch.confirmed = 0
+        cached = self._cached(last, keys)
+        with self.lock:
+            for branch, end in path:
+                # A save or a load that ended during the lookup is newer than its result.
+                if branch.start <= cached < end and branch.confirmed <= cached:
+                    self._withdraw(self._announced.cut(branch, cached))
+
+    def _cached(self, branch: Branch, keys: list[bytes]) -> int:
+        """Looks under the present names: after a change of the weights, the blocks are gone."""
+        cached = 0
+        own = self._catalog.own
+        for division in (own, *self._divisions - {own}):
+            names = self._catalog.chains(branch.adapter, division)
+            self._closed.wait(len(names) * (len(keys) + _LOOKUP_KEYS) / _KEYS_PER_SECOND)
+            caches = (self._open(name, Scope(branch.salt)) for name in names)
+            found = (cache.match(keys, timeout=self._timeout).blocks for cache in caches)
+            cached = max(cached, min(found, default=len(keys)))
+            if cached == len(keys):
+                break
+        return cached
 
     def close(self) -> None:
         self._closed.set()
@@ -144,10 +184,7 @@ def _stored_events(
         size = components.block_tokens // component.stride
         first = start * component.stride
         last = end * component.stride
-        parent, *hashes = [
-            None,
-            *map(maybe_convert_block_hash, components.keys(request, last, size)),
-        ][first:]
+        hashes = components.keys(request, last, size)
         ends = range((first + 1) * size, last * size + 1, size)
         extra_keys = [
             generate_block_hash_extra_keys(request, at - size, at + ahead, 0)[0] for at in ends
@@ -158,8 +195,8 @@ def _stored_events(
             else {}
         )
         yield kv_events.BlockStored(
-            block_hashes=hashes,
-            parent_block_hash=parent,
+            block_hashes=list(map(maybe_convert_block_hash, hashes[first:])),
+            parent_block_hash=maybe_convert_block_hash(hashes[first - 1]) if first else None,
             token_ids=request.all_token_ids[first * size : last * size],
             block_size=size,
             lora_id=adapter and adapter.lora_int_id,

@@ -62,7 +62,6 @@ class Scheduler:
         self._caches_media = hashes_cover_media(config)
         self._speculates = bool(config.speculative_config)
         self._retention = manager.kv_cache_config.prefix_cache_retention_interval
-        self._has_events = manager.enable_kv_cache_events
 
         workers = config.parallel_config.world_size
         model = config.model_config.served_model_name
@@ -92,10 +91,9 @@ class Scheduler:
             self._health,
             counters,
         )
-        self.events = Events(components, manager, options.timeout)
+        self.events = Events(components, manager, self._catalog, open_cache, options.timeout)
         self._keeps = Keeps(components, self._catalog, self.saves, open_cache, model)
         self.handovers = Handovers(self.saves.is_running, core, counters)
-        self._open = open_cache
 
         self._requests: dict[str, RequestState] = {}
         # Each load in progress, with the keys of its prompt.
@@ -187,6 +185,7 @@ class Scheduler:
         seconds = self._costs.time_limit(state.local, end)
         load = Load(prompt.number, end, runs, request.lora_request, state.scope, division, seconds)
         state.loaded = end
+        self.events.loads_from(division)
         self._step.loads[request.request_id] = load
         self._loads[request.request_id] = (load, prompt.keys)
         self._queue.loading[request.request_id] = self._components.keys(request, end)
@@ -217,6 +216,8 @@ class Scheduler:
         )
         if missed:
             state.forget_stored()
+        if state.saved > state.local:
+            self.events.announce(state, state.prompt().keys, state.saved)
         state.loaded = 0
 
     # It runs, and saves.
@@ -392,9 +393,7 @@ class Scheduler:
             join=next(self._joins),
             via=self._catalog.via,
         )
-        on_stored = functools.partial(
-            self._on_stored, state, prompt, range(state.saved, state.computed)
-        )
+        on_stored = functools.partial(self._on_stored, state, prompt, state.computed)
         number = self.saves.add(save, prompt.keys, on_stored)
         self._step.saves[number] = save
         state.saved = state.computed
@@ -402,19 +401,11 @@ class Scheduler:
         state.has_gap = False
         return number
 
-    def _on_stored(self, state: RequestState, prompt: Prompt, new: range, cached: int) -> None:
-        if cached < new.stop:
+    def _on_stored(self, state: RequestState, prompt: Prompt, blocks: int, cached: int) -> None:
+        if cached < blocks:
             prompt.stored = min(prompt.stored, cached)
             state.has_gap = True
-        if self._has_events:
-            adapter = state.adapter
-            scope = Scope(state.scope.cache_salt)
-            self.events.stored(
-                state.request,
-                lambda: [self._open(name, scope) for name in self._catalog.chains(adapter)],
-                prompt.keys[:cached],
-                new.start,
-            )
+        self.events.announce(state, prompt.keys, cached)
 
     def _hand_over(self, state: RequestState, save: int) -> None:
         keys = state.prompt().lookup_keys(state.computed)
@@ -451,7 +442,8 @@ class Scheduler:
         self, update: Callable[..., Any], output: SchedulerOutput, *arguments: Any, **options: Any
     ) -> Any:
         self._costs.end_step(output)
-        batches = update(output, *arguments, **options)
+        with self.events.lock:
+            batches = update(output, *arguments, **options)
         self.handovers.filter(batches)
         return batches
 
@@ -494,6 +486,7 @@ class Scheduler:
             is_reset = reset_prefix_cache()
         if is_reset:
             self._step.is_reset = True
+            self.events.reset()
             self._origins.reset_step = self._step.number
             self._forget_names()
             for state in self._requests.values():
