@@ -75,6 +75,7 @@ def test_a_router_follows_conversations_that_grow_fork_and_are_evicted(binary):
     draw = random.Random(1)
     conversations = [Conversation().extended(8)]
     with testbed.start_node(binary, {"cache": {"tokens_max": 300 * BLOCK_TOKENS}}) as node, publishing(node) as (engine, router):
+        run_turn(engine, conversations[0])
         for _ in range(120):
             conversations.append(draw.choice(conversations[-12:]).extended(draw.randint(1, 12)))
             run_turn(engine, conversations[-1], local_blocks=draw.choice([0, 8]))
@@ -112,6 +113,7 @@ def test_the_limit_withdraws_idle_prompts_and_not_those_in_use(own_node, monkeyp
     questions = [system.extended(2) for _ in range(20)]
     agent = system
     with publishing(own_node) as (engine, router):
+        run_turn(engine, system)
         for question in questions:
             agent = agent.extended(1)
             run_turn(engine, question, local_blocks=4)
