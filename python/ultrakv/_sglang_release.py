@@ -39,11 +39,20 @@ def check_config(config: Any) -> None:
 try:
     runtime_context = import_module("sglang.srt.runtime_context")
     hicache = import_module("sglang.srt.mem_cache.hicache_storage")
+    hashing = import_module("sglang.srt.mem_cache.utils")
+    tree = import_module("sglang.srt.mem_cache.unified_radix_cache")
+    controller = import_module("sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller")
 except ImportError as error:
     raise unsupported_release(error) from error
 
 _require(runtime_context, "get_context", "get_model", "get_spec", "get_lora", "RuntimeContext")
 _require(runtime_context.RuntimeContext, "config_leaf")
+_require(hashing, "get_storage_hash_str")
+_require(tree, "UnifiedRadixCache", "RadixKey")
+_require(tree.UnifiedRadixCache, "match_prefix", "insert", "get_prefix_hash_values")
+_require(tree.RadixKey, "cache_salt", "maybe_to_bigram_view")
+_require(controller, "HybridCacheController")
+_require(controller.HybridCacheController, "_page_transfer")
 _require(hicache, "HiCacheStorage", "HiCacheStorageConfig", "HiCacheStorageExtraInfo")
 _require(hicache, "PoolHitPolicy", "PoolName", "PoolTransfer", "PoolTransferResult")
 _require(hicache.HiCacheStorage, "register_mem_pool_host", "register_mem_host_pool_v2", "batch_get_v1", "batch_set_v1")

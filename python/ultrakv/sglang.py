@@ -14,18 +14,21 @@ import torch
 
 from ._checkpoint import digest_of
 from ._options import EngineOptions
-from ._sglang_release import check_config, hicache, unsupported_release, version
+from ._sglang_prompts import Owner, Prompts, chain_through, watch
+from ._sglang_release import check_config, controller, hashing, hicache, tree, unsupported_release, version
 from ._sglang_weights import ServerWeights
 from .client import Namespace
 from .errors import RequestError, UltraKVError
-from .keys import Match
+from .keys import KEYS_MAX, Match
 
 logger = logging.getLogger("ultrakv")
 PoolName = hicache.PoolName
 
 # Each of SGLang's I/O threads copies pages through this much shared memory, or one page.
 _STAGING_BYTES = 64 << 20
-_HITS_MAX = 256
+_COUNTED_REQUESTS_MAX = 1024
+# The id of the lookups by which a decoder plans. The request's own lookup follows.
+_PROBE_ID = "__storage_hit_query__"
 # The keys of the extra configuration that are SGLang's own.
 _SGLANG_KEYS = ("backend_name", "module_path", "class_name", "interface_v1", "hicache_storage_pass_prefix_keys")
 
@@ -48,8 +51,6 @@ class _Pool:
             page = host.get_dummy_flat_data_page()
         except NotImplementedError as error:
             raise _refusal(f"a {type(host).__name__}, which has no flat pages") from error
-        if not page.nbytes:
-            raise _refusal(f"a {type(host).__name__}, whose pages are empty")
         self.host, self.dtype, self.page_bytes = host, page.dtype, page.nbytes
         formats = ("storage_format_tag", "layout", "dtype", "conv_dtype", "temporal_dtype", "start_layer")
         self.attributes = [type(host).__name__, [getattr(host, name, None) for name in formats], host.page_size, page.nbytes]
@@ -60,6 +61,7 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
     """Stores each page of the host pool as a block, and those of further pools as its attachments. A failure of the cache is a miss.
 
     With ``interface_v1`` and ``hicache_storage_pass_prefix_keys``, pages form chains, and a batch is one request.
+    A chain is then stored under its request's `cache_salt`, by which it can be erased.
     Otherwise each page is a chain of its own, which is correct because SGLang's keys cover their prefixes.
     """
 
@@ -81,12 +83,13 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         self._is_replicated = storage_config.is_mla_model if is_replicated is None else is_replicated
         # Only that interface passes the prefix to reads and writes.
         self._has_chains = bool(extra.get("interface_v1"))
+        self.ultrakv_prompts = Prompts() if self._has_chains else None
+        watch(tree.UnifiedRadixCache, controller.HybridCacheController, hashing.get_storage_hash_str)
         self._client = self._options.client()
         self._local = threading.local()
         self._weights = ServerWeights(str(storage_config.model_name), self._options.revision)
         self._pools: dict[Any, _Pool] = {}
-        # The positions of the keys of recent hits. Some of SGLang's modes pass no prefix to the reads that follow, or a short one.
-        self._hits: deque[dict[str, int]] = deque(maxlen=_HITS_MAX)
+        self._counted_requests: deque[str] = deque(maxlen=_COUNTED_REQUESTS_MAX)
         # Copies of attachments that wait for their blocks: the arguments of `_transfer`. Only SGLang's backup thread uses them.
         self._deferred: list[tuple[list[str], list[str] | None, list[Any], str | None]] = []
 
@@ -190,24 +193,45 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
 
     def _request(self, request: Callable[[Namespace, list[bytes], int, int], int], keys: list[str], prefix: list[str] | None) -> int:
         """Calls ``request(cache, chain, start, done)`` for each chain that covers `keys`, up to a miss. Returns the pages done."""
-        chains, done = [[key] for key in keys] if prefix is None else [prefix + keys], 0
+        done = 0
         try:
-            if (cache := self._cache()) is None:
+            cache = self._cache()
+            if cache is None or not keys:
                 return 0
-            for number, chain in enumerate(chains, 1):
-                done += request(cache, [key.encode() for key in chain], len(prefix or ()), done)
-                if done < number:
+            for run in [[key] for key in keys] if prefix is None else [keys]:
+                chain = chain_through(run, prefix or [])
+                owner = self.ultrakv_prompts.owner(chain[0]) if self.ultrakv_prompts else Owner()
+                if owner is None:
+                    break
+                view = cache.for_user(owner.cache_salt).for_request(began=owner.requested_at)
+                pages = request(view, [key.encode() for key in chain], len(chain) - len(run), done)
+                done += pages
+                if pages < len(run):
                     break
         except UltraKVError as error:
             logger.warning("A request to UltraKV failed: %s", error)
         return done
 
+    def _count_as(self, extra_info: Any) -> str | None:
+        """The served model's name, for one lookup of each request. Every rank looks it up, and does so again while it waits."""
+        config = self._config
+        request_id = (getattr(extra_info, "extra_info", None) or {}).get("request_id")
+        if config.tp_rank or config.pp_rank or config.attn_cp_rank or request_id == _PROBE_ID or request_id in self._counted_requests:
+            return None
+        if request_id:
+            self._counted_requests.append(request_id)
+        # SGLang appends the format of its pages.
+        name = re.sub(r"-dtype_\w+$", "", str(config.model_name))
+        tag = getattr(self.mem_pool_host, "storage_format_tag", None)
+        return name.removesuffix(f"-{tag}") if tag else name
+
     def _match(self, keys: list[str], extra_info: Any, attachments: list[str], *, counts: bool = True) -> Match:
-        config, prefix, attached = self._config, self._prefix(extra_info), dict.fromkeys(attachments, b"")
-        count_as = str(config.model_name) if counts and config.tp_rank == config.pp_rank == 0 else None
+        prefix = self._prefix(extra_info)
+        attached = dict.fromkeys(attachments, b"")
+        count_as = self._count_as(extra_info) if counts else None
 
         def match(cache: Namespace, chain: list[bytes], start: int, _done: int) -> int:
-            found = cache.match(chain, attachments, count_as=count_as, timeout=self._options.lookup_timeout)
+            found = cache.match(chain, attachments, start=start, count_as=count_as, timeout=self._options.lookup_timeout)
             for name, flags in found.attached.items():
                 attached[name] += flags[start:]
             return max(0, found.blocks - start)
@@ -217,8 +241,6 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         if self._has_chains and prefix is None and pages == 1:
             count_as = None
             pages += self._request(match, keys[1:], None)
-        elif self._has_chains and counts and pages:
-            self._hits.append({key: at for at, key in enumerate((prefix or []) + keys[:pages])})
         return Match(pages, attached)
 
     def _transfer(
@@ -227,11 +249,11 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         """Loads or stores pages up to the first failure, and returns how many."""
 
         def transfer(cache: Namespace, chain: list[bytes], start: int, done: int) -> int:
-            cache, buffers = cache.attachment(attachment) if attachment else cache, pages[done : done + len(chain) - start]
+            cache = cache.attachment(attachment) if attachment else cache
+            # DeepSeek V4 has all its bytes in further pools. A block of one byte stands for each empty page.
+            buffers = [page if page.nbytes else bytearray(1) for page in pages[done : done + len(chain) - start]]
             return cache.load(chain, buffers, start) if is_load else cache.store(chain, buffers, start)
 
-        if is_load and keys and (hit := next((hit for hit in self._hits.copy() if keys[0] in hit and keys[-1] in hit), None)):
-            prefix = list(hit)[: hit[keys[0]]]
         done = self._request(transfer, keys, prefix)
         while not is_load and not attachment and self._deferred and self._deferred[-1][0][-1] in keys[:done]:
             self._transfer(*self._deferred.pop(), is_load=False)
@@ -239,6 +261,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
 
     def _staging(self, pool: _Pool) -> Any:
         """This thread's shared memory, as one row for each page."""
+        if not pool.page_bytes:
+            return torch.empty(KEYS_MAX, 0)
         memory = getattr(self._local, "memory", b"")
         if len(memory) < pool.page_bytes or not self._client.is_shared(memory):
             memory = self._local.memory = self._client.buffer(max(_STAGING_BYTES, pool.page_bytes))

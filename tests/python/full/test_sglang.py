@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import json
 import sys
 import threading
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, HiCacheStorageExtraInfo, PoolHitPolicy, PoolName, PoolTransfer
 from sglang.srt.mem_cache.hybrid_cache import hybrid_cache_controller as hybrid
+from sglang.srt.mem_cache.memory_pool_host import DeepSeekV4PagedHostPool, LogicalHostPool
 from sglang.srt.mem_cache.pool_host.mha import AsymmetricMHATokenToKVPoolHost, MHATokenToKVPoolHost
 from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
@@ -144,6 +146,56 @@ def test_a_restarted_controller_finds_what_another_wrote(start, monkeypatch, pre
         ((extra_info, transfers),) = hybrid._trailing_chain_groups(prefix, keys[:6], window(7, 9))
         assert reader.batch_get_v2(transfers, extra_info) == {PoolName.SWA: [True, True]}
         assert torch.equal(contents(target, 7, 9), contents(source, 3, 1))
+
+
+@pytest.mark.parametrize("interface_v1", [0, 1])
+def test_deepseek_v4_has_all_its_bytes_in_further_pools(start, interface_v1):
+    name = PoolName.DEEPSEEK_V4_C4
+    keys = new_keys(4)
+
+    def engine():
+        backend, _ = start(interface_v1=interface_v1, fields={"is_mla_model": True})
+        backend.register_mem_pool_host(LogicalHostPool(PAGE * PAGES, PAGE))
+        layers = [torch.zeros(PAGES, 128, dtype=torch.uint8) for _ in range(LAYERS)]
+        pool = DeepSeekV4PagedHostPool(name, layers, 128, PAGES, PAGE, "page_first", pin_memory=False)
+        pool.kv_buffer.random_()
+        backend.register_mem_host_pool_v2(pool, name)
+        return backend, pool
+
+    writer, source = engine()
+    reader, target = engine()
+    compressed = [PoolTransfer(name, indices_from_pool=PoolName.KV)]
+    backup = hybrid.StorageOperation(indices(1, 2, 3), [0] * 3 * PAGE, None, keys[:3], [], pool_transfers=compressed)
+    controller_of(writer)._page_backup_with_stable_layout(backup)
+    after_first = HiCacheStorageExtraInfo(prefix_keys=keys[:1])
+    assert reader.batch_exists_v2(keys[1:], [PoolTransfer(name)], after_first).kv_hit_pages == 2
+    assert reader.batch_get_v1(keys[1:], indices(7, 5, 6), after_first) == [True, True, False]
+    assert reader.batch_get_v2([PoolTransfer(name, indices(7, 5), keys=keys[1:3])], after_first) == {name: [True, True]}
+    assert torch.equal(contents(target, 7, 5), contents(source, 2, 3))
+
+
+def test_pages_load_although_only_sglang_has_their_beginning(start):
+    backend, _ = start(interface_v1=1)
+    keys = new_keys(2)
+    held = HiCacheStorageExtraInfo(prefix_keys=new_keys(3))
+    assert backend.batch_set_v1(keys, indices(0, 1), held) == [True, True]
+    assert backend.batch_exists(keys, held) == 2
+    assert backend.batch_get_v1(keys, indices(2, 3), held) == [True, True]
+
+
+def test_a_request_is_counted_once(start, own_node):
+    fields = {"model_name": "served-dtype_bfloat16"}
+    ranks = [start(url=testbed.url(own_node), interface_v1=1, tp_rank=rank, fields=fields)[0] for rank in range(2)]
+    for request_id, pages in [("waits", 1), ("waits", 1), ("__storage_hit_query__", 1), ("last", 10)]:
+        for backend in reversed(ranks):
+            backend.batch_exists(new_keys(pages), HiCacheStorageExtraInfo([], {"request_id": request_id}))
+
+    def missed():
+        rows = json.loads(own_node.get("/v1/overview", "admin")[1])["misses"]
+        return sum(row["tokens"] for row in rows if row["model"] == "served")
+
+    testbed.wait_until(lambda: missed() > 10 * PAGE, "the last lookup")
+    assert missed() == 11 * PAGE
 
 
 @pytest.mark.parametrize("fields", [{}, pytest.param({"rank_replicated": False}, marks=since_release_1)])

@@ -1,0 +1,118 @@
+"""`python -m sglang.launch_server` for a machine without a GPU, and for models with full attention.
+
+SGLang's wheel has no kernels for a CPU. Torch computes the model here, and copies the pages between the device's pool and the host's.
+The scheduler, the radix tree and all of HiCache above those copies are unchanged.
+"""
+
+import functools
+import multiprocessing
+import os
+import sys
+import types
+from importlib.machinery import ModuleSpec
+
+CPU_OPTIONS = {"device": "cpu", "attention-backend": "torch_native", "sampling-backend": "pytorch", "grammar-backend": "none"}
+
+
+def ignore(*_arguments, **_options):
+    """Stands for a call that only a GPU needs."""
+
+
+class MissingKernels(types.ModuleType):
+    """A module of `sgl_kernel`, whose names can be imported but not called. The class is its own finder and loader."""
+
+    exec_module = staticmethod(ignore)
+
+    @classmethod
+    def find_spec(cls, name, _path, _target=None):
+        # SGLang has its own substitute for the scalar types.
+        if name.partition(".")[0] != "sgl_kernel" or name == "sgl_kernel.scalar_type":
+            return None
+        return ModuleSpec(name, cls, is_package=True)
+
+    @classmethod
+    def create_module(cls, spec):
+        return cls(spec.name)
+
+    def __getattr__(self, name):
+        if name.endswith("__"):
+            raise AttributeError(name)
+        return lambda *_arguments, **_options: sys.exit(f"SGLang called {self.__name__}.{name}, which needs a GPU")
+
+
+def unpinned(create):
+    @functools.wraps(create)
+    def create_unpinned(*arguments, **options):
+        options.pop("pin_memory", None)
+        return create(*arguments, **options)
+
+    return create_unpinned
+
+
+def adapt_torch():
+    import torch
+
+    for create in (torch.empty, torch.full, torch.tensor, torch.zeros):
+        setattr(torch, create.__name__, unpinned(create))
+    torch.Tensor.pin_memory = torch.Tensor.contiguous
+    torch.Tensor.record_stream = ignore
+    torch.cpu.Stream.synchronize = ignore
+    torch.cpu.Stream.wait_event = ignore
+
+
+def by_layer(pool):
+    """A host pool as ``[K, V][layers][tokens][heads][numbers]``."""
+    assert pool.layout in ("layer_first", "page_first"), f"the layout {pool.layout} needs a GPU"
+    return pool.kv_buffer if pool.layout == "layer_first" else pool.kv_buffer.transpose(1, 2)
+
+
+def upload(pool, _device_pool, host_indices, device_indices, layer_id, *_arguments, **_options):
+    keys, values = by_layer(pool)[:, layer_id, host_indices]
+    pool.device_k_buffers[layer_id][device_indices] = keys
+    pool.device_v_buffers[layer_id][device_indices] = values
+
+
+def download(pool, _device_pool, host_indices, device_indices, *_arguments, **_options):
+    for half, layers in enumerate([pool.device_k_buffers, pool.device_v_buffers]):
+        for number, layer in enumerate(layers):
+            by_layer(pool)[half, number, host_indices] = layer[device_indices]
+
+
+def adapt_sglang():
+    import sglang.srt.entrypoints.http_server  # noqa: F401 (imported once, before the ranks are forked)
+    from sglang.srt.distributed import bootstrap
+    from sglang.srt.mem_cache.pool_host import common, mha
+
+    bootstrap._bind_threads_if_cpu = ignore
+    common._cuda_host_register = ignore
+    mha.MHATokenToKVPoolHost.load_to_device_per_layer = upload
+    mha.MHATokenToKVPoolHost.backup_from_device_all_layer = download
+    # A spawned rank would start without these changes.
+    multiprocessing.set_start_method("fork", force=True)
+    multiprocessing.set_start_method = ignore
+
+
+def main():
+    os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
+    os.environ["TRITON_INTERPRET"] = "1"
+    os.environ["TORCHDYNAMO_DISABLE"] = "1"
+    # Thread pools do not survive a fork.
+    os.environ["OMP_NUM_THREADS"] = "1"
+    # SGLang compiles its hash function with this environment's ninja.
+    os.environ["PATH"] += f"{os.pathsep}{sys.prefix}/bin"
+    # Where vLLM and NCCL are installed, SGLang takes them for usable.
+    os.environ["SGLANG_NCCL_SO_PATH"] = os.devnull
+    sys.modules["vllm"] = None
+    sys.meta_path.append(MissingKernels)
+    adapt_sglang()
+    adapt_torch()
+
+    from sglang import launch_server
+
+    flags = [f"--{name}={value}" for name, value in CPU_OPTIONS.items()]
+    flags += ["--disable-overlap-schedule", "--disable-custom-all-reduce", *sys.argv[1:]]
+    launch_server.run_server(launch_server.prepare_server_args(flags))
+
+
+if __name__ == "__main__":
+    main()
