@@ -16,6 +16,8 @@ CHUNK_TOKENS = 256
 TOKEN_BYTES = 30 * 3 * 128 * 4
 # Prompts end this many tokens after a multiple of CHUNK_TOKENS, so that all caches load the same tokens.
 TAIL = 16
+# A caller that passes this flag says why.
+NO_OWN_CACHE = "--no-enable-prefix-caching"
 # No telemetry, loopback only, and no compilation, which would take a minute.
 ENVIRONMENT = {
     "VLLM_NO_USAGE_STATS": "1",
@@ -57,9 +59,9 @@ def server(logs, name, command, port):
 
 
 def launch(logs, name, connector, port, more_flags=""):
-    """Runs vLLM, by default without a prefix cache of its own, and yields its process."""
+    """Runs vLLM, with its own prefix cache on, and yields its process."""
     flags = f"--model {MODEL} --host 127.0.0.1 --port {port} --dtype float32 --enforce-eager --max-model-len 8192"
-    flags += f" --no-enable-prefix-caching --enable-prompt-tokens-details {more_flags}"
+    flags += f" --enable-prompt-tokens-details {more_flags}"
     command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *flags.split()]
     command += ["--kv-transfer-config", json.dumps(connector)] if connector else []
     return server(logs, name, command, port)
