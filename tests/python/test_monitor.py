@@ -12,7 +12,7 @@ import termios
 from fcntl import ioctl
 
 import pytest
-from harness import common, diagnosis, testbed
+from harness import common, diagnosis, persistence, prompts, testbed
 
 CLI = [sys.executable, str(common.ROOT / "bulk/core/ultra_adaptive_kv_cache_cli.py")]
 
@@ -35,6 +35,19 @@ def test_doctor_distinguishes_new_prefixes_from_lost_blocks_and_accepts_a_cold_c
     with testbed.start_node(binary) as node:
         diagnosis.use(node, range(200))
         assert "problems: 0" in cli(node, "doctor")
+
+
+@pytest.mark.parametrize(("chains", "advice"), [(48, []), (144, ["more disk pays"])])
+def test_doctor_advises_from_the_disk_tier_that_there_is(binary, connect, tmp_path, chains, advice):
+    with testbed.start_node(binary, persistence.settings(16 * testbed.MIB, 32 * testbed.MIB, tmp_path)) as node:
+        cache = connect(node).namespace("m", tokens=256)
+        for keys in [testbed.chain(8) for _ in range(chains)] * 2:
+            cache.lookup(keys)
+            cache.store(keys, [testbed.payload(b"block", 64 * testbed.KIB)] * 8)
+        testbed.wait_until(lambda: any(point["hit_rate"] > 0.4 for point in prompts.overview(node)["curve"]), "the curve")
+        findings = diagnosis.diagnose(node)["findings"]
+    assert [it["advice"].partition(":")[0] for it in findings if it["code"] == "capacity_curve"] == advice
+    assert "enable persistence" not in str(findings)
 
 
 def test_without_a_terminal_the_monitor_prints_lines(own_node: common.Node) -> None:

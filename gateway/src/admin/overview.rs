@@ -93,9 +93,7 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
         }
     }
     overview.misses = MissCount::ranked(std::mem::take(&mut overview.misses));
-    overview
-        .findings
-        .extend(cluster_checks::capacity(&overview.curve));
+    overview.findings.extend(cluster_checks::capacity(&nodes));
     let (tasks, deadline) = (&sources.tasks, sources.cluster.clock().deadline(COUNT_TIME));
     join_all(overview.activity.iter_mut().map(|service| async move {
         let totals = tasks.totals(&service.name, deadline).await.ok();

@@ -1,10 +1,9 @@
 //! The checks that need the whole cluster: quorum, members, and why blocks are missed.
 
 use ultrakv_cluster::ClusterStatus;
-use ultrakv_cluster::prompt::CurvePoint;
 use ultrakv_gateway_inference::stats::ratio;
 
-use crate::overview::{Counters, Finding, NodeOverview};
+use crate::overview::{Counters, Finding, NodeOverview, NodeStats};
 
 /// The minimum number of misses for a finding about the hit rate.
 const MISSES_MIN: u64 = 200;
@@ -21,35 +20,43 @@ const WARM_UP_MS: u64 = 15 * 60 * 1_000;
 /// The gain in hit rate for which more capacity is advised.
 const GAIN_MIN: f64 = 0.05;
 
-/// What more memory or disk would buy, once the present memory evicts blocks.
-pub(super) fn capacity(curve: &[CurvePoint]) -> Option<Finding> {
-    let point = |tier, percent| {
-        curve
-            .iter()
-            .find(|it| it.tier == tier && it.percent == percent)
-    };
-    let (now, twice, disk) = (
-        point("host", 100)?,
-        point("host", 200)?,
-        point("disk", 100)?,
-    );
+fn has_disk(stats: &NodeStats) -> bool {
+    stats.tiers.iter().any(|tier| tier.name == "disk")
+}
+
+/// What more memory or disk would buy, once the lowest of the present tiers evicts blocks.
+pub(super) fn capacity(nodes: &[NodeOverview]) -> Option<Finding> {
+    let mut all = nodes.iter().filter_map(|node| node.stats.as_ref());
+    let stats = all.find(|stats| !stats.curve.is_empty())?;
+    let has_disk = has_disk(stats);
+    let points = |tier: &'static str| stats.curve.iter().filter(move |it| it.tier == tier);
+    let now = points(if has_disk { "disk" } else { "host" }).find(|it| it.percent == 100)?;
+    let age_s = now.eviction_age_s?;
     let rates = |tier| {
-        let points = curve.iter().filter(|it| it.tier == tier);
-        Vec::from_iter(points.map(|it| format!("{:.0} %", it.hit_rate * 100.0))).join(", ")
+        Vec::from_iter(points(tier).map(|it| format!("{:.0} %", it.hit_rate * 100.0))).join(", ")
     };
-    let detail = format!(
-        "memory evicts prompts {} s after their last use; at 0.5, 1, 2 and 4 times the memory the hit rate would be {}; with such a disk tier {}",
-        now.eviction_age_s?,
-        rates("host"),
-        rates("disk")
-    );
-    let advice = match (
-        twice.hit_rate - now.hit_rate >= GAIN_MIN,
-        disk.hit_rate - now.hit_rate >= GAIN_MIN,
-    ) {
-        (true, _) => "more memory pays: raise cache.bytes_max, add a node, or enable persistence",
-        (false, true) => "a disk tier pays, and twice the memory does not",
-        (false, false) => {
+    let pays = |tier, percent| {
+        points(tier).any(|it| it.percent == percent && it.hit_rate - now.hit_rate >= GAIN_MIN)
+    };
+    let disk = rates("disk");
+    let detail = match has_disk {
+        true => format!(
+            "the disk evicts prompts {age_s} s after their last use; at 0.5, 1, 2 and 4 times the disk the hit rate would be {disk}"
+        ),
+        false => format!(
+            "memory evicts prompts {age_s} s after their last use; at 0.5, 1, 2 and 4 times the memory the hit rate would be {}; \
+             with such a disk tier {disk}",
+            rates("host")
+        ),
+    };
+    let advice = match (has_disk, pays("host", 200), pays("disk", 400)) {
+        (true, _, true) => "more disk pays: raise persistence.bytes_max, or add a disk or a node",
+        (false, true, true) => {
+            "more memory pays: raise cache.bytes_max, add a node, or enable persistence"
+        }
+        (_, true, false) => "more memory pays: raise cache.bytes_max, or add a node",
+        (false, false, true) => "a disk tier pays, and twice the memory does not",
+        (_, false, false) => {
             "more capacity gains little; `ultrakv stats` ranks the other reasons for misses"
         }
     };
@@ -71,7 +78,11 @@ pub(super) fn findings(
     }
     let clears = status.services.iter().map(|service| service.generation);
     let clears = clears.max().unwrap_or(0);
-    found.extend(nothing_stored(&sum).or_else(|| few_hits(&sum, uptime_ms, clears)));
+    let has_disks = nodes
+        .iter()
+        .filter_map(|node| node.stats.as_ref())
+        .all(has_disk);
+    found.extend(nothing_stored(&sum).or_else(|| few_hits(&sum, uptime_ms, clears, has_disks)));
     found
 }
 
@@ -151,7 +162,7 @@ fn nothing_stored(sum: &Counters) -> Option<Finding> {
     ))
 }
 
-fn few_hits(sum: &Counters, uptime_ms: u64, clears: u64) -> Option<Finding> {
+fn few_hits(sum: &Counters, uptime_ms: u64, clears: u64, has_disks: bool) -> Option<Finding> {
     let misses = sum.block_misses();
     let hit_rate = ratio(sum.block_hits, sum.block_hits.saturating_add(misses));
     let is_warm = sum.blocks_discarded > 0 || sum.blocks_expired > 0 || uptime_ms >= WARM_UP_MS;
@@ -167,7 +178,9 @@ fn few_hits(sum: &Counters, uptime_ms: u64, clears: u64) -> Option<Finding> {
     }
     let new = ratio(sum.shard_writes_first, sum.shard_writes);
     let is_memory = sum.blocks_discarded > sum.blocks_expired;
-    let fate = if is_memory {
+    let fate = if is_memory && has_disks {
+        "more capacity would have kept"
+    } else if is_memory {
         "more memory would have kept"
     } else {
         "had expired or were deleted"
@@ -187,9 +200,12 @@ fn few_hits(sum: &Counters, uptime_ms: u64, clears: u64) -> Option<Finding> {
         let advice = "more memory will not help: put the text that prompts share first, and dates or ids last; keep the salt \
                       constant; give services with the same prompts one share_group; clear the cache less often";
         ("hits_low_new_prefixes", advice)
+    } else if is_memory && has_disks {
+        let advice = "raise persistence.bytes_max or the service's quota; add a disk or a node; or try the strategy `compressed`";
+        ("hits_low_memory", advice)
     } else if is_memory {
-        let advice = "raise cache.bytes_max, cache.tokens_max or the service's quota; enable persistence or raise \
-                      persistence.bytes_max; add a node; or try the strategy `adaptive` or `compressed`";
+        let advice = "raise cache.bytes_max, cache.tokens_max or the service's quota; enable persistence; \
+                      add a node; or try the strategy `adaptive` or `compressed`";
         ("hits_low_memory", advice)
     } else {
         (
