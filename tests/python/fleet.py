@@ -16,6 +16,11 @@ def settings(prefill=(), **servers):
     return {"outbound": {"targets": targets}, "model": {"name": "m", "servers": names}, "services": {"other": {}}}
 
 
+def vllm_metrics(*tokens):
+    """Has the generated tokens of each rank."""
+    return "".join(f'vllm:generation_tokens_total{{engine="{rank}",model_name="m"}} {count}.0\n' for rank, count in enumerate(tokens))
+
+
 def client_of(node, service="default"):
     headers = {"x-ultrakv-service": service}
     return openai.OpenAI(base_url=f"{testbed.url(node)}/v1", api_key="none", max_retries=0, default_headers=headers)

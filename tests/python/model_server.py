@@ -37,7 +37,9 @@ def compact(event):
 
 
 class ModelServer(ThreadingHTTPServer):
-    """Responds with the next of `replies`: a `Reply`, or an iterable of events. The last one repeats. `card` has fields of each model."""
+    """Responds with the next of `replies`: a `Reply`, an iterable of events, or a function of the request's body and headers that
+    returns either. The last one repeats. `card` has fields of each model.
+    """
 
     daemon_threads, request_queue_size = True, 128
 
@@ -46,6 +48,8 @@ class ModelServer(ThreadingHTTPServer):
         self.url, self.models, self.card = f"http{'s' if tls else ''}://{address[0]}:{self.server_port}", list(models), card
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
+        # Functions that return the text of other paths.
+        self.pages = {}
         self.play()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -58,6 +62,10 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def do_GET(self):
+        if page := self.server.pages.get(self.path):
+            self.send_response(200)
+            self.end_headers()
+            return self.wfile.write(page().encode())
         if not self.path.endswith("/models"):
             return self.respond(Reply({"id": self.path.rpartition("/")[2]}))
         self.respond(Reply({"data": [{"id": name} | self.server.card for name in self.server.models]}, self.server.models_status))
@@ -65,8 +73,10 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         server = self.server
         server.path, server.headers = self.path, self.headers
-        server.bodies.append(self.rfile.read(int(self.headers["content-length"])))
-        self.respond(server.replies.pop(0) if len(server.replies) > 1 else server.replies[0])
+        body = self.rfile.read(int(self.headers["content-length"]))
+        server.bodies.append(body)
+        reply = server.replies.pop(0) if len(server.replies) > 1 else server.replies[0]
+        self.respond(reply(json.loads(body), self.headers) if callable(reply) else reply)
 
     def respond(self, reply):
         is_json = isinstance(reply, Reply)

@@ -1,5 +1,6 @@
 """A gateway in front of servers that are broken, slow, full, too short or replaced, and what passes through it."""
 
+import itertools
 import json
 import re
 import ssl
@@ -9,7 +10,7 @@ from threading import Event
 
 import openai
 import pytest
-from fleet import admin, client_of, document, route, send, server_of, settings
+from fleet import admin, client_of, document, route, send, server_of, settings, vllm_metrics
 from harness import testbed
 from harness.testbed import wait_until
 from model_server import SNAPSHOT, Reply, chunk, compact, stream, whole
@@ -87,6 +88,35 @@ def test_a_server_that_hangs_after_its_first_event_loses_the_request_to_another(
         status, text = response.result()
         hung.released.set()
     assert (status, text.count(compact(first)), text.count('"ok"')) == (200, 1, 1)
+
+
+def test_a_full_server_on_which_probes_wait_gets_a_request_once(binary, serve):
+    server = serve("m")
+    queue = Held([], stream({"content": "ok"}))
+    server.play(queue)
+    with start(binary, {"a": server}, timeout="2s") as node, ThreadPoolExecutor(1) as pool:
+        response = pool.submit(chat, node, "essay")
+        wait_until(lambda: len(server.bodies) >= 4, "three probes, which take longer than the timeout")
+        queue.released.set()
+        assert response.result()[0] == "ok"
+    assert sum(b"essay" in body for body in server.bodies) == 1
+
+
+@pytest.mark.parametrize(("path", "step", "served_by"), [("/health_generate", 1, "a"), ("/metrics", 1, "a"), ("/metrics", 0, "b")])
+def test_an_engines_progress_tells_a_full_server_from_a_hung_one(binary, serve, path, step, served_by):
+    servers = {"a": serve("m"), "b": serve("m")}
+    queue = Held([], stream({"content": "ok"}))
+    tokens = itertools.count(7, step)
+    servers["a"].play(queue)
+    servers["a"].pages[path] = lambda: vllm_metrics(next(tokens)) if path == "/metrics" else ""
+    with start(binary, servers, timeout="3s") as node, ThreadPoolExecutor(1) as pool:
+        admin(node, "PUT", "b", {"draining": True})
+        response = pool.submit(server_of, node, "essay")
+        assert queue.begun.wait(60)
+        admin(node, "PUT", "b", {"draining": False})
+        wait_until(lambda: response.done() or len(servers["a"].bodies) >= 4, "three probes")
+        queue.released.set()
+        assert response.result() == served_by
 
 
 def test_servers_with_tls_relay_streams_and_fail_over(binary, serve, tmp_path, monkeypatch):

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use axum::http::{Method, header};
+use axum::http::header;
 use bytes::{Bytes, BytesMut};
-use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::outbound::{Call, OutboundError, Reply};
 
 use super::api::Api;
@@ -16,11 +14,9 @@ use super::fleet::Server;
 use super::prefix::Prefixes;
 use super::progress::Diverged;
 use super::wire::Rejection;
-use super::{Placement, Servers};
+use super::{Failure, Placement, Servers};
 use crate::process::{ModelOutput, ProcessError};
 
-/// The prompt bytes that even a slow engine computes in a millisecond. A request gives a silent server that much more time.
-const SLOW_BYTES_PER_MS: u64 = 10;
 /// The most bytes that are read of an error response.
 const ERROR_BYTES_MAX: usize = 1 << 20;
 
@@ -35,6 +31,8 @@ pub(super) enum AttemptError {
     Rejected(Box<Rejection>),
     /// No server can complete the response.
     Final(ProcessError),
+    /// The server needs a prefiller, and none has served the request.
+    Unpaired(Failure),
 }
 
 impl From<OutboundError> for AttemptError {
@@ -62,6 +60,8 @@ pub(super) struct Job<'a> {
     pub(super) model: String,
     /// The name of the only server that can serve the request.
     pub(super) stored_at: Option<String>,
+    /// The data-parallel rank that the client has chosen.
+    pub(super) rank: Option<usize>,
     pub(super) prompt: Prefixes,
     /// A generous estimate of the prompt's and the response's tokens.
     pub(super) context_tokens: usize,
@@ -77,11 +77,17 @@ impl Job<'_> {
         self.servers.routing.now_ms()
     }
 
+    /// The servers that may get the request, one for each data-parallel rank.
     pub(super) fn candidates(&self) -> Vec<Arc<Server>> {
-        match &self.stored_at {
+        let servers = match &self.stored_at {
             Some(name) => self.servers.fleet.by_name(name),
             None => self.servers.candidates(&self.model),
+        };
+        let mut ranks: Vec<_> = servers.iter().flat_map(Server::ranks).collect();
+        if let Some(rank) = self.rank {
+            ranks.retain(|it| it.rank == rank || rank >= it.engine().ranks);
         }
+        ranks
     }
 
     pub(super) fn context_of(&self, server: &Server) -> usize {
@@ -111,6 +117,7 @@ impl Job<'_> {
                 number: router.begin(choice, &self.prompt, self.is_stream, now_ms),
                 server,
                 reason: choice.reason,
+                is_handed_over: false,
                 has_response: AtomicBool::new(false),
             })
         })
@@ -133,46 +140,6 @@ impl Job<'_> {
             );
         }
     }
-
-    /// Completes once the server has produced nothing for its `timeout`, not even for a probe. A server that recovers may have lost
-    /// the request, so it is enough that a probe has failed in that time.
-    pub(super) async fn until_silent(&self, server: &Server) {
-        let (timeout_ms, began_ms) = (server.timeout_ms(), self.now_ms());
-        let silence_ms_max = timeout_ms + self.prompt.bytes / SLOW_BYTES_PER_MS;
-        let silence_ms = || {
-            let (health, now_ms) = (server.health(), self.now_ms());
-            let waited_ms = (now_ms - began_ms) * u64::from(health.probe_failed_ms > began_ms);
-            health.silence_ms(now_ms).max(waited_ms)
-        };
-        tokio::time::sleep(server.target.timeout() / 4).await;
-        while silence_ms() < silence_ms_max {
-            // A server says nothing while it computes a long prompt, or a response that is not streamed.
-            if server.health().take_probe(timeout_ms / 2, self.now_ms())
-                && let Some(body) = self.api.probe(&self.model)
-            {
-                Box::pin(self.probe(server, body)).await;
-            } else {
-                tokio::time::sleep(Duration::from_millis(timeout_ms / 8 + 1)).await;
-            }
-        }
-    }
-
-    async fn probe(&self, server: &Server, body: serde_json::Value) {
-        let call = Call::new(Method::POST, self.api.path(), Deadline::NEVER)
-            .json(&body)
-            .relayed();
-        let probe = async {
-            let reply = server.target.call_once(&call).await.ok()?;
-            let mut reply = Some(reply).filter(|it| it.status.is_success())?;
-            reply.next().await.ok()?
-        };
-        let output = tokio::time::timeout(server.target.timeout() / 2, probe).await;
-        match output {
-            Ok(Some(_)) => server.health().produced(self.now_ms()),
-            Ok(None) => {}
-            Err(_elapsed) => server.health().probe_failed_ms = self.now_ms(),
-        }
-    }
 }
 
 /// A request that counts as in progress on a server, until the ticket is dropped.
@@ -181,6 +148,8 @@ pub(super) struct Ticket<'a> {
     number: u64,
     pub(super) server: Arc<Server>,
     pub(super) reason: &'static str,
+    /// Whether the prompt comes straight from a prefiller, so that its cached tokens say nothing about any cache.
+    pub(super) is_handed_over: bool,
     has_response: AtomicBool,
 }
 
@@ -201,7 +170,7 @@ impl Ticket<'_> {
     }
 
     async fn open(&self, call: &Call) -> Result<Opened, AttemptError> {
-        let mut reply = self.server.target.call_once(call).await?;
+        let mut reply = self.server.call(call).await?;
         if !reply.status.is_success() {
             let body = read(&mut reply, |bytes| bytes.len() > ERROR_BYTES_MAX);
             let body = tokio::time::timeout(self.server.target.timeout(), body).await;
@@ -230,6 +199,7 @@ impl Ticket<'_> {
             server: self.server.name.clone(),
             server_id: self.server.id.clone(),
             reason: self.reason,
+            rank: self.server.chosen_rank(),
         }
     }
 
@@ -276,7 +246,9 @@ impl Ticket<'_> {
             if !has_begun {
                 router.computed(self.number, prompt);
             }
-            if let Some(cached) = cached.checked_div(output.prompt_tokens.into()) {
+            if let Some(cached) = cached.checked_div(output.prompt_tokens.into())
+                && !self.is_handed_over
+            {
                 router.check(self.number, cached);
             }
         });
@@ -287,9 +259,10 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let servers = self.job.servers;
         servers.routing.change(|router, _| router.end(self.number));
+        let calls_max = self.server.calls_max();
         let mut health = self.server.health();
         health.end(*self.has_response.get_mut(), self.job.now_ms());
-        if health.calls + 1 >= self.server.target.calls_max() {
+        if health.calls + 1 >= calls_max {
             servers.fleet.freed.notify_waiters();
         }
     }

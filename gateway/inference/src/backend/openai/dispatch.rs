@@ -9,11 +9,12 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use ultrakv_gateway_core::edge::spans::Span;
-use ultrakv_gateway_core::outbound::Call;
 
 use super::attempt::{AttemptError, Job, Opened, Ticket};
 use super::fleet::Server;
+use super::handover::send_paired;
 use super::health::Status;
+use super::request::Payload;
 use super::wire::Rejection;
 use super::{Failure, Sink, UpstreamEvent};
 use crate::process::ProcessError;
@@ -27,20 +28,44 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// A request that waits for a full server looks for another at this interval.
 const FULL_RECHECK: Duration = Duration::from_secs(1);
 
+/// The servers that a request is tried on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pool {
+    /// Those that can give the response.
+    Any,
+    /// Prefillers that go before the decoder. It can do without them, so nothing waits for one.
+    Prefill,
+    /// Prefillers that work only together with a decoder.
+    Paired,
+}
+
+impl Pool {
+    pub(super) fn has(self, server: &Server) -> bool {
+        let is_paired = server.is_prefill && server.bootstrap_port().is_some();
+        match self {
+            Self::Any => !is_paired,
+            Self::Prefill => server.is_prefill && !is_paired,
+            Self::Paired => is_paired,
+        }
+    }
+}
+
 /// The attempts of one request.
 pub(super) struct Dispatch<'a> {
     job: &'a Job<'a>,
-    /// Whether only prefill servers are wanted, for which nothing waits.
-    is_prefill: bool,
+    pool: Pool,
     /// The reason to report for the next server, instead of the router's.
     pub(super) reason: Option<&'static str>,
     sent: u32,
+    /// When the latest attempt began.
+    sent_ms: u64,
     pauses: u32,
-    tried: Vec<u64>,
+    tried: Vec<Arc<Server>>,
     /// Whether a server that was tried may do better a moment later.
     is_transient: bool,
     /// The longest context that has proved too short.
     context_too_short: usize,
+    ranks_max: usize,
     suspects: Vec<Arc<Server>>,
     rejection: Option<Box<Rejection>>,
 }
@@ -56,17 +81,19 @@ enum Found<'a> {
 }
 
 impl<'a> Dispatch<'a> {
-    pub(super) fn new(job: &'a Job<'a>, is_prefill: bool) -> Self {
+    pub(super) fn new(job: &'a Job<'a>, pool: Pool) -> Self {
         job.servers.retries.lock().count_request();
         Self {
             job,
-            is_prefill,
+            pool,
             reason: job.stored_at.as_ref().map(|_| "stored"),
             sent: 0,
+            sent_ms: 0,
             pauses: 0,
             tried: Vec::new(),
             is_transient: false,
             context_too_short: 0,
+            ranks_max: usize::MAX,
             suspects: Vec::new(),
             rejection: None,
         }
@@ -75,14 +102,20 @@ impl<'a> Dispatch<'a> {
     /// Sends the call to one server after another, and returns the first response that begins.
     pub(super) async fn open(
         &mut self,
-        call: &Call,
+        payload: &Payload,
         sink: &mut dyn Sink,
     ) -> Result<(Ticket<'a>, Opened), Failure> {
         let (mut running, mut latest) = (FuturesUnordered::new(), None);
         let mut span = Span::step("ultrakv.route");
         loop {
             match self.next_ticket(running.is_empty()).await {
-                Some(ticket) => {
+                Some(mut ticket) => {
+                    let is_paired = self.job.needs_pair(&ticket.server);
+                    let handed_over = payload.handed_over.as_deref().filter(|_| self.sent == 1);
+                    ticket.is_handed_over = is_paired || handed_over.is_some();
+                    if is_paired && self.sent == 1 {
+                        ticket.reason = "prefilled";
+                    }
                     if let Some(mut span) = span.take() {
                         span.set("ultrakv.server", ticket.server.name.as_str());
                         span.set("ultrakv.route.reason", ticket.reason);
@@ -91,17 +124,23 @@ impl<'a> Dispatch<'a> {
                     latest = Some(Arc::clone(&ticket.server));
                     let number = self.sent;
                     running.push(async move {
-                        let opened = ticket.send(call).await;
+                        let opened = match is_paired {
+                            true => Box::pin(send_paired(&ticket, payload)).await,
+                            false => ticket.send(handed_over.unwrap_or(&payload.call)).await,
+                        };
                         (number, ticket, opened)
                     });
                 }
-                None if running.is_empty() || self.is_prefill => return Err(self.failure()),
+                None if running.is_empty() || self.pool == Pool::Prefill => {
+                    return Err(self.failure());
+                }
                 None => {}
             }
             let job = self.job;
+            let sent_ms = self.sent_ms;
             let is_silent = async {
                 match &latest {
-                    Some(server) => job.until_silent(server).await,
+                    Some(server) => job.until_silent(server, sent_ms).await,
                     None => std::future::pending().await,
                 }
             };
@@ -156,6 +195,7 @@ impl<'a> Dispatch<'a> {
         self.rejection.take_if(|it| it.is_event && is_midway);
         match error {
             AttemptError::Final(error) => return Err(Failure::Error(error)),
+            AttemptError::Unpaired(failure) => return Err(failure),
             AttemptError::Unsent => {
                 server.listing().is_current = false;
                 (self.sent, self.is_transient) = (self.sent - 1, true);
@@ -190,6 +230,11 @@ impl<'a> Dispatch<'a> {
             (400 | 413, _) if context.is_some() && rejection.message().contains("context") => {
                 self.context_too_short = context.unwrap_or(0);
             }
+            // The server may have fewer ranks by now.
+            (400, _) if server.rank > 0 && rejection.message().contains("_rank") => {
+                server.listing().engine_listings_left = 0;
+                self.ranks_max = 1;
+            }
             // Another server may have this route.
             (404 | 501, _) if !job.api.has_choices() => {}
             (400 | 402 | 405..=407 | 409..=499, _) => return Err(Failure::Rejected(rejection)),
@@ -215,7 +260,7 @@ impl<'a> Dispatch<'a> {
     }
 
     /// The last server's error if it says more than that the server is away.
-    fn failure(&mut self) -> Failure {
+    pub(super) fn failure(&mut self) -> Failure {
         let rejection = self.rejection.take().filter(|it| match it.status.as_u16() {
             400 | 413 => true,
             status => {
@@ -232,7 +277,7 @@ impl<'a> Dispatch<'a> {
     }
 
     /// `is_alone` says that no other attempt is running, so that this one may wait.
-    async fn next_ticket(&mut self, is_alone: bool) -> Option<Ticket<'a>> {
+    pub(super) async fn next_ticket(&mut self, is_alone: bool) -> Option<Ticket<'a>> {
         let servers = self.job.servers;
         if self.sent >= ATTEMPTS_MAX
             || self.sent > 0 && !servers.retries.lock().allows(self.job.now_ms())
@@ -246,7 +291,7 @@ impl<'a> Dispatch<'a> {
             let freed = servers.fleet.freed.notified();
             match self.find() {
                 Found::Server(ticket) => return Some(ticket),
-                _ if self.is_prefill => return None,
+                _ if self.pool == Pool::Prefill => return None,
                 Found::Full => drop(tokio::time::timeout(FULL_RECHECK, freed).await),
                 Found::Away if self.pauses < PAUSES_MAX => {
                     self.pauses += 1;
@@ -266,8 +311,9 @@ impl<'a> Dispatch<'a> {
     /// A server for a request that still waits on another. It must be healthy, so that a saturated fleet gets no more work.
     fn find_second(&mut self) -> Option<Ticket<'a>> {
         let (mut servers, now_ms) = (self.job.candidates(), self.job.now_ms());
-        // A single address may be a load balancer's.
-        if servers.len() > 1 || self.sent > 1 {
+        // The only server gets a request again if it has lost requests, as a load balancer does when a server behind it hangs.
+        let is_lost = matches!(servers.as_slice(), [only] if self.pool.has(only) && self.sent_ms < only.health().lost_before_ms);
+        if !is_lost || self.sent > 1 {
             servers.retain(|it| self.may_try(it) && it.status(now_ms) == Some(Status::Healthy));
         }
         keep_best(&mut servers, |it| {
@@ -277,9 +323,10 @@ impl<'a> Dispatch<'a> {
     }
 
     fn may_try(&self, server: &Server) -> bool {
-        (server.is_prefill || !self.is_prefill)
+        self.pool.has(server)
+            && server.rank < self.ranks_max
             && self.job.context_of(server) > self.context_too_short
-            && !self.tried.contains(&server.address.server)
+            && self.tried.iter().all(|it| it.address != server.address)
     }
 
     fn find(&mut self) -> Found<'a> {
@@ -290,12 +337,13 @@ impl<'a> Dispatch<'a> {
         }
         let is_away = servers.is_empty() || self.is_transient;
         servers.retain(|it| self.may_try(it));
-        let takes_trial =
-            |it: &&Arc<Server>| it.is_prefill == self.is_prefill && it.health().take_trial(now_ms);
+        let takes_trial = |it: &&Arc<Server>| {
+            it.is_prefill == (self.pool != Pool::Any) && it.health().take_trial(now_ms)
+        };
         let may_be_trial = self.tried.is_empty() && job.api.uses_engine();
         if let Some(due) = servers.iter().filter(|_| may_be_trial).find(takes_trial) {
             servers = vec![Arc::clone(due)];
-        } else if self.is_prefill {
+        } else if self.pool == Pool::Prefill {
             servers.retain(|it| !it.is_ejected());
         }
         // The length is only estimated, so a shorter context is worth a try. Prefill servers decode too if no other server does.
@@ -310,6 +358,12 @@ impl<'a> Dispatch<'a> {
     }
 
     fn take(&mut self, mut servers: Vec<Arc<Server>>) -> Option<Ticket<'a>> {
+        if !self.tried.is_empty() {
+            // The ranks of one server mostly fail together.
+            keep_best(&mut servers, |it| {
+                self.tried.iter().any(|tried| tried.id == it.id)
+            });
+        }
         if self.sent + 1 == ATTEMPTS_MAX {
             // The last attempt goes to a server that is known to work, because one that has just broken still looks idle.
             let now_ms = self.job.now_ms();
@@ -318,7 +372,8 @@ impl<'a> Dispatch<'a> {
         }
         let mut ticket = self.job.route(servers)?;
         ticket.reason = self.reason.replace("failover").unwrap_or(ticket.reason);
-        self.tried.push(ticket.server.address.server);
+        self.tried.push(Arc::clone(&ticket.server));
+        self.sent_ms = self.job.now_ms();
         self.sent += 1;
         Some(ticket)
     }
@@ -341,9 +396,10 @@ impl Server {
 
     /// The server's status, or `None` while it has all the requests that it may.
     pub(super) fn status(&self, now_ms: u64) -> Option<Status> {
+        let calls_max = self.calls_max();
         let health = self.health();
         // By then a probe would have had its response.
         let status = health.status(self.timeout_ms() * 3 / 4, now_ms);
-        (health.calls < self.target.calls_max()).then_some(status)
+        (health.calls < calls_max).then_some(status)
     }
 }

@@ -12,12 +12,13 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use ultrakv_config::PREFILL_PREFIX;
-use ultrakv_gateway_core::outbound::{Outbound, OutboundError, Target};
-use xxhash_rust::xxh3::xxh3_64;
+use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Reply, Target};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::engine::{Engine, Half, RANK_HEADER};
 use super::health::Health;
-use super::listing::{Listing, list_models};
-use super::router::{Address, Load};
+use super::listing::{LIST_TIMEOUT, Listed, Listing, list_models};
+use super::router::{Address, Load, Loads};
 use super::weights::Epoch;
 use crate::process::ModelOutput;
 
@@ -27,6 +28,8 @@ const LIST_PAUSE: Duration = Duration::from_millis(100);
 pub(super) const SERVERS_MAX: usize = 256;
 /// How many failed DNS lookups a host's addresses are kept through. After that they may belong to another machine.
 const FAILED_LOOKUPS_MAX: u32 = 3;
+/// The set-up of a running engine is read again after this many listings.
+const ENGINE_LISTINGS: u32 = 12;
 
 /// An operator's override for a model server: whether the server was added, and whether it is draining.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +66,7 @@ pub struct ServerReport {
     pub cached_tokens: u64,
 }
 
+/// A data-parallel rank of a model server. The fleet lists rank 0, which also stands for the whole server.
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) name: String,
@@ -71,17 +75,20 @@ pub(super) struct Server {
     pub(super) address: Address,
     pub(super) target: Target,
     pub(super) is_prefill: bool,
+    pub(super) rank: usize,
+    /// Only rank 0 has any.
+    further_ranks: Mutex<Vec<Arc<Self>>>,
+    health: Arc<Mutex<Health>>,
     state: Arc<State>,
     /// By their last label. They are kept, because looking one up costs as much as choosing a server.
     counters: Mutex<BTreeMap<&'static str, metrics::Counter>>,
 }
 
-/// What a server keeps when its name changes.
+/// What a server's ranks share, and what it keeps when its name changes.
 #[derive(Debug, Default)]
 struct State {
     is_draining: AtomicBool,
     listing: Mutex<Listing>,
-    health: Mutex<Health>,
     counts: Mutex<ServerReport>,
 }
 
@@ -91,7 +98,94 @@ impl Server {
     }
 
     pub(super) fn health(&self) -> MutexGuard<'_, Health> {
-        self.state.health.lock()
+        self.health.lock()
+    }
+
+    pub(super) fn engine(&self) -> Engine {
+        self.listing().engine
+    }
+
+    pub(super) fn bootstrap_port(&self) -> Option<u16> {
+        match self.engine().half? {
+            Half::Prefill { bootstrap_port } => Some(bootstrap_port),
+            Half::Decode => None,
+        }
+    }
+
+    /// This rank, if the server has several.
+    pub(super) fn chosen_rank(&self) -> Option<usize> {
+        (self.engine().ranks > 1).then_some(self.rank)
+    }
+
+    pub(super) fn ranks(self: &Arc<Self>) -> impl Iterator<Item = Arc<Self>> + use<> {
+        std::iter::once(Arc::clone(self)).chain(self.further_ranks.lock().clone())
+    }
+
+    /// Creates as many ranks as the engine has. They keep the health of those of `former`.
+    fn update_ranks(&self, former: &Self) {
+        let former = former.further_ranks.lock().clone();
+        let ranks = (1..self.engine().ranks).zip(1..).map(|(rank, seed)| {
+            Arc::new(Self {
+                name: self.name.clone(),
+                id: self.id.clone(),
+                address: Address {
+                    server: xxh3_64_with_seed(self.id.as_bytes(), seed),
+                    ..self.address
+                },
+                target: self.target.clone(),
+                is_prefill: self.is_prefill,
+                rank,
+                further_ranks: Mutex::default(),
+                health: former
+                    .get(rank - 1)
+                    .map(|it| Arc::clone(&it.health))
+                    .unwrap_or_default(),
+                state: Arc::clone(&self.state),
+                counters: Mutex::default(),
+            })
+        });
+        *self.further_ranks.lock() = ranks.collect();
+    }
+
+    /// Reads the engine's set-up if that is due. After a failure it stays due.
+    async fn update_engine(&self, owner: &str) {
+        let is_due = {
+            let mut listing = self.listing();
+            listing.engine_listings_left =
+                listing.engine_listings_left.saturating_sub(1) * u32::from(listing.is_current);
+            listing.engine_listings_left == 0
+        };
+        if is_due
+            && let Ok(Some(engine)) =
+                tokio::time::timeout(LIST_TIMEOUT, Engine::read(&self.target, owner)).await
+        {
+            self.listing().engine = engine;
+            self.listing().engine_listings_left = ENGINE_LISTINGS;
+            self.update_ranks(self);
+        }
+    }
+
+    /// This rank's share of the target's limit.
+    pub(super) fn calls_max(&self) -> usize {
+        self.target.calls_max().div_ceil(self.engine().ranks)
+    }
+
+    pub(super) async fn call(&self, call: &Call) -> Result<Reply, OutboundError> {
+        let with_rank = self
+            .chosen_rank()
+            .map(|rank| call.clone().header(RANK_HEADER, rank.into()));
+        self.target
+            .call_once(with_rank.as_ref().unwrap_or(call))
+            .await
+    }
+
+    /// The load of all ranks together.
+    pub(super) fn load(self: &Arc<Self>, loads: &Loads) -> Load {
+        let loads = self.ranks().filter_map(|it| loads.get(&it.address.server));
+        loads.fold(Load::default(), |sum, it| Load {
+            pending: sum.pending.saturating_add(it.pending),
+            active: sum.active.saturating_add(it.active),
+        })
     }
 
     pub(super) fn timeout_ms(&self) -> u64 {
@@ -104,7 +198,8 @@ impl Server {
 
     pub(super) fn is_down(&self) -> bool {
         let is_current = self.listing().is_current;
-        !is_current || self.is_ejected()
+        !is_current
+            || self.is_ejected() && self.further_ranks.lock().iter().all(|it| it.is_ejected())
     }
 
     pub(super) fn count(&self, output: &ModelOutput, reason: &'static str) {
@@ -234,7 +329,7 @@ impl Fleet {
             return known;
         }
         let host = address.map_or_else(|| group.target.host().to_owned(), |it| it.ip().to_string());
-        Some(Arc::new(Server {
+        let server = Server {
             address: Address {
                 server: xxh3_64(id.as_bytes()),
                 host: xxh3_64(host.as_bytes()),
@@ -244,11 +339,24 @@ impl Fleet {
                 None => group.target.clone(),
             },
             is_prefill: group.is_prefill,
-            state: known.map(|it| Arc::clone(&it.state)).unwrap_or_default(),
+            rank: 0,
+            further_ranks: Mutex::default(),
+            health: known
+                .as_ref()
+                .map(|it| Arc::clone(&it.health))
+                .unwrap_or_default(),
+            state: known
+                .as_ref()
+                .map(|it| Arc::clone(&it.state))
+                .unwrap_or_default(),
             counters: Mutex::default(),
             name,
             id,
-        }))
+        };
+        if let Some(known) = known {
+            server.update_ranks(&known);
+        }
+        Some(Arc::new(server))
     }
 
     /// The server that a name of the form `TARGET@ADDRESS` stands for, if its target allows that address.
@@ -313,16 +421,30 @@ impl Fleet {
 
     pub(super) async fn list(&self, server: &Server) {
         let listed = list_models(&server.target).await;
+        self.record(server, listed);
+    }
+
+    fn record(&self, server: &Server, listed: Listed) {
         if server.listing().update(listed) {
             self.epoch.renew();
         }
     }
 
-    /// Fetches each server's model list.
+    /// Fetches each server's model list, and its engine's set-up before it gets requests.
     pub(super) async fn list_models(&self) {
         let servers = self.servers.load_full();
-        join_all(servers.iter().map(|it| self.list(it))).await;
+        join_all(servers.iter().map(|it| self.list_with_engine(it))).await;
         self.update_target_circuits();
+    }
+
+    async fn list_with_engine(&self, server: &Server) {
+        let listed = list_models(&server.target).await;
+        if let Listed::Models(models) = &listed
+            && let Some(model) = models.first()
+        {
+            server.update_engine(&model.owner).await;
+        }
+        self.record(server, listed);
     }
 
     /// Fetches the model lists for a request that has no server. Requests that wait at the same time share one fetch.

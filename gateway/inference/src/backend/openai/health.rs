@@ -36,9 +36,11 @@ pub(super) struct Health {
     output_ms: u64,
     /// The silence up to the last request's end, if that got no response. Clients may give up long before a server counts as hung.
     earlier_silence_ms: u64,
-    probed_until_ms: u64,
-    /// When a probe last timed out, and when a request last succeeded.
-    pub(super) probe_failed_ms: u64,
+    /// Whether a probe is in progress.
+    pub(super) is_probed: bool,
+    /// The server may have lost the requests that it got before this time.
+    pub(super) lost_before_ms: u64,
+    /// When a request last succeeded.
     pub(super) succeeded_ms: u64,
 }
 
@@ -115,12 +117,10 @@ impl Health {
         is_due
     }
 
-    /// Returns whether the server has been silent for `ms` without a probe in that time, which the caller must then send.
+    /// Returns whether the server has been silent for `ms` and has no probe in progress. The caller must then start one.
     pub(super) const fn take_probe(&mut self, ms: u64, now_ms: u64) -> bool {
-        let is_due = self.silence_ms(now_ms) >= ms && self.probed_until_ms <= now_ms;
-        if is_due {
-            self.probed_until_ms = now_ms + ms;
-        }
+        let is_due = self.silence_ms(now_ms) >= ms && !self.is_probed;
+        self.is_probed |= is_due;
         is_due
     }
 
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(health.status(20, 100), Status::Healthy);
         health.begin(100);
         let probes = [105, 110, 115, 120].map(|now| health.take_probe(10, now));
-        assert_eq!(probes, [false, true, false, true]);
+        assert_eq!(probes, [false, true, false, false]);
         assert_eq!(health.status(20, 120), Status::Doubtful);
         health.produced(120);
         assert_eq!(health.status(20, 120), Status::Healthy);

@@ -7,10 +7,11 @@ use axum::http::StatusCode;
 use serde_json::{Map, Value};
 use ultrakv_gateway_core::outbound::Target;
 
+use super::engine::Engine;
 use super::wire::object;
 
 /// How long a healthy server takes at most to list its models.
-const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most models that are taken from one server's list.
 const MODELS_MAX: usize = 1_024;
 
@@ -18,6 +19,8 @@ const MODELS_MAX: usize = 1_024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ListedModel {
     pub(crate) name: String,
+    /// The field `owned_by`, in which engines give their own name.
+    pub(super) owner: String,
     pub(crate) context_tokens: Option<usize>,
     /// The fields that tell which weights these are: vLLM's `root` and `parent`, and llama.cpp's `meta`.
     pub(crate) origin: Map<String, Value>,
@@ -43,6 +46,9 @@ pub(super) struct Listing {
     pub(super) is_current: bool,
     pub(super) is_slow: bool,
     pub(super) has_error: bool,
+    pub(super) engine: Engine,
+    /// The listings until the engine's set-up is read again.
+    pub(super) engine_listings_left: u32,
     /// The last `system_fingerprint` of each model.
     fingerprints: BTreeMap<String, String>,
 }
@@ -129,6 +135,11 @@ fn model(entry: &Value) -> Option<ListedModel> {
     });
     Some(ListedModel {
         name: entry.get("id")?.as_str()?.to_owned(),
+        owner: entry
+            .get("owned_by")
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .to_owned(),
         context_tokens: context.and_then(|tokens| tokens.try_into().ok()),
         origin: origin.collect(),
     })

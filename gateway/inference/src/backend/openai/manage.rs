@@ -1,5 +1,6 @@
 //! Keeps the list of servers current, and lets operators change it for the whole cluster.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use ultrakv_gateway_core::problem::Problem;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Servers;
-use super::fleet::{Override, Overrides, SERVERS_MAX, ServerReport};
+use super::fleet::{Override, Overrides, SERVERS_MAX, Server, ServerReport};
 
 const OVERRIDES_EVERY: Duration = Duration::from_secs(1);
 const DISCOVER_EVERY: Duration = Duration::from_secs(5);
@@ -92,21 +93,19 @@ impl Servers {
         );
         // A server that stopped has lost its cache.
         let running = servers.iter().filter(|it| it.listing().is_current);
-        let running: Vec<u64> = running.map(|it| it.address.server).collect();
+        let running: BTreeSet<u64> = running
+            .flat_map(Server::ranks)
+            .map(|it| it.address.server)
+            .collect();
         let loads = self.routing.with(|router, now_ms| {
-            if has_lookups || servers.iter().any(|server| server.is_prefill) {
+            if has_lookups {
                 router.assume_shared_cache();
             }
             router.retain(|server| running.contains(&server));
             router.loads(now_ms)
         });
         for server in servers.iter() {
-            server.publish_load(
-                loads
-                    .get(&server.address.server)
-                    .copied()
-                    .unwrap_or_default(),
-            );
+            server.publish_load(server.load(&loads));
         }
     }
 
@@ -114,11 +113,10 @@ impl Servers {
     #[must_use]
     pub fn reports(&self) -> Vec<ServerReport> {
         let loads = self.routing.with(|router, now_ms| router.loads(now_ms));
-        let load = |server| loads.get(&server).copied().unwrap_or_default();
         let servers = self.fleet.servers.load();
         servers
             .iter()
-            .map(|it| it.report(load(it.address.server)))
+            .map(|it| it.report(it.load(&loads)))
             .collect()
     }
 

@@ -7,9 +7,11 @@ mod api;
 mod attempt;
 mod chunks;
 mod dispatch;
+mod engine;
 mod events;
 mod explain;
 mod fleet;
+mod handover;
 mod health;
 mod keep;
 mod listing;
@@ -19,6 +21,7 @@ mod object;
 mod pattern;
 mod peers;
 mod prefix;
+mod probe;
 mod progress;
 mod prompt;
 mod request;
@@ -31,6 +34,7 @@ mod weights;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode, header};
@@ -45,7 +49,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub(crate) use self::api::Api;
 use self::attempt::Job;
 pub(crate) use self::chunks::events_of;
-use self::dispatch::{Dispatch, keep_best};
+use self::dispatch::{Dispatch, Pool, keep_best};
 pub(crate) use self::explain::Explanation;
 pub use self::fleet::ServerReport;
 use self::fleet::{Fleet, Overrides, Server};
@@ -63,8 +67,6 @@ pub(crate) use self::wire::{Rejection, data_of, edit_data, event_end};
 use super::ModelCard;
 use crate::process::{ModelOutput, ProcessError};
 
-/// The uncached prompt bytes above which a prefill server is used. The decode server computes less itself: about 256 tokens.
-const PREFILL_BYTES_MIN: u64 = 1_024;
 /// Few prompts have fewer bytes for each token.
 const TOKEN_BYTES_MIN: u64 = 3;
 
@@ -88,6 +90,15 @@ pub(crate) struct Placement {
     /// A name that stays when DNS changes.
     pub(crate) server_id: String,
     pub(crate) reason: &'static str,
+    /// The data-parallel rank, if the server has several.
+    pub(crate) rank: Option<usize>,
+}
+
+impl fmt::Display for Placement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; reason={}", self.server, self.reason)?;
+        self.rank.map_or(Ok(()), |rank| write!(f, "; rank={rank}"))
+    }
 }
 
 /// What the caller gets of a response.
@@ -195,17 +206,6 @@ pub(crate) trait Sink: Send {
     }
 }
 
-/// Takes a prefill server's response. The quota is charged from its start, but its token is not the client's.
-struct PrefillSink<'a>(&'a mut dyn Sink);
-
-impl Sink for PrefillSink<'_> {
-    fn report(&mut self, event: UpstreamEvent<'_>) {
-        if matches!(event, UpstreamEvent::Sent) {
-            self.0.report(event);
-        }
-    }
-}
-
 /// A server's response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Completed {
@@ -305,7 +305,7 @@ impl Servers {
     /// How many requests the working servers of a model take at once from this node.
     pub(crate) fn capacity(&self, model: &str) -> usize {
         let mut servers = self.candidates(model);
-        keep_best(&mut servers, |it| (it.is_ejected(), it.is_prefill));
+        keep_best(&mut servers, |it| (it.is_down(), it.is_prefill));
         servers.iter().map(|it| it.target.calls_max()).sum()
     }
 
@@ -331,17 +331,24 @@ impl Servers {
             .as_ref()
             .map(|it| it.transfer_params())
             .unwrap_or_default();
-        let prefilled = match self.prefill_request(&request.raw, &job.prompt) {
-            Some(raw) => Box::pin(prefill(&job, raw, salt, sink)).await,
+        let prefilled = match job.prefill_request(&request.raw) {
+            Some(raw) => {
+                Box::pin(handover::prefill(&job, raw.into_payload(salt, None), sink)).await
+            }
             None => None,
         };
-        let mut dispatch = Dispatch::new(&job, false);
-        dispatch.reason = prefilled.map(|_| "prefilled").or(dispatch.reason);
+        let cached_tokens = prefilled.as_ref().map(|it| it.cached_tokens);
+        let mut dispatch = Dispatch::new(&job, Pool::Any);
+        dispatch.reason = cached_tokens.map(|_| "prefilled").or(dispatch.reason);
         let mut transfer = Transfer {
             sink,
             form,
             progress: Progress::new(form, request.is_reproducible, is_kept),
-            payload: Some(request.raw.into_payload(salt)),
+            payload: Some(
+                request
+                    .raw
+                    .into_payload(salt, prefilled.and_then(|it| it.params)),
+            ),
             is_kept,
             has_head: false,
             explanation,
@@ -349,7 +356,7 @@ impl Servers {
         let mut completed = run(dispatch, &mut transfer).await?;
         // Tokens that the prefill server computed are not a cache hit, although the decode server loaded them.
         let reused = &mut completed.output.reused_tokens;
-        *reused = prefilled.map_or(*reused, |tokens| tokens.min(*reused));
+        *reused = cached_tokens.map_or(*reused, |tokens| tokens.min(*reused));
         if let Some((explanation, (cluster, service))) = transfer.explanation.zip(request.tenant) {
             explanation.count(cluster, service, &job.model, &completed.output);
         }
@@ -377,6 +384,7 @@ impl Servers {
             api: raw.api,
             model: raw.model.clone(),
             stored_at: raw.server.clone(),
+            rank: raw.rank(),
             context_tokens: usize::try_from(tokens * u64::from(raw.api.generates()))
                 .unwrap_or(usize::MAX),
             prompt,
@@ -385,44 +393,6 @@ impl Servers {
             buffer_bytes_max: request.form.buffer_bytes_max(),
         }
     }
-
-    /// The request for a prefill server, if there is one and much of the prompt is uncached for the decode servers.
-    fn prefill_request(&self, raw: &RawRequest, prompt: &Prefixes) -> Option<RawRequest> {
-        self.fleet.servers.load().iter().find(|it| it.is_prefill)?;
-        let mut decoders = self.candidates(&raw.model);
-        decoders.retain(|it| !it.is_prefill && !it.is_down());
-        let decoders: Vec<_> = decoders.iter().map(|it| it.address).collect();
-        let choice = self
-            .routing
-            .with(|router, now_ms| router.choose(prompt, &decoders, now_ms));
-        choice.filter(|it| it.uncached > PREFILL_BYTES_MIN)?;
-        raw.for_prefill()
-    }
-}
-
-/// Has a prefill server compute and store the prompt. Returns the number of tokens that it found cached.
-async fn prefill(
-    job: &Job<'_>,
-    raw: RawRequest,
-    salt: Option<&str>,
-    sink: &mut dyn Sink,
-) -> Option<u32> {
-    let job = Job {
-        is_stream: true,
-        ..job.clone()
-    };
-    let form = Form::Events { wants_usage: true };
-    let mut transfer = Transfer {
-        sink: &mut PrefillSink(sink),
-        form,
-        progress: Progress::new(form, false, false),
-        payload: Some(raw.into_payload(salt)),
-        is_kept: false,
-        has_head: false,
-        explanation: None,
-    };
-    let completed = run(Dispatch::new(&job, true), &mut transfer).await.ok()?;
-    Some(completed.output.reused_tokens)
 }
 
 /// Tries servers until one has completed the response, or none can.
@@ -432,7 +402,7 @@ async fn run(
 ) -> Result<Completed, Failure> {
     while let Some(payload) = &transfer.payload {
         // Boxed, so that a long stream does not keep the memory of this step.
-        let (ticket, opened) = Box::pin(dispatch.open(&payload.call, transfer.sink)).await?;
+        let (ticket, opened) = Box::pin(dispatch.open(payload, transfer.sink)).await?;
         match transfer.run(&ticket, opened).await {
             Ok(completed) => {
                 dispatch.succeeded(&ticket.server);

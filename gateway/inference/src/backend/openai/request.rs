@@ -2,13 +2,14 @@
 
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::extract::Body;
 use ultrakv_gateway_core::outbound::Call;
 
 use super::api::Api;
+use super::engine::RANK_HEADER;
 use super::keep::Keep;
 use super::object::{Edit, Object, json_text};
 use super::prompt;
@@ -63,6 +64,11 @@ pub(crate) struct RawRequest {
 /// A request as it is sent.
 pub(super) struct Payload {
     pub(super) call: Call,
+    pub(super) body: Bytes,
+    /// The call with a prefiller's parameters. Only the first server gets it, because reading the prefiller's blocks frees them.
+    pub(super) handed_over: Option<Box<Call>>,
+    /// Whether the request has one prompt and one choice.
+    pub(super) is_single: bool,
     _reservation: Option<Body>,
 }
 
@@ -171,6 +177,26 @@ impl RawRequest {
             == Some(true)
     }
 
+    /// The data-parallel rank that the client has chosen.
+    pub(super) fn rank(&self) -> Option<usize> {
+        let header = self
+            .headers
+            .get(RANK_HEADER)
+            .and_then(|it| it.to_str().ok()?.parse().ok());
+        header.or_else(|| self.get("routed_dp_rank"))
+    }
+
+    fn is_single(&self) -> bool {
+        let items = self.body.raw("prompt").and_then(|it| it.strip_prefix(b"["));
+        let is_batch = items.is_some_and(|it| matches!(it.trim_ascii_start(), [b'"' | b'[', ..]))
+            && self.get::<[IgnoredAny; 1]>("prompt").is_none();
+        let is_default = |name, default: &[u8]| self.body.raw(name).is_none_or(|it| it == default);
+        !is_batch
+            && is_default("n", b"1")
+            && is_default("use_beam_search", b"false")
+            && self.body.raw("prompt_embeds").is_none()
+    }
+
     pub(crate) fn tokens_max(&self) -> Option<u32> {
         ["max_completion_tokens", "max_tokens", "max_output_tokens"]
             .iter()
@@ -250,11 +276,18 @@ impl RawRequest {
         if !self.api.generates() || self.server.is_some() || self.body.raw(TRANSFER).is_some() {
             return None;
         }
-        let mut edits = ["max_completion_tokens", "min_tokens", "n", "best_of"]
-            .map(|name| (name, None))
-            .to_vec();
+        let mut edits = [
+            "max_completion_tokens",
+            "min_tokens",
+            "n",
+            "best_of",
+            "stream_options",
+        ]
+        .map(|name| (name, None))
+        .to_vec();
         edits.extend([
-            ("stream", json_text(true)),
+            // Not every stream of vLLM has `kv_transfer_params`.
+            ("stream", json_text(false)),
             (TRANSFER, json_text(json!({"do_remote_decode": true}))),
         ]);
         match self.api {
@@ -293,18 +326,31 @@ impl RawRequest {
         self.body.edited(&edits)
     }
 
-    pub(super) fn into_payload(self, salt: Option<&str>) -> Payload {
+    /// `prefilled` has the `kv_transfer_params` of a prefiller's response, which name the blocks of one sequence.
+    pub(super) fn into_payload(self, salt: Option<&str>, prefilled: Option<Object>) -> Payload {
         let method = if self.api == Api::Retrieval {
             Method::GET
         } else {
             Method::POST
         };
         let body = self.body(salt);
+        let is_single = self.is_single();
+        let call = Call::new(method, self.path, Deadline::NEVER)
+            .headers(self.headers)
+            .body(body.clone())
+            .relayed();
+        let handed_over = prefilled.filter(|_| is_single).map(|params| {
+            let edit = (TRANSFER, Some(params.edited(&self.transfer_params)));
+            Box::new(
+                call.clone()
+                    .body(Object::parse_prefix(body.clone()).edited(&[edit])),
+            )
+        });
         Payload {
-            call: Call::new(method, self.path, Deadline::NEVER)
-                .headers(self.headers)
-                .body(body)
-                .relayed(),
+            call,
+            body,
+            handed_over,
+            is_single,
             _reservation: self.reservation,
         }
     }

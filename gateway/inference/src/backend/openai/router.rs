@@ -29,7 +29,8 @@ const DIGESTS_MAX: (usize, usize) = (1 << 15, 1 << 19);
 /// A failed request counts as one in progress for this long, and a server has at most this many of them.
 const PENALTY_MS: u64 = 2_000;
 const PENALTIES_MAX: u64 = 16;
-const SERVERS_MAX: usize = 1_024;
+/// Each data-parallel rank counts as a server.
+const SERVERS_MAX: usize = 4_096;
 /// The most routing events that the log keeps for other nodes to fetch.
 const EVENTS_MAX: usize = 8_192;
 

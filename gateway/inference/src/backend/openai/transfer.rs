@@ -124,7 +124,12 @@ impl Transfer<'_> {
             .then(|| String::from_utf8(opened.bytes.to_vec()).ok())
             .flatten();
         let output = summary.output(copy.unwrap_or_default());
-        ticket.succeeded(&output, summary.fingerprint.as_deref(), false);
+        // A prefiller's whole response is its first token.
+        let is_first_token = self.form == Form::Whole && ticket.job.is_stream;
+        if is_first_token {
+            ticket.first_token();
+        }
+        ticket.succeeded(&output, summary.fingerprint.as_deref(), is_first_token);
         Completed {
             is_cacheable: !output.text.is_empty(),
             output,
@@ -245,6 +250,7 @@ impl Transfer<'_> {
         paused: Duration,
     ) -> Result<(), AttemptError> {
         let (job, server) = (ticket.job, &ticket.server);
+        job.probe_if_due(server, false);
         let is_silent = server.health().silence_ms(job.now_ms()) >= server.timeout_ms();
         let factor = if is_silent { 1 } else { BUSY_PAUSE_FACTOR };
         if paused >= server.target.timeout() * factor {
