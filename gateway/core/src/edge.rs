@@ -9,6 +9,7 @@ pub mod trace;
 
 use std::cell::Cell;
 use std::pin::pin;
+use std::time::Duration;
 
 use axum::extract::{FromRequestParts, MatchedPath, Request};
 use axum::http::request::Parts;
@@ -19,6 +20,7 @@ use tracing::{Instrument, Span};
 use ultrakv_actors::clock::Clock;
 
 use self::meters::Meters;
+use self::spans::RequestSpan;
 pub use self::trace::{TRACEPARENT, onward};
 use crate::audit::{Audit, Record};
 use crate::auth::{Caller, ClientAddress, ListenerKind};
@@ -143,7 +145,6 @@ impl Edge {
         let matched = request.extensions().get::<MatchedPath>().cloned();
         let route = matched.as_ref().map_or("unmatched", MatchedPath::as_str);
         let method = method_name(request.method());
-        let generates = GENERATING_ROUTES.contains(&route);
         let is_audited = self
             .listener
             .is_audited(request.method(), request.uri().path());
@@ -160,8 +161,9 @@ impl Edge {
         let span = (is_debugged || route != ENTRY_ROUTE).then(new_span);
 
         let exported = trace.span(|| format!("{method} {route}"));
+        let exported = exported.map(RequestSpan::new);
         let future = pin!(next(request));
-        let future = trace::within(trace, &id, future);
+        let future = trace::within(trace, &id, RequestSpan::scope(exported.clone(), future));
         let future = IS_AUDITED.scope(Cell::new(is_audited), async {
             (future.await, IS_AUDITED.with(Cell::get))
         });
@@ -170,7 +172,6 @@ impl Edge {
             .await;
 
         let status = response.status();
-        exported.into_iter().for_each(|span| span.respond(status));
         if is_audited || is_refusal(&response) {
             let about = AuditedRequest {
                 listener: self.listener,
@@ -186,8 +187,7 @@ impl Edge {
             render_for_anthropic(&mut response);
         }
         let elapsed = stopwatch.elapsed();
-        let elapsed_ms =
-            f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0;
+        let elapsed_ms = milliseconds(elapsed);
         if status.is_server_error() {
             let _entered = span.unwrap_or_else(new_span).entered();
             tracing::warn!(status = status.as_u16(), elapsed_ms, "request failed");
@@ -197,13 +197,24 @@ impl Edge {
         }
         self.meters
             .record(self.listener, route, method, status, elapsed);
-        if generates {
+        self.time_generation(route, elapsed);
+        response.headers_mut().insert(REQUEST_ID, id.0);
+        match exported {
+            Some(span) => span.respond(response),
+            None => response,
+        }
+    }
+
+    fn time_generation(&self, route: &str, elapsed: Duration) {
+        if GENERATING_ROUTES.contains(&route) {
             let seconds = || metrics::histogram!("kv_cache_request_duration_seconds");
             self.generation_seconds.get_or_init(seconds).record(elapsed);
         }
-        response.headers_mut().insert(REQUEST_ID, id.0);
-        response
     }
+}
+
+fn milliseconds(elapsed: Duration) -> f64 {
+    f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0
 }
 
 fn render_for_anthropic(response: &mut Response) {

@@ -3,29 +3,33 @@
 //! # Source
 //! OpenTelemetry Protocol 1, "OTLP/HTTP" with "JSON Protobuf Encoding".
 
+mod export;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use axum::http::{Method, StatusCode};
+use axum::body::Body;
+use axum::response::Response;
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use ultrakv_actors::clock::Clock;
 use ultrakv_cluster::trace;
 
 use super::trace::{new_span_id, parent, parse};
-use crate::outbound::{Call, Target};
+use crate::outbound::Target;
 
-const PATH: &str = "/v1/traces";
-/// The most spans that wait for the collector, and that one request to it has.
+/// The most spans that wait for the collector.
 const WAITING_MAX: usize = 8_192;
-const BATCH_MAX: usize = 512;
-/// The pause after a batch that was not full.
-const INTERVAL: Duration = Duration::from_millis(200);
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Like the recorder of metrics, it belongs to the process.
 static EXPORTER: ArcSwapOption<Exporter> = ArcSwapOption::const_empty();
+
+tokio::task_local! {
+    static REQUEST: Option<RequestSpan>;
+}
 
 struct Exporter {
     spans: mpsc::Sender<Value>,
@@ -34,8 +38,7 @@ struct Exporter {
 
 /// Sends this process's spans to a collector from now on.
 pub fn export_to(collector: &Target, node_name: &str, clock: &Clock) {
-    let (collector, clock) = (collector.without_suffix(PATH), clock.clone());
-    let (spans, mut waiting) = mpsc::channel(WAITING_MAX);
+    let (spans, waiting) = mpsc::channel(WAITING_MAX);
     let exporter = Exporter {
         spans,
         clock: clock.clone(),
@@ -46,31 +49,13 @@ pub fn export_to(collector: &Target, node_name: &str, clock: &Clock) {
         ("service.instance.id", node_name),
     ];
     let resource = resource.map(|(name, value)| attribute(name, value.into()));
-    tokio::spawn(async move {
-        let mut batch = Vec::new();
-        while let count @ 1.. = waiting.recv_many(&mut batch, BATCH_MAX).await {
-            let scopes =
-                json!([{"scope": {"name": "ultrakv"}, "spans": std::mem::take(&mut batch)}]);
-            let body = json!({"resourceSpans": [{"resource": {"attributes": resource}, "scopeSpans": scopes}]});
-            let call = Call::new(Method::POST, PATH, clock.deadline(TIMEOUT)).json(&body);
-            let reply = collector
-                .call(&call)
-                .await
-                .ok()
-                .filter(|it| it.status.is_success());
-            match reply {
-                Some(reply) => drop(reply.whole().await),
-                None => count_dropped(count),
-            }
-            if count < BATCH_MAX {
-                tokio::time::sleep(INTERVAL).await;
-            }
-        }
-    });
-}
-
-fn count_dropped(spans: usize) {
-    metrics::counter!("ultrakv_spans_dropped_total").increment(u64::try_from(spans).unwrap_or(0));
+    let resource = json!({"attributes": resource});
+    tokio::spawn(export::run(
+        collector.clone(),
+        clock.clone(),
+        resource,
+        waiting,
+    ));
 }
 
 fn attribute(name: &str, value: Value) -> Value {
@@ -98,7 +83,7 @@ struct Fields {
     name: String,
     is_server: bool,
     began_us: u64,
-    attributes: Vec<Value>,
+    attributes: BTreeMap<String, Value>,
     is_error: bool,
 }
 
@@ -117,7 +102,7 @@ impl Span {
             ids: (trace, parent, id),
             name,
             is_server,
-            attributes: Vec::new(),
+            attributes: BTreeMap::new(),
             is_error: false,
         })))
     }
@@ -143,9 +128,9 @@ impl Span {
         Self::begin(trace, parent, new_span_id(), name.to_owned(), true)
     }
 
-    /// Adds an attribute: a text or a whole number.
+    /// Sets an attribute: a text or a whole number.
     pub fn set(&mut self, name: &str, value: impl Into<Value>) {
-        self.0.attributes.push(attribute(name, value.into()));
+        self.0.attributes.insert(name.to_owned(), value.into());
     }
 
     /// Marks the span as failed, with the error's code.
@@ -153,26 +138,75 @@ impl Span {
         self.0.is_error = true;
         self.set("error.type", code);
     }
+}
 
-    pub(super) fn respond(mut self, status: StatusCode) {
+/// The span of an HTTP request. It ends once the response's body and all clones are dropped.
+#[derive(Clone)]
+pub struct RequestSpan(Arc<Mutex<Span>>);
+
+impl RequestSpan {
+    pub(super) fn new(span: Span) -> Self {
+        Self(Arc::new(Mutex::new(span)))
+    }
+
+    pub(super) fn scope<F: Future>(
+        span: Option<Self>,
+        handler: F,
+    ) -> impl Future<Output = F::Output> {
+        REQUEST.scope(span, handler)
+    }
+
+    /// The span of the request whose handler is running, if it is exported.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        REQUEST.try_with(Clone::clone).ok()?
+    }
+
+    /// As [`Span::set`].
+    pub fn set(&self, name: &str, value: impl Into<Value>) {
+        self.0.lock().set(name, value);
+    }
+
+    /// Adds to an attribute that is a count.
+    pub fn add(&self, name: &str, count: u32) {
+        let mut span = self.0.lock();
+        let before = span.0.attributes.get(name).and_then(Value::as_u64);
+        span.set(name, before.unwrap_or(0).saturating_add(count.into()));
+    }
+
+    /// As [`Span::fail`].
+    pub fn fail(&self, code: &str) {
+        self.0.lock().fail(code);
+    }
+
+    /// Records the response's status, and moves the span into its body.
+    pub(super) fn respond(self, response: Response) -> Response {
+        let status = response.status();
         self.set("http.response.status_code", status.as_u16());
         if status.is_server_error() {
             self.fail(status.as_str());
         }
+        let on_error = move |error: axum::Error| {
+            self.0.lock().0.is_error = true;
+            error
+        };
+        response.map(|body| Body::new(body.map_err(on_error)))
     }
 }
 
 impl Drop for Span {
     fn drop(&mut self) {
+        let attributes = std::mem::take(&mut self.0.attributes).into_iter();
+        let attributes = Vec::from_iter(attributes.map(|(name, value)| attribute(&name, value)));
         let (fields, (trace, parent, id)) = (&self.0, self.0.ids);
         let span = json!({
             "traceId": format!("{trace:032x}"), "parentSpanId": format!("{parent:016x}"), "spanId": format!("{id:016x}"),
-            "name": fields.name, "kind": if fields.is_server { 2 } else { 1 }, "attributes": fields.attributes,
+            "name": fields.name, "kind": if fields.is_server { 2 } else { 1 }, "attributes": attributes,
             "startTimeUnixNano": format!("{}000", fields.began_us), "endTimeUnixNano": format!("{}000", fields.exporter.clock.unix_us()),
             "status": {"code": if fields.is_error { 2 } else { 0 }},
         });
         if fields.exporter.spans.try_send(span).is_err() {
-            count_dropped(1);
+            export::count_dropped(1);
         }
     }
 }

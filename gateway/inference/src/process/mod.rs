@@ -26,6 +26,7 @@ mod generate;
 mod output;
 mod request;
 mod response;
+mod span;
 mod stats;
 mod store;
 mod store_cluster;
@@ -331,6 +332,7 @@ impl Processor {
             .await;
         let mut stream =
             ProcessStream::new(Arc::clone(inner), &caller.service, deadline, stopwatch);
+        stream.span = span::begin(&self.model().name, &request.prompt, &extension);
         let ResponseLookup {
             key,
             is_kept,

@@ -12,14 +12,15 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 use ultrakv_actors::clock::{Clock, Deadline, Stopwatch};
+use ultrakv_gateway_core::edge::spans::RequestSpan;
 
 use crate::backend::{Model, ResponseHead};
-use crate::process::Inner;
 use crate::process::conversation::Conversation;
 use crate::process::error::ProcessError;
 use crate::process::flight::{FlightResult, Progress, Subscription};
 use crate::process::generate::elapsed_us;
 use crate::process::output::{CacheUse, ModelOutput, ProcessOutcome};
+use crate::process::{Inner, span};
 use crate::service_actor::RequestOutcome;
 
 /// An event of a response stream.
@@ -49,6 +50,7 @@ pub struct ProcessStream {
     stopwatch: Stopwatch,
     source: Source,
     first_us: Option<u64>,
+    pub(super) span: Option<RequestSpan>,
     /// The conversation that the response is appended to.
     conversation: Option<Conversation>,
     /// The beginning of a relayed response; `None` for one from the cache.
@@ -88,6 +90,7 @@ impl ProcessStream {
             stopwatch,
             source: Source::Ended,
             first_us: None,
+            span: None,
             silence_max: None,
             timer: None,
             conversation: None,
@@ -287,6 +290,9 @@ impl ProcessStream {
 
     fn count_success(&mut self, outcome: &ProcessOutcome) {
         self.source = Source::Ended;
+        if let Some(span) = self.span.take() {
+            span::count(&span, outcome);
+        }
         // The target is documented for use in `log.level`, so it does not follow the module path.
         tracing::debug!(
             target: "ultrakv_gateway::process",
@@ -312,6 +318,12 @@ impl ProcessStream {
     fn count_failure(&mut self, error: &ProcessError) {
         if matches!(self.source, Source::Ended) {
             return;
+        }
+        // The status of a response that has begun does not show the failure.
+        let has_begun =
+            self.first_us.is_some() && self.head.as_ref().is_none_or(|it| it.status.is_success());
+        if let Some(span) = self.span.take().filter(|_| has_begun) {
+            span.fail(error.code());
         }
         // This also drops the subscription to the flight, because the stream is not read after an error.
         self.source = Source::Ended;

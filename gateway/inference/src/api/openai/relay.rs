@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::{Caller, is_for_us};
 use ultrakv_gateway_core::edge::FromUpstream;
+use ultrakv_gateway_core::edge::spans::RequestSpan;
 use ultrakv_gateway_core::extract::{self, parse_json, require_json};
 use ultrakv_gateway_core::limits::REQUEST_TIMEOUT;
 use ultrakv_gateway_core::outbound::end_to_end;
@@ -201,8 +202,7 @@ impl ClientHead {
             .as_ref()
             .map(|it| it.headers.clone())
             .unwrap_or_default();
-        let route =
-            placement.and_then(|it| format!("{}; reason={}", it.server, it.reason).parse().ok());
+        let route = placement.and_then(|it| it.to_string().parse().ok());
         headers.extend(route.map(|it: HeaderValue| (header::HeaderName::from_static(ROUTE), it)));
         let explanation = head.as_ref().and_then(|it| it.explanation.as_ref());
         if let Some(explanation) =
@@ -210,6 +210,7 @@ impl ClientHead {
         {
             rewriter.cache_usage = explanation.add_headers(&mut headers).await;
         }
+        trace_miss(&headers);
         let body = match (head.as_ref().map(|it| it.body), first) {
             (Some(BodyKind::Events), Piece::Bytes(first)) => {
                 headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -239,6 +240,17 @@ impl ClientHead {
             }
         };
         Ok((status, headers, axum::Extension(FromUpstream), body).into_response())
+    }
+}
+
+/// Gives the request's span the reason that the client gets.
+fn trace_miss(headers: &HeaderMap) {
+    if let Some(span) = RequestSpan::current()
+        && let Some(reason) = headers
+            .get("x-ultrakv-miss")
+            .and_then(|it| it.to_str().ok()?.split(';').next())
+    {
+        span.set("ultrakv.miss.reason", reason);
     }
 }
 
