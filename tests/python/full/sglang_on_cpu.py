@@ -81,10 +81,12 @@ def download(pool, _device_pool, host_indices, device_indices, *_arguments, **_o
 def adapt_sglang():
     import sglang.srt.entrypoints.http_server  # noqa: F401 (imported once, before the ranks are forked)
     from sglang.srt.distributed import bootstrap
-    from sglang.srt.mem_cache.pool_host import common, mha
+    from sglang.srt.mem_cache.pool_host import base, common, mha
 
     bootstrap._bind_threads_if_cpu = ignore
     common._cuda_host_register = ignore
+    # SGLang would refuse to start with less than 10 GiB free.
+    base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0
     mha.MHATokenToKVPoolHost.load_to_device_per_layer = upload
     mha.MHATokenToKVPoolHost.backup_from_device_all_layer = download
     # A spawned rank would start without these changes.
