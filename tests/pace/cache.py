@@ -16,24 +16,29 @@ SMALL_PIECE_BYTES = 256 * KIB
 
 
 class Cache:
-    """Each node stands for `gib` GiB. One byte stands for `scale`, a power of two up to 128. `settings` go into the section `cache`."""
+    """Each node stands for `gib` GiB. One byte stands for `scale`, a power of two.
 
-    def __init__(self, nodes=1, gib=64, scale=128, **settings):
+    `settings` go into the section `cache`, and `sections` are further ones. `environment` has more variables for the nodes.
+    Engines without UltraKV's connector need no nodes.
+    """
+
+    def __init__(self, nodes=1, gib=64, scale=128, sections=None, environment=None, **settings):
         self.scale = scale
         self.small_bytes = SMALL_PIECE_BYTES // scale
         # Pages that the model has not written would shrink to nothing.
         section = {"bytes_max": int(gib * 1024 * MIB / scale), "entry_bytes_max": MIB, "shrink": False} | settings
+        sections = {"cache": section} | (sections or {})
         binary = testbed.binary()
         with contextlib.ExitStack() as stack:
             self.control = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="ultrakv-pace-")))
             (self.control / "small-bytes").write_text(str(self.small_bytes))
             self.limit_bus(0)
-            with self._on_test_gpus():
-                if nodes == 1:
-                    self.nodes = [stack.enter_context(testbed.start_node(binary, {"cache": section}))]
+            with self._on_test_gpus(), mock.patch.dict(os.environ, environment or {}):
+                if nodes <= 1:
+                    self.nodes = [stack.enter_context(testbed.start_node(binary, sections)) for _ in range(nodes)]
                 else:
                     remote = {"binary": {"local": False}, "cache": section | {"device": "cpu"}}
-                    cluster = testbed.start_cluster(binary, nodes, {"cache": section}, overrides=dict.fromkeys(range(1, nodes), remote))
+                    cluster = testbed.start_cluster(binary, nodes, sections, overrides=dict.fromkeys(range(1, nodes), remote))
                     self.nodes = stack.enter_context(cluster).nodes
             self._stack = stack.pop_all()
 

@@ -14,7 +14,7 @@ from vllm.model_executor.models import registry
 from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.worker.gpu import kv_connector
 
-from .engine import SIMPLE_OFFLOAD
+from .engine import ULTRAKV
 from .executor import PacedExecutor
 from .models import HEAD_SIZE, KV_HEADS, PAGE_TOKENS
 
@@ -46,7 +46,7 @@ def _model_folder(setup):
 def _transfer_config(setup):
     if setup.connector is None:
         return None
-    if setup.connector == SIMPLE_OFFLOAD:
+    if setup.connector != ULTRAKV:
         options = {"cpu_bytes_to_use": OFFLOAD_BYTES // setup.cache.scale}
     else:
         factor = setup.stretch or LOCKSTEP_TIMEOUT_FACTOR

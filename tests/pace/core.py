@@ -30,6 +30,9 @@ class Answer:
     tag: Any
     seconds: float | None = None
     steps: int | None = None
+    # Of the prompt's tokens: those that were not computed, and those among them that a connector loaded.
+    cached: int = 0
+    loaded: int = 0
 
 
 class Unanswered(NamedTuple):
@@ -57,6 +60,9 @@ class Core:
         """In the model's seconds."""
         return self._clock.now() / self._clock.stretch
 
+    def advance_to(self, moment):
+        self._clock.advance_to(moment * self._clock.stretch)
+
     def add(self, prompt, output_tokens=1, *, loads=True, saves=True, tag=None, on_end=None):
         """Adds a request. Later steps fill in the `Answer` that it returns, and pass it to `on_end` after the last token."""
         sampling = SamplingParams(max_tokens=output_tokens, ignore_eos=True, skip_reading_prefix_cache=not loads)
@@ -70,7 +76,7 @@ class Core:
         return answer
 
     def step(self):
-        """One turn of vLLM's loop."""
+        """One turn of vLLM's loop. Returns whether it started the model."""
         batches, has_run_model = self.vllm.step_fn()
         for batch in (batches or {}).values():
             if batch.scheduler_stats:
@@ -78,7 +84,8 @@ class Core:
             for output in batch.outputs:
                 self._record(output)
         if not has_run_model and self.vllm.scheduler.has_requests():
-            self._clock.advance_to(self._clock.now() + IDLE_SECONDS * self._clock.stretch)
+            self.advance_to(self.now() + IDLE_SECONDS)
+        return has_run_model
 
     def _record(self, output):
         assert output.new_token_ids, f"a request ended with {output.finish_reason}"
@@ -86,6 +93,8 @@ class Core:
         if answer.seconds is None:
             answer.seconds = self.now() - arrived_at
             answer.steps = self._executor.finished_steps - arrival_step
+            answer.cached = output.prefill_stats.num_cached_tokens
+            answer.loaded = output.prefill_stats.num_external_cached_tokens
         if output.finished:
             del self.unanswered[output.request_id]
             if on_end:

@@ -4,11 +4,12 @@ from dataclasses import dataclass, field
 from operator import methodcaller
 
 from .cache import Cache
-from .models import LLAMA_8B, Model
+from .models import HEAD_SIZE, LLAMA_8B, Model
 from .process import Child
 
 ULTRAKV = "UltraKVConnector"
-# Only its scheduler's half runs; its copies take no time.
+# Of vLLM's own connectors only the scheduler's half runs; their copies take no time.
+OFFLOAD = "OffloadingConnector"
 SIMPLE_OFFLOAD = "SimpleCPUOffloadConnector"
 
 
@@ -32,6 +33,12 @@ class Setup:
     # The connector's options, and arguments of vLLM's `EngineArgs`.
     options: dict = field(default_factory=dict)
     vllm_arguments: dict = field(default_factory=dict)
+
+    @property
+    def layer_names(self):
+        """Those that have pages. Once a head has shrunk to one number, a larger scale leaves layers out."""
+        count = self.model.layers // max(1, self.cache.scale // HEAD_SIZE)
+        return [f"model.layers.{number}.self_attn.attn" for number in range(count)]
 
 
 class Engine:

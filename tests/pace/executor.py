@@ -47,10 +47,10 @@ class PacedExecutor(Executor):
         spec = AttentionSpec(
             block_size=self.cache_config.block_size,
             num_kv_heads=KV_HEADS // setup.ranks,
-            head_size=HEAD_SIZE // setup.cache.scale,
+            head_size=max(1, HEAD_SIZE // setup.cache.scale),
             dtype=torch.bfloat16,
         )
-        return [{name: FullAttentionManager.layer_config(spec) for name in setup.model.layer_names}] * setup.ranks
+        return [{name: FullAttentionManager.layer_config(spec) for name in setup.layer_names}] * setup.ranks
 
     def get_supported_kv_cache_layouts(self):
         return [LAYOUTS] * self._setup.ranks

@@ -21,10 +21,6 @@ class Model(NamedTuple):
     parameters: float
 
     @property
-    def layer_names(self):
-        return [f"model.layers.{number}.self_attn.attn" for number in range(self.layers)]
-
-    @property
     def token_bytes(self):
         """The true size of a token's keys and values in bfloat16, over all ranks."""
         return self.layers * KV_HEADS * HEAD_SIZE * 2 * 2

@@ -40,7 +40,7 @@ class Rank(stand_ins.Worker):
         self._gpu = Gpu(setup.first_gpu + number, setup.cache, clock, meter)
         layout = config.cache_config.get_resolved_kv_cache_layout()
         tensors = allocate_kv_cache(cache_config, self._gpu.device, layout, allocate=self._gpu.allocate)
-        self._contents = Contents([self._gpu.stored_bytes(tensors[name]) for name in setup.model.layer_names], number, meter)
+        self._contents = Contents([self._gpu.stored_bytes(tensors[name]) for name in setup.layer_names], number, meter)
         parallel_state._TP = SimpleNamespace(rank_in_group=number, world_size=setup.ranks)
         parallel_state._PP = SimpleNamespace(rank_in_group=0, world_size=1)
         if setup.connector == ULTRAKV:
@@ -49,7 +49,7 @@ class Rank(stand_ins.Worker):
             self._hooks = ActiveKVConnector(config, cache_config, tensors, output_copy_stream=None)
             meter.watch(connector, "worker_hooks_cpu")
         else:
-            self._hooks = stand_ins.InstantOffload() if setup.connector else KVConnector()
+            self._hooks = stand_ins.INSTANT_WORKERS[setup.connector]() if setup.connector else KVConnector()
 
     def launch(self, step, seconds, sequences):
         end = Event(self._gpu, blocking=True)

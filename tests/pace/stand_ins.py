@@ -3,12 +3,14 @@
 from types import SimpleNamespace
 
 import torch
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.simple_kv_offload.metadata import SimpleCPUOffloadWorkerMetadata
 from vllm.v1.worker.gpu.kv_connector import KVConnector
 from vllm.v1.worker.worker_base import WorkerBase
 
+from .engine import OFFLOAD, SIMPLE_OFFLOAD
 from .models import KV_HEADS
 
 
@@ -47,7 +49,7 @@ class Worker(WorkerBase):
     def __init__(self, setup, config):
         self.vllm_config = config
         self.model_runner = SimpleNamespace(reload_weights=_change_weights)
-        layers = {name: Attention(name) for name in setup.model.layer_names}
+        layers = {name: Attention(name) for name in setup.layer_names}
         config.compilation_config.static_forward_context.update(layers)
         self._model = Llama(torch.nn.ModuleList([Projection(setup.ranks), layer]) for layer in layers.values())
 
@@ -58,7 +60,7 @@ class Worker(WorkerBase):
         return None
 
 
-class InstantOffload(KVConnector):
+class InstantSimpleOffload(KVConnector):
     """Reports each copy of `SimpleCPUOffloadConnector` as done in the step that asks for it."""
 
     def pre_forward(self, scheduler_output):
@@ -74,3 +76,16 @@ class InstantOffload(KVConnector):
     def no_forward(self, scheduler_output):
         self.pre_forward(scheduler_output)
         return ModelRunnerOutput([], kv_connector_output=self.post_forward(set()))
+
+
+class InstantOffload(InstantSimpleOffload):
+    """The same for `OffloadingConnector`."""
+
+    def post_forward(self, finished_req_ids):
+        copies = self._copies
+        output = KVConnectorOutput(finished_recving={job.req_id for job in copies.load_jobs.values() if not job.sync})
+        output.kv_connector_worker_meta = OffloadingWorkerMetadata(dict.fromkeys(copies.load_jobs | copies.store_jobs, 1))
+        return output
+
+
+INSTANT_WORKERS = {SIMPLE_OFFLOAD: InstantSimpleOffload, OFFLOAD: InstantOffload}

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pathlib
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -21,11 +22,11 @@ def ultrakv(urls, model="m"):
 
 @contextlib.contextmanager
 def python_router(command, urls):
-    """vllm-router or sglang-router, from this interpreter's environment."""
+    """vllm-router or sglang-router, from this interpreter's environment or else from the PATH."""
     port, metrics = nodes.free_ports(2)
     program, *flags = command.split()
     flags += f"--host 127.0.0.1 --port {port} --prometheus-host 127.0.0.1 --prometheus-port {metrics} --log-level error".split()
-    command = [pathlib.Path(sys.executable).with_name(program), *flags, "--worker-urls", *urls]
+    command = [shutil.which(program, path=os.path.dirname(sys.executable)) or program, *flags, "--worker-urls", *urls]
     options = {"env": os.environ | {"HF_HUB_OFFLINE": "1"}, "stdout": subprocess.DEVNULL}
     with tempfile.TemporaryDirectory() as folder, testbed.process(command, port, cwd=folder, **options) as process:
         yield process, f"http://127.0.0.1:{port}"

@@ -15,7 +15,7 @@ import random
 import time
 
 import aiohttp
-import msgpack
+import msgspec
 import zmq
 from aiohttp import web
 
@@ -113,6 +113,26 @@ class Engine:
         return self.busy_until, self.decodes_end[-1], cached, [event for event in (stored, removed) if event["block_hashes"]]
 
 
+@dataclasses.dataclass
+class Response:
+    """A stream that an engine holds back. Each method waits until the client has received that part."""
+
+    engine: int
+    parts: asyncio.Queue
+    begun: asyncio.Event
+    client: asyncio.Task
+
+    async def begin(self):
+        self.parts.put_nowait({"choices": [{"index": 0, "text": "x"}]})
+        await asyncio.wait_for(self.begun.wait(), 30)
+
+    async def end(self, prompt_tokens, cached):
+        usage = {"prompt_tokens": prompt_tokens, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": cached}}
+        self.parts.put_nowait({"choices": [], "usage": usage})
+        self.parts.put_nowait(None)
+        await asyncio.wait_for(self.client, 30)
+
+
 class Fleet:
     """The engines' HTTP servers and event publishers. Each response is held back until `replay` releases its parts."""
 
@@ -138,6 +158,12 @@ class Fleet:
         await self.runner.cleanup()
         self.context.destroy(0)
 
+    def engine_of(self, http):
+        return self.ports.index(http.transport.get_extra_info("sockname")[1])
+
+    def publish(self, number, batch):
+        self.publishers[number].send_multipart([b"", next(self.sequences[number]).to_bytes(8, "big"), batch])
+
     async def handle(self, http):
         if http.method == "GET":
             return web.json_response({"data": [{"id": "m", "owned_by": "vllm"}], "served_model_name": "m", "model_path": "m"})
@@ -150,7 +176,7 @@ class Fleet:
         if prompt == "0":
             parts.put_nowait(None)
         else:
-            self.arrivals.put_nowait((self.ports.index(http.transport.get_extra_info("sockname")[1]), parts))
+            self.arrivals.put_nowait((self.engine_of(http), parts))
         response = web.StreamResponse(headers={"content-type": "text/event-stream"})
         await response.prepare(http)
         while part := await parts.get():
@@ -175,23 +201,24 @@ class Fleet:
                 except (aiohttp.ClientError, AssertionError):
                     await asyncio.sleep(0.2)
 
+    async def route(self, url, prompt):
+        """Sends a request to a router, and returns its `Response` once it has reached an engine."""
+        begun = asyncio.Event()
+        client = asyncio.create_task(self.send(url, prompt, begun))
+        number, parts = await asyncio.wait_for(self.arrivals.get(), 30)
+        return Response(number, parts, begun, client)
+
     async def simulate(self, request, url, engines):
         """One request. Yields the simulated times at which it continues, and then its wait and its cached tokens."""
-        begun = asyncio.Event()
-        client = asyncio.create_task(self.send(url, "".join(map(text_of, request.blocks)), begun))
-        number, parts = await asyncio.wait_for(self.arrivals.get(), 30)
+        response = await self.route(url, "".join(map(text_of, request.blocks)))
+        number = response.engine
         first, last, cached, events = engines[number].admit(request)
         yield first
         engines[number].shared.use(request.blocks)
-        sequence = next(self.sequences[number]).to_bytes(8, "big")
-        self.publishers[number].send_multipart([b"", sequence, msgpack.packb([time.time(), events, 0])])
-        parts.put_nowait({"choices": [{"index": 0, "text": "x"}]})
-        await asyncio.wait_for(begun.wait(), 30)
+        self.publish(number, msgspec.msgpack.encode([time.time(), events, 0]))
+        await response.begin()
         yield last
-        usage = {"prompt_tokens": request.prompt_tokens, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": cached}}
-        parts.put_nowait({"choices": [], "usage": usage})
-        parts.put_nowait(None)
-        await asyncio.wait_for(client, 30)
+        await response.end(request.prompt_tokens, cached)
         yield first - request.time, cached
 
     async def replay(self, requests, urls, engines, speedup):
