@@ -112,7 +112,7 @@ impl<'a> ServiceStore<'a> {
             .await
     }
 
-    /// The number of values that a profile's routes have kept firmly. They are told by the fixed start of their names.
+    /// The number of `kept` entries that a profile's routes have written, recognized by their names' prefix.
     pub(crate) async fn count_kept(&self, profile: &Profile) -> Result<usize, EntryError> {
         let keeps = profile
             .routes
