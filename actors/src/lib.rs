@@ -67,7 +67,7 @@ pub use prefetch::{
     SourceReport as PrefetchSourceReport,
 };
 pub use progress_timeout::{ProgressTimeout, ProgressTimeoutError, Wait};
-pub use retention::{RetainError, RetainedChain, RetainedPrompt};
+pub use retention::{RetainError, RetainedChain, RetainedPrefix, RetainedPrompt};
 pub use runtime::entry_runtime;
 pub use shard::{
     ArenaPurge, BlockLease, BlockPage, Capacity, LeasedBlock, PolicyReport, ShardReport,

@@ -69,6 +69,11 @@ impl Prediction {
 
     /// Serves a prompt: finds its cached prefix, and stores the rest.
     pub fn look_up(&mut self, chain: &HashedChain<'_>, now: Now) {
+        self.look_up_after(chain, 0, now);
+    }
+
+    /// As [`Self::look_up`], for an engine whose own cache has the first `local` blocks. Those hit at any capacity.
+    pub fn look_up_after(&mut self, chain: &HashedChain<'_>, local: usize, now: Now) {
         if now.since_ms(*self.halved.get_or_insert(now)) >= HALVING_MS {
             self.halved = Some(now);
             (self.tokens, self.missed_tokens) = (self.tokens / 2, self.missed_tokens / 2);
@@ -81,7 +86,8 @@ impl Prediction {
         self.simulation.begin(now, last);
         let tokens = u64::from(chain.block_tokens);
         self.tokens += count(chain.hashes.len()) * tokens;
-        self.missed_tokens += count(self.sampled.len() - hits) * self.one_in * tokens;
+        let served = hits.max(self.sampled.partition_point(|(_, depth)| *depth < local));
+        self.missed_tokens += count(self.sampled.len() - served) * self.one_in * tokens;
         self.store_from(hits, chain);
     }
 

@@ -8,6 +8,8 @@ use crate::key::{BlockKey, EffectiveDomain};
 const CONTEXT_USER: &str = "UltraKV 2026-12 user v1";
 const CONTEXT_MARK: &str = "UltraKV 2026-12 user mark v1";
 const MARK_OFFSET: usize = 16;
+/// The first half of the mark of a block that must stay in memory. As part of the key, it holds wherever the block is copied to.
+const IN_MEMORY: [u8; 4] = *b"\x9cMEM";
 
 /// The digest of a `cache_salt`, which is the same in every domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +41,21 @@ impl UserMark {
     pub fn of(key: &BlockKey) -> Self {
         Self(prefix(key.as_bytes().split_at(MARK_OFFSET).1))
     }
+
+    /// The mark of those of the user's blocks that are never written to a disk or a backup.
+    #[must_use]
+    pub fn in_memory(mut self) -> Self {
+        self.0
+            .split_at_mut(IN_MEMORY.len())
+            .0
+            .copy_from_slice(&IN_MEMORY);
+        self
+    }
+
+    /// Whether this was made by [`Self::in_memory`].
+    pub fn is_in_memory(&self) -> bool {
+        self.0.starts_with(&IN_MEMORY)
+    }
 }
 
 /// How one user's block keys are derived.
@@ -52,6 +69,15 @@ impl UserKeys {
     /// Keys with this mark. Each `epoch` has other keys: it is 0, except while the user's blocks are being erased.
     pub const fn new(mark: UserMark, epoch: u64) -> Self {
         Self { mark, epoch }
+    }
+
+    /// The keys of those of the user's blocks that must stay in memory. They still depend on the whole mark.
+    #[must_use]
+    pub fn in_memory(self) -> Self {
+        Self::new(
+            self.mark.in_memory(),
+            self.epoch ^ u64::from_le_bytes(self.mark.0),
+        )
     }
 
     /// The user's mark.

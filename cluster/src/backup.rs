@@ -5,6 +5,7 @@
 
 mod archive;
 mod catalog;
+mod erased;
 mod error;
 mod export;
 mod lineage;

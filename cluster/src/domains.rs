@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ultrakv_actors::{Domain, DomainTag};
 use ultrakv_cache::{ArenaId, EffectiveDomain};
-use ultrakv_cluster_protocol::metadata::{Services, Sharing};
+use ultrakv_cluster_protocol::metadata::{SaltPrefix, Services, Sharing};
 
 use crate::block::domain_of;
 
@@ -33,6 +33,27 @@ impl UnknownService {
     }
 }
 
+/// The service for whose request an engine stores blocks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tenant {
+    /// Its name, or that of any service in its share group.
+    pub service: String,
+    /// Whether it was cleared after the request began.
+    pub is_cleared: bool,
+    arena: ArenaId,
+    tag: DomainTag,
+}
+
+impl Tenant {
+    /// An engine's domain, with its blocks among the tenant's own. Their keys and their encoding remain the engine's.
+    #[must_use]
+    pub const fn charge(&self, mut domain: Domain) -> Domain {
+        domain.arena = self.arena;
+        domain.tag = self.tag;
+        domain
+    }
+}
+
 /// The number of past generations that are checked for leftover data. A purge frees data at once; this covers writes that arrived late.
 const RETIRED_GENERATIONS: u64 = 8;
 
@@ -44,6 +65,7 @@ pub(crate) struct LocalDomain {
     pub(crate) generation: u64,
     /// The domain of callers without a salt.
     unsalted: EffectiveDomain,
+    salt_prefix: SaltPrefix,
 }
 
 /// A domain generation that was purged, or whose last service was removed. Its arena must be closed.
@@ -61,6 +83,8 @@ pub(crate) struct Domains {
     services: Arc<Services>,
     held: BTreeMap<Sharing, LocalDomain>,
     arenas: BTreeMap<DomainTag, ArenaId>,
+    /// A service of each domain, by the number with which its salts for model servers begin.
+    by_salt: BTreeMap<u64, String>,
 }
 
 impl Domains {
@@ -74,7 +98,7 @@ impl Domains {
             services: Arc::clone(services),
             ..Self::default()
         };
-        for (_, sharing, keyring) in services.iter() {
+        for (service, sharing, keyring) in services.iter() {
             let generation = keyring.generation;
             let known = next.held.get(sharing).or_else(|| self.held.get(sharing));
             let held = match known {
@@ -84,10 +108,13 @@ impl Domains {
                     tag: keyring.tag(generation),
                     generation,
                     unsalted: keyring.effective(b""),
+                    salt_prefix: keyring.key_source().salt_prefix(),
                 },
             };
             next.held.insert(sharing.clone(), held);
             next.arenas.insert(held.tag, held.arena);
+            next.by_salt
+                .insert(held.salt_prefix.service, service.to_owned());
         }
         let ended = self.held.iter().filter_map(|(sharing, held)| {
             let now = next.held.get(sharing);
@@ -99,6 +126,19 @@ impl Domains {
         });
         let ended = ended.collect();
         (next, ended)
+    }
+
+    /// The service for which the gateway made a salt.
+    pub(crate) fn tenant(&self, salt: &str) -> Option<Tenant> {
+        let prefix = SaltPrefix::parse(salt)?;
+        let service = self.by_salt.get(&prefix.service)?;
+        let held = self.held.get(self.services.find(service)?.0)?;
+        Some(Tenant {
+            service: service.clone(),
+            is_cleared: held.salt_prefix != prefix,
+            arena: held.arena,
+            tag: held.tag,
+        })
     }
 
     /// The domain of a service's caller.

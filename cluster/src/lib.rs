@@ -57,7 +57,7 @@ pub use admin::stats::BlockTraffic;
 pub use admin::status::{
     Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
 };
-pub use domains::UnknownService;
+pub use domains::{Tenant, UnknownService};
 pub use entry::{
     COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, EntryAck, EntryCall, EntryChange, EntryError, EntryFound,
     EntryOptions, EntryRefusal, EntryReply, EntryRouter, EntryStep, OnlyIf, SlotOwner,

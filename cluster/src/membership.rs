@@ -11,6 +11,7 @@ mod disk;
 mod entry_log;
 mod join;
 pub(crate) mod layout;
+mod leave;
 mod pins;
 pub(crate) mod proposals;
 mod purge;
@@ -134,6 +135,7 @@ struct Reconciler {
     /// Applies the committed pins to this node.
     pin_keeper: PinKeeper,
     catch_up: catch_up::CatchUp,
+    leaving: leave::Leaving,
 }
 
 /// Runs reconciliation passes until Raft has stopped permanently.
@@ -153,6 +155,7 @@ pub(crate) async fn run(shared: Arc<ReconcilerShared>) -> Failed {
         settled: None,
         pin_keeper: PinKeeper::default(),
         catch_up: catch_up::CatchUp::default(),
+        leaving: leave::Leaving::default(),
     };
     let mut due = tokio::time::interval(PASS_INTERVAL);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -203,6 +206,7 @@ impl Reconciler {
             reports.set_sparse();
         }
         self.follow_domains(&view);
+        self.erase_after_leaving(&view);
         self.follow_disk(&view);
         self.shared.apply_quotas(&view);
         self.follow_pins(&view);
@@ -407,8 +411,8 @@ impl Reconciler {
     }
 
     /// Drives the part of a drain that only this node can do: moving its blocks.
-    async fn drive_drain(&self, view: &View) {
-        let shared = &self.shared;
+    async fn drive_drain(&mut self, view: &View) {
+        let shared = Arc::clone(&self.shared);
         let Some(mover) = &shared.mover else {
             return;
         };
@@ -434,6 +438,19 @@ impl Reconciler {
             false => Some(progress.lacks.reason()),
         };
         let (state, reason, done) = match obstacle {
+            None if matches!(
+                job.kind,
+                JobKind::Drain {
+                    then_leave: true,
+                    ..
+                }
+            ) =>
+            {
+                let Some(reason) = self.erase_for_drain(job.id) else {
+                    return;
+                };
+                (JobState::Done, reason.to_owned(), job.total)
+            }
             None => (JobState::Done, String::new(), job.total),
             Some(obstacle) => (JobState::Running, drain_reason(&obstacle), job.done),
         };

@@ -8,6 +8,7 @@ use ultrakv_cache::{BlockKey, INTERNAL_PREFIX};
 use ultrakv_wire::NodeId;
 
 use crate::block::{BlockLayout as _, BlockMover, BlockParts, NodeAvailability, domain_of};
+use crate::domains::Tenant;
 use crate::entry::{EntryError, EntrySlots, OnlyIf};
 use crate::handle::ClusterHandle;
 use crate::membership::ReconcilerShared;
@@ -68,6 +69,12 @@ impl ClusterHandle {
     #[must_use]
     pub fn prompts(&self) -> &Arc<Prompts> {
         &self.inner.prompts
+    }
+
+    /// The service for which this cluster's gateway gave a salt to a model server.
+    #[must_use]
+    pub fn tenant(&self, cache_salt: &str) -> Option<Tenant> {
+        self.inner.reconciler.domains.load().tenant(cache_salt)
     }
 
     /// Deletes a domain's cached responses and conversations, and returns their number.

@@ -42,9 +42,9 @@ pub use settings::{
     Devices, ERROR_PPM_DEFAULT, EmbeddingSettings, EncodingSettings, HardwareSettings,
     InsightSettings, KvDtype, LimitSettings, ListenerSettings, LogFormat, LogSettings,
     ModelSettings, ModelSource, NodeSettings, OutboundSettings, PREFILL_PREFIX,
-    PersistenceSettings, ProcessSettings, RespSettings, ServiceListenerSettings, ServiceSettings,
-    ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings,
-    WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
+    PersistenceSettings, ProcessSettings, PromptSettings, RespSettings, ServiceListenerSettings,
+    ServiceSettings, ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings,
+    TlsSettings, WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};

@@ -22,6 +22,7 @@ mod listeners;
 mod options;
 mod outbound;
 mod persistence;
+mod prompts;
 mod service;
 
 pub use backup::BackupSettings;
@@ -40,6 +41,8 @@ pub use options::StrategyOptions;
 pub(crate) use options::{millionths, share};
 pub use outbound::{OutboundSettings, TargetSettings};
 pub use persistence::PersistenceSettings;
+pub use prompts::PromptSettings;
+pub(crate) use prompts::ServicePrompts;
 pub use service::{ServiceListenerSettings, ServiceSettings};
 
 /// Bytes in one mebibyte.

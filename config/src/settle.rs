@@ -172,8 +172,12 @@ fn apply(loaded: &mut Loaded, given: &Given) {
             Some(())
         }
         Named::ServiceKey(key) => {
-            let service = settings.services.entry(given.target.service.clone());
-            (key.set)(service.or_default(), &given.value)
+            let name = &given.target.service;
+            let mut prompts = settings.prompts().service(name);
+            let service = settings.services.entry(name.clone()).or_default();
+            let set = (key.set)(service, &mut prompts, &given.value);
+            settings.persistence.prompts.set_service(name, prompts);
+            set
         }
         Named::Target => {
             let name = given.target.service.clone();

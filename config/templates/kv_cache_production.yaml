@@ -31,6 +31,8 @@ kv_cache:
 cache:
   # Clearing a service drops only what can be computed again, and keeps its users' work.
   clear_keeps_work: true
+  # `prompt_cache_retention: "24h"` is a maximum, as with OpenAI, and reserves no space.
+  retention_is_hint: true
 
 # The six business services, on ports 8000 to 8005.
 service_doors:

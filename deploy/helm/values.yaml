@@ -16,7 +16,7 @@ secrets:
 
 # The nodes' settings file; see docs/configuration.md.
 settings:
-  cache: {bytes_max: 1GiB, clear_keeps_work: true}
+  cache: {bytes_max: 1GiB, clear_keeps_work: true, retention_is_hint: true}
   persistence: {enabled: true, drain: false}
   log: {format: ecs}
   # Longer than Kubernetes takes to remove a stopping pod from its services.

@@ -108,6 +108,21 @@ fn describe_model_servers() {
 }
 
 fn describe_prompts() {
+    describe_gauge!(
+        "ultrakv_retained_bytes",
+        Unit::Bytes,
+        "The bytes of a service's kept prompts on this node."
+    );
+    describe_gauge!(
+        "ultrakv_retained_limit_bytes",
+        Unit::Bytes,
+        "The most bytes that a service may keep on this node."
+    );
+    describe_counter!(
+        "ultrakv_retention_requests_total",
+        Unit::Count,
+        "Chains that were reserved or kept, by service, step and the code of what cut them short."
+    );
     describe_counter!(
         "ultrakv_missed_tokens_total",
         Unit::Count,

@@ -24,7 +24,7 @@ impl CacheHandle {
         &self,
         is_match: impl Fn(&BlockKey) -> bool + Clone + Send + 'static,
     ) -> Result<usize, RequestError> {
-        let count = self.forget_where(&Deletion::All, is_match).await?;
+        let count = self.forget_where(&Deletion::All, is_match).await?.len();
         self.scrub(&Deletion::All).await?;
         Ok(count)
     }
@@ -34,6 +34,14 @@ impl CacheHandle {
     /// # Errors
     /// As [`CacheHandle::erase_where`].
     pub async fn forget_all(&self, deletion: &Deletion) -> Result<usize, RequestError> {
+        Ok(self.forget_listing(deletion).await?.len())
+    }
+
+    /// As [`CacheHandle::forget_all`], but returns the blocks' keys.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::erase_where`].
+    pub async fn forget_listing(&self, deletion: &Deletion) -> Result<Vec<BlockKey>, RequestError> {
         let owned = deletion.clone();
         self.forget_where(deletion, move |key| owned.covers(key))
             .await
@@ -68,7 +76,7 @@ impl CacheHandle {
         &self,
         deletion: &Deletion,
         is_match: impl Fn(&BlockKey) -> bool + Clone + Send + 'static,
-    ) -> Result<usize, RequestError> {
+    ) -> Result<Vec<BlockKey>, RequestError> {
         let shard = self.block_shard();
         let deadline = || shard.clock.deadline(STEP_TIMEOUT);
         // From the top down, the way that blocks are demoted.
@@ -94,7 +102,7 @@ impl CacheHandle {
         }
         self.release_retained(move |key, _, _, _| is_match(key))
             .await;
-        Ok(keys.len())
+        Ok(keys)
     }
 
     /// The second half of an erasure: removes the bytes of forgotten blocks from the files and from free pages.

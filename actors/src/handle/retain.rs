@@ -1,17 +1,24 @@
 //! Retaining blocks for clients: on disk if the node has one, where no reclamation drops them, and otherwise pinned in memory.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use ultrakv_cache::{BlockAddress, BlockKey, Listed, Pin, PinOutcome};
+use ultrakv_cache::{BlockAddress, BlockKey, Listed, Pin, PinOutcome, UserMark};
 
 use super::CacheHandle;
 use crate::clock::Deadline;
-use crate::retention::{Limits, RetainError, RetainedChain, RetainedPrompt};
+use crate::retention::{
+    Account, Block, RetainError, RetainedChain, RetainedPrefix, RetainedPrompt,
+};
 use crate::shard::ShardMsg;
 use crate::{Domain, DomainTag, RequestError};
 
 /// The most blocks in one step of the shard.
 const STEP_BLOCKS: usize = 1_024;
+/// A node retains one block for so many bytes of its memory budget. Each takes about 120 bytes outside the budget.
+const BUDGET_BYTES_PER_BLOCK: u64 = 8 << 10;
+/// The number of blocks that even a small node may retain.
+const BLOCKS_MIN: u64 = 1 << 20;
 
 impl From<RequestError> for RetainError {
     fn from(_: RequestError) -> Self {
@@ -36,7 +43,7 @@ impl CacheHandle {
     /// Retains chains of consecutive blocks that this node holds, or renews them. The prompt's service may retain `bytes_max` here.
     ///
     /// # Errors
-    /// [`RetainError`]; the prompt is then not retained on this node, unless it was before.
+    /// [`RetainError`]. Nothing is added unless all blocks are here and fit.
     pub async fn retain(
         &self,
         domain: &Domain,
@@ -45,48 +52,126 @@ impl CacheHandle {
         bytes_max: u64,
         deadline: Deadline,
     ) -> Result<(), RetainError> {
-        if self.disk().is_some_and(|disk| !disk.store().is_writable()) {
-            return Err(RetainError::Unavailable);
-        }
-        let mut sized = Vec::with_capacity(chains.len());
+        let mut blocks = Vec::new();
         for chain in chains {
-            sized.push(self.sized(domain, chain, prompt.ttl_ms, deadline).await?);
+            blocks.extend(self.sized(domain, chain, prompt.ttl_ms, deadline).await?);
         }
-        let limits = Limits {
-            service: bytes_max,
-            total: self.retained_bytes_max(),
-        };
-        let (retention, keys, now) = (&self.inner.retention, chains.concat(), self.unix_ms());
-        let _changing = retention.changing.lock().await;
-        let created =
-            retention.with(|table| table.add((prompt, domain.tag), &sized, limits, now))?;
-        let mut outcome = Ok(());
-        for keys in keys.chunks(STEP_BLOCKS) {
-            if outcome.is_ok() {
-                outcome = self.protect(domain, keys, deadline).await;
-            }
+        if blocks.len() < chains.iter().map(Vec::len).sum() {
+            return Err(RetainError::NotCached);
         }
-        if outcome.is_err() {
-            let mut freed = Vec::new();
-            retention.with(|table| {
-                created
-                    .iter()
-                    .for_each(|name| table.release(*name, &mut freed))
-            });
-            self.unprotect(&freed).await;
+        let account = self.retention_account(domain, &prompt.service, bytes_max);
+        let fitting = self
+            .inner
+            .retention
+            .with(|table| table.fitting(&account, &blocks));
+        fitting.limit.map_or(Ok(()), Err)?;
+        let prompt = Arc::new(prompt);
+        for chain in chains {
+            let kept = self
+                .retain_prefix(domain, &prompt, chain, bytes_max, deadline)
+                .await;
+            kept.limit.map_or(Ok(()), Err)?;
         }
-        outcome
+        Ok(())
     }
 
-    /// Pairs blocks with the bytes that they take, if all are here and outlast `ttl_ms`.
+    /// Retains as much of a chain as is here and fits. Whatever the outcome, it renews the blocks that are retained already.
+    pub async fn retain_prefix(
+        &self,
+        domain: &Domain,
+        prompt: &Arc<RetainedPrompt>,
+        keys: &[BlockKey],
+        bytes_max: u64,
+        deadline: Deadline,
+    ) -> RetainedPrefix {
+        let retention = &self.inner.retention;
+        retention.with(|table| table.renew(keys.iter().copied(), self.unix_ms()));
+        let blocks = match self.sized(domain, keys, prompt.ttl_ms, deadline).await {
+            Ok(blocks) => blocks,
+            Err(error) => return RetainedPrefix::cut(0, error),
+        };
+        let _changing = retention.changing.lock().await;
+        // The reservation comes first, so that the disk does not reclaim what is written.
+        let mut kept = self.reserve_quota(
+            &self.retention_account(domain, &prompt.service, bytes_max),
+            &blocks,
+        );
+        if kept.limit.is_none() && kept.blocks < keys.len() {
+            kept.limit = Some(RetainError::NotCached);
+        }
+        for (step, keys) in keys.split_at(kept.blocks).0.chunks(STEP_BLOCKS).enumerate() {
+            let protected = self.protect(domain, keys, deadline).await;
+            let protected = protected.unwrap_or_else(|error| RetainedPrefix::cut(0, error.into()));
+            if let Some(limit) = protected.limit {
+                kept = RetainedPrefix::cut(step * STEP_BLOCKS + protected.blocks, limit);
+                break;
+            }
+        }
+        retention
+            .with(|table| table.promise(prompt, blocks.split_at(kept.blocks).0, self.unix_ms()));
+        kept
+    }
+
+    /// Sets a service's quota aside for a chain that is about to be stored, so that [`Self::retain_prefix`] will take as much.
+    pub fn reserve_retained(
+        &self,
+        domain: &Domain,
+        service: &str,
+        keys: &[BlockKey],
+        block_bytes: u32,
+        bytes_max: u64,
+    ) -> RetainedPrefix {
+        // Beside a disk, the table does not know how much can still be pinned.
+        if self.disk().is_some() && keys.first().is_some_and(|key| self.is_retained_by_pin(key)) {
+            return RetainedPrefix::cut(0, RetainError::Unavailable);
+        }
+        let bytes = u64::from(block_bytes).next_multiple_of(self.page_bytes().into());
+        let blocks = Vec::from_iter(keys.iter().map(|key| Block { key: *key, bytes }));
+        self.reserve_quota(&self.retention_account(domain, service, bytes_max), &blocks)
+    }
+
+    /// Renews a block if it is retained.
+    pub fn renew_retained(&self, key: BlockKey) {
+        self.inner
+            .retention
+            .renew(&addresses_of(&[key]), || self.unix_ms());
+    }
+
+    fn reserve_quota(&self, account: &Account<'_>, blocks: &[Block]) -> RetainedPrefix {
+        if self.disk().is_some_and(|disk| !disk.store().is_writable()) {
+            return RetainedPrefix::cut(0, RetainError::Unavailable);
+        }
+        self.inner
+            .retention
+            .with(|table| table.reserve(account, blocks, self.unix_ms()))
+    }
+
+    fn retention_account<'a>(
+        &self,
+        domain: &Domain,
+        service: &'a str,
+        bytes_max: u64,
+    ) -> Account<'a> {
+        let blocks_max = BLOCKS_MIN.max(self.bytes_max() / BUDGET_BYTES_PER_BLOCK);
+        Account {
+            service,
+            domain: domain.tag,
+            service_bytes_max: bytes_max,
+            node_bytes_max: self.retained_bytes_max(),
+            node_blocks_max: usize::try_from(blocks_max).unwrap_or(usize::MAX),
+        }
+    }
+
+    /// The leading blocks that are here and outlast `ttl_ms`, with the bytes that they take.
     async fn sized(
         &self,
         domain: &Domain,
         keys: &[BlockKey],
         ttl_ms: u64,
         deadline: Deadline,
-    ) -> Result<Vec<(BlockKey, u64)>, RetainError> {
-        let (now, mut sized) = (self.block_shard().clock.now(), Vec::new());
+    ) -> Result<Vec<Block>, RetainError> {
+        let now = self.block_shard().clock.now();
+        let mut sized = Vec::new();
         for keys in keys.chunks(STEP_BLOCKS) {
             let addresses = addresses_of(keys);
             let resident = self.lend_resident(domain, &addresses, false, deadline);
@@ -103,42 +188,69 @@ impl CacheHandle {
                 let found = lease.map(|it| (it.header.payload_bytes, it.ttl_ms));
                 let found = found.or_else(on_disk).or_else(on_gpu);
                 let found = found.filter(|(_, left)| left.is_none_or(|left| left >= ttl_ms));
-                let (bytes, _) = found.ok_or(RetainError::NotCached)?;
-                sized.push((*key, bytes.next_multiple_of(self.page_bytes().into())));
+                let Some((bytes, _)) = found else {
+                    return Ok(sized);
+                };
+                sized.push(Block {
+                    key: *key,
+                    bytes: bytes.next_multiple_of(self.page_bytes().into()),
+                });
             }
         }
         Ok(sized)
     }
 
+    fn is_retained_by_pin(&self, key: &BlockKey) -> bool {
+        self.disk().is_none() || UserMark::of(key).is_in_memory()
+    }
+
+    /// Writes blocks to disk or pins them.
     async fn protect(
         &self,
         domain: &Domain,
         keys: &[BlockKey],
         deadline: Deadline,
-    ) -> Result<(), RetainError> {
-        let Some(disk) = self.disk() else {
+    ) -> Result<RetainedPrefix, RequestError> {
+        let Some(disk) = self
+            .disk()
+            .filter(|_| !keys.iter().all(|key| self.is_retained_by_pin(key)))
+        else {
             let addresses = addresses_of(keys);
             let outcomes = self.pin(domain, &addresses, Pin::Hard, deadline).await?;
-            return outcomes.into_iter().try_for_each(|outcome| match outcome {
-                PinOutcome::Done => Ok(()),
-                PinOutcome::Absent => Err(RetainError::NotCached),
-                PinOutcome::QuotaFull => Err(RetainError::Full),
-            });
+            let cut = outcomes
+                .into_iter()
+                .enumerate()
+                .find_map(|(at, outcome)| match outcome {
+                    PinOutcome::Done => None,
+                    PinOutcome::Absent => Some(RetainedPrefix::cut(at, RetainError::NotCached)),
+                    PinOutcome::QuotaFull => Some(RetainedPrefix::cut(at, RetainError::Full)),
+                });
+            return Ok(cut.unwrap_or(RetainedPrefix::whole(keys.len())));
         };
         let absent = Vec::from_iter(keys.iter().copied().filter(|key| disk.find(key).is_none()));
+        if absent.is_empty() {
+            return Ok(RetainedPrefix::whole(keys.len()));
+        }
         for block in absent.iter().filter_map(|key| self.on_gpu(domain, key)) {
             Box::pin(self.copy_to_host(&block, deadline)).await;
         }
         self.call_block_shard(absent, deadline, ShardMsg::PersistKeys)
             .await?;
-        let is_on_disk = keys.iter().all(|key| disk.find(key).is_some());
-        is_on_disk.then_some(()).ok_or(RetainError::NotCached)
+        Ok(match keys.iter().position(|key| disk.find(key).is_none()) {
+            Some(at) => RetainedPrefix::cut(at, RetainError::NotCached),
+            None => RetainedPrefix::whole(keys.len()),
+        })
     }
 
     /// Unpins blocks. It has no deadline, because nothing would repeat it.
     async fn unprotect(&self, keys: &[BlockKey]) {
         let shard = self.block_shard();
-        for keys in keys.chunks(STEP_BLOCKS).filter(|_| self.disk().is_none()) {
+        let pinned = Vec::from_iter(
+            keys.iter()
+                .copied()
+                .filter(|key| self.is_retained_by_pin(key)),
+        );
+        for keys in pinned.chunks(STEP_BLOCKS) {
             if let Ok(permit) = shard.gate.order() {
                 let request = (keys.to_vec(), Pin::None);
                 // A shard that has stopped has no pins.
@@ -149,16 +261,32 @@ impl CacheHandle {
         }
     }
 
-    /// Releases the chains that match by their last block, prompt, domain and whether they are pinned. Returns their number.
+    /// Releases the chains that match by their last block, prompt, domain and pin, with their earlier turns. Returns their number.
     pub async fn release_retained(
         &self,
         is_match: impl Fn(&BlockKey, &RetainedPrompt, DomainTag, bool) -> bool,
     ) -> usize {
-        let retention = &self.inner.retention;
-        let _changing = retention.changing.lock().await;
-        let (count, freed) = retention.with(|table| table.release_where(is_match));
-        self.unprotect(&freed).await;
+        let count = self
+            .inner
+            .retention
+            .with(|table| table.release_where(is_match));
+        self.expire_retained().await;
         count
+    }
+
+    /// Releases a prompt unless it is pinned, but not its earlier turns. Returns the number of its chains.
+    pub async fn withdraw_retained(&self, id: u64) -> usize {
+        let count = self.inner.retention.with(|table| table.withdraw(id));
+        self.expire_retained().await;
+        count
+    }
+
+    /// The bytes that each service retains.
+    #[must_use]
+    pub fn retained_bytes(&self) -> BTreeMap<String, u64> {
+        self.inner
+            .retention
+            .with(|table| table.bytes_by_service.clone())
     }
 
     /// Retains a prompt until it is released, and returns the number of its chains on this node.
@@ -192,11 +320,13 @@ impl CacheHandle {
         self.inner.retention.contains(key)
     }
 
-    /// The pin for a copy of a block. That of a retained block ends with its hold, which a copy does not have.
+    /// The pin for a copy of a block. That of a retained block ends with its expiry, which a copy does not have.
     #[must_use]
     pub fn pin_of_copy(&self, block: &Listed) -> Pin {
         match block.pin {
-            Pin::Hard if self.disk().is_none() && self.is_retained(&block.key) => Pin::None,
+            Pin::Hard if self.is_retained_by_pin(&block.key) && self.is_retained(&block.key) => {
+                Pin::None
+            }
             pin => pin,
         }
     }

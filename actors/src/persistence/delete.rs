@@ -84,6 +84,13 @@ impl Disk {
         self.save_list(Deadline::NEVER).await
     }
 
+    /// Whether every folder is in use and can be written, so that deletions reach all files.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        self.ports()
+            .all(|port| !port.is_late() && self.store().get(port.folder).is_writable())
+    }
+
     /// Removes all blocks from the disk tier, and returns whether it succeeded.
     pub async fn clear(&self, deadline: Deadline) -> bool {
         self.store().begin_deletion(&Deletion::All);

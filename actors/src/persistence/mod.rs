@@ -23,7 +23,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use futures::future::join_all;
 use tokio::sync::watch;
-use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin};
+use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin, UserMark};
 use ultrakv_config::PersistenceSettings;
 use ultrakv_disk::{
     Deletion, Journal, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
@@ -376,6 +376,9 @@ impl Disk {
 
     /// Queues a shard's block for writing, and holds its lease until it is written. Never waits.
     pub(crate) fn demote(&self, block: &Listed, lease: BlockLease) {
+        if UserMark::of(&block.key).is_in_memory() {
+            return;
+        }
         let Some(domain) = self.inner.domains.load().get(&block.arena).copied() else {
             return;
         };

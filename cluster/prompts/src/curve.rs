@@ -90,9 +90,9 @@ impl Curve {
             && (block_bytes / 4..=block_bytes.saturating_mul(4)).contains(&self.block_bytes)
     }
 
-    pub(crate) fn look_up(&mut self, chain: &HashedChain<'_>, now: Now) {
+    pub(crate) fn look_up(&mut self, chain: &HashedChain<'_>, local: usize, now: Now) {
         for (.., prediction) in &mut self.points {
-            prediction.look_up(chain, now);
+            prediction.look_up_after(chain, local, now);
         }
     }
 

@@ -3,22 +3,26 @@
 //! The erasure is committed as a deletion that every member has missed, so a member that is down applies it when it returns. While a
 //! running member has yet to apply it, the user's blocks have other keys on all nodes, so that none is read.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_actors::{CacheHandle, Deadline, Deletion, DomainTag, RequestError};
-use ultrakv_cache::{EffectiveDomain, UserId, UserKeys};
-use ultrakv_cluster_protocol::metadata::{Command, ERASURES_SINCE, Erasure, MissedDeletions, View};
+use ultrakv_cache::{BlockKey, EffectiveDomain, UserId, UserMark};
+use ultrakv_cluster_protocol::metadata::{
+    Command, DeletedBlock, ERASURES_SINCE, ErasedName, Erasure, MissedDeletions, View,
+};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
+use crate::users::user_of;
 
 /// The erasures that a node remembers, to refuse the late stores of requests that began before them.
 const RECENT_MAX: usize = 16_384;
 /// The generations of a service whose salts on model servers are erased. They must fit one command.
 const GENERATIONS_MAX: usize = 100;
+const COMMAND_NAMES_MAX: usize = 128;
 
 /// Why an erasure is not confirmed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -46,11 +50,47 @@ pub struct ErasureReport {
     pub entries: usize,
     /// The members that are down, or whose main folder fails. They finish the erasure when they return.
     pub pending_nodes: Vec<NodeId>,
+    /// The former members that left without erasing their files.
+    pub former_nodes: Vec<NodeId>,
+    /// The blocks that were erased, counted on each node that had them. [`Prompts::add_coverage`] sets this and the next fields.
+    pub blocks: usize,
+    /// The members that have erased the user, but did not send their count.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub uncounted_nodes: Vec<NodeId>,
+    /// The engines that store blocks without their user.
+    #[serde(skip)]
+    pub engines_without_users: BTreeSet<String>,
+    #[serde(skip)]
+    pub(crate) erasures: Vec<DeletedBlock>,
 }
 
-/// The users that this node has erased lately, each with the time.
+#[derive(Debug)]
+struct Recent {
+    erasure: Erasure,
+    at_unix_ms: u64,
+    /// The erased blocks that no report has yet.
+    blocks: usize,
+}
+
+/// The marks of the blocks that these deletions erase.
+fn marks_of(view: &View, missed: &MissedDeletions) -> BTreeMap<UserMark, Erasure> {
+    let mut marks = BTreeMap::new();
+    for (.., keyring) in view.services().iter() {
+        let tag = keyring.tag(keyring.generation);
+        let domain = keyring.effective(b"");
+        for erasure in missed.erasures() {
+            if let Some(mark) = erasure.user_in(tag).map(|user| user.mark(&domain)) {
+                marks.insert(mark, erasure);
+                marks.insert(mark.in_memory(), erasure);
+            }
+        }
+    }
+    marks
+}
+
+/// The users that this node has erased lately.
 #[derive(Debug, Default)]
-pub struct Erased(Mutex<VecDeque<(Erasure, u64)>>);
+pub struct Erased(Mutex<VecDeque<Recent>>);
 
 impl Erased {
     /// Erases the blocks of the users whose erasure this node has missed, and returns whether there were such erasures.
@@ -79,22 +119,18 @@ impl Erased {
         missed: &MissedDeletions,
         now_unix_ms: u64,
     ) -> Option<Deletion> {
-        let mut marks = BTreeSet::new();
-        for (.., keyring) in view.services().iter() {
-            let (tag, domain) = (keyring.tag(keyring.generation), keyring.effective(b""));
-            marks.extend(
-                missed
-                    .erasures()
-                    .filter_map(|erasure| Some(erasure.user_in(tag)?.mark(&domain))),
-            );
-        }
+        let marks = BTreeSet::from_iter(marks_of(view, missed).into_keys());
         // Any user may be among the deletions that are not listed.
         let is_all = missed.blocks().is_none() && view.version() >= ERASURES_SINCE;
         if marks.is_empty() && !is_all {
             return None;
         }
         let mut recent = self.0.lock();
-        recent.extend(missed.erasures().map(|erasure| (erasure, now_unix_ms)));
+        recent.extend(missed.erasures().map(|erasure| Recent {
+            erasure,
+            at_unix_ms: now_unix_ms,
+            blocks: 0,
+        }));
         let excess = recent.len().saturating_sub(RECENT_MAX);
         recent.drain(..excess);
         Some(if is_all {
@@ -103,33 +139,41 @@ impl Erased {
             Deletion::Users(marks)
         })
     }
+
+    /// Counts the blocks that were erased after [`Self::begin`].
+    pub fn count(&self, view: &View, missed: &MissedDeletions, erased: &[BlockKey]) {
+        let marks = marks_of(view, missed);
+        let mut recent = self.0.lock();
+        for erasure in erased
+            .iter()
+            .filter_map(|key| marks.get(&UserMark::of(key)))
+        {
+            if let Some(latest) = recent.iter_mut().rfind(|it| it.erasure == *erasure) {
+                latest.blocks += 1;
+            }
+        }
+    }
+
+    pub(crate) fn take_count(&self, erasures: &[DeletedBlock]) -> usize {
+        let mut recent = self.0.lock();
+        let own = recent
+            .iter_mut()
+            .filter(|it| it.blocks > 0 && erasures.contains(&(&it.erasure).into()));
+        own.map(|it| std::mem::take(&mut it.blocks)).sum()
+    }
 }
 
 impl Prompts {
-    /// How the keys of the blocks that a service stores under a `cache_salt` are derived; `None` until all members can erase them.
-    #[must_use]
-    pub fn user_keys(&self, service: &str, cache_salt: &str) -> Option<UserKeys> {
-        let view = self.node.consensus.view();
-        let (_, keyring) = view.services().find(service)?;
-        let user = (view.version() >= ERASURES_SINCE && !cache_salt.is_empty())
-            .then(|| UserId::of(cache_salt))?;
-        let is_own = |it: Erasure| it.user_in(keyring.tag(keyring.generation)) == Some(user);
-        let pending = view
-            .pending_deletions()
-            .filter(|(_, missed)| missed.erasures().any(is_own));
-        let epoch = pending.map(|(_, missed)| missed.index).max().unwrap_or(0);
-        Some(UserKeys::new(user.mark(&keyring.effective(b"")), epoch))
-    }
-
     /// Whether a service's user was erased after a request of that user began, so that the request must store nothing more.
     #[must_use]
     pub fn is_erased_since(&self, domain: DomainTag, cache_salt: &str, began_unix_ms: u64) -> bool {
-        let (recent, user) = (self.node.erased.0.lock(), UserId::of(cache_salt));
+        let user = user_of(cache_salt);
+        let recent = self.node.erased.0.lock();
         let mut later = recent
             .iter()
             .rev()
-            .take_while(|(_, at)| *at >= began_unix_ms);
-        later.any(|(erasure, _)| erasure.user_in(domain) == Some(user))
+            .take_while(|it| it.at_unix_ms >= began_unix_ms);
+        later.any(|it| it.erasure.user_in(domain) == Some(user))
     }
 
     /// Erases the blocks that a service stored under a `cache_salt`, and those in any domain under the salts that stand for it on model
@@ -151,20 +195,30 @@ impl Prompts {
             .find(service)
             .filter(|_| view.version() >= ERASURES_SINCE);
         let (_, keyring) = found.ok_or(EraseError::Unsupported)?;
-        // Clearing a service changes these salts, and leaves their blocks with the engines' service.
-        let domains = keyring
-            .all_effective(cache_salt.as_bytes())
-            .take(GENERATIONS_MAX);
-        let mut erasures =
-            Vec::from_iter(domains.map(|it| Erasure::new(UserId::of(&server_salt(&it)), None)));
-        erasures.push(Erasure::new(
-            UserId::of(cache_salt),
-            Some(keyring.tag(keyring.generation)),
-        ));
+        let own = Erasure::new(user_of(cache_salt), Some(keyring.tag(keyring.generation)));
+        let named = UserId::of(&keyring.key_source().server_salt(cache_salt));
+        let mut erasures = vec![own, Erasure::new(named, None)];
+        let mut names = Vec::new();
+        // A backup may be of any generation. So may blocks under the salts of earlier releases, which no clearing reaches.
+        for keys in keyring.all_key_sources().take(GENERATIONS_MAX) {
+            let domain = keys.effective(cache_salt.as_bytes());
+            let unnamed = UserId::of(&server_salt(&domain));
+            erasures.push(Erasure::new(unnamed, None));
+            names.push(ErasedName::Salt(unnamed.0));
+            names.push(ErasedName::Salt(
+                UserId::of(&keys.server_salt(cache_salt)).0,
+            ));
+            names.push(ErasedName::Mark(
+                user_of(cache_salt).mark(&keys.effective(b"")).0,
+            ));
+            names.push(ErasedName::Entries(domain.entry_name()));
+        }
         let only_one = self.lock_erasures(deadline).await?;
-        // The second round finds what was being stored during the first, and compacts the logs after the deletions.
+        // The second round finds what was being stored or backed up during the first, and compacts the logs after the deletions.
+        self.remember(&names, deadline).await?;
         self.commit_erasures(&erasures, deadline).await?;
         let entries = delete_entries.await.map_err(EraseError::Unconfirmed)?;
+        self.remember(&names, deadline).await?;
         self.commit_erasures(&erasures, deadline).await?;
         drop(only_one);
         let pending_nodes = self
@@ -173,7 +227,28 @@ impl Prompts {
         Ok(ErasureReport {
             entries,
             pending_nodes,
+            former_nodes: self.node.consensus.view().unerased_members().to_vec(),
+            blocks: 0,
+            uncounted_nodes: Vec::new(),
+            engines_without_users: BTreeSet::new(),
+            erasures: erasures.iter().map(Into::into).collect(),
         })
+    }
+
+    /// Records that backups made until now must be restored without these names.
+    async fn remember(&self, names: &[ErasedName], deadline: Deadline) -> Result<(), EraseError> {
+        let now_unix_ms = self.node.clock.unix().0;
+        for names in names.chunks(COMMAND_NAMES_MAX) {
+            let command = Command::DeletionsMissed {
+                nodes: Vec::new(),
+                blocks: names
+                    .iter()
+                    .map(|name| name.recorded(now_unix_ms))
+                    .collect(),
+            };
+            self.node.consensus.propose(vec![command], deadline).await?;
+        }
+        Ok(())
     }
 
     /// Has every member drop a domain's blocks and cached entries. Returns the members that are down or sick, and do that later.

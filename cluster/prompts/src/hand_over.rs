@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use ultrakv_actors::{DomainTag, RetainError, RetainedChain};
 use ultrakv_cache::BlockKey;
-use ultrakv_cluster_protocol::metadata::MemberState;
+use ultrakv_cluster_protocol::metadata::{JobKind, MemberState};
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
@@ -51,6 +51,23 @@ impl Prompts {
             )),
             HandOver::Idle | HandOver::Running => Some("moving kept prompts".to_owned()),
         }
+    }
+
+    /// Whether this node has handed its prompts over and will erase its blocks, so that it can promise no more.
+    pub(crate) fn is_about_to_leave(&self) -> bool {
+        let leaving = JobKind::Drain {
+            node: self.node.me,
+            then_leave: true,
+        };
+        let is_done = *self.hand_over.lock() == HandOver::Done;
+        is_done
+            && self
+                .node
+                .consensus
+                .view()
+                .jobs()
+                .running()
+                .any(|job| job.kind == leaving)
     }
 
     /// Responds to a pin or release of this many chains, and records it if the prompt is moving.

@@ -3,6 +3,7 @@
 //! A node cannot tell alone why a prompt missed, since the prompt may have been stored through any other. So each node reports its lookups
 //! and stores, as hashes, to two *observers*, which keep the history and respond with the reasons.
 
+mod coverage;
 mod curve;
 mod erase;
 #[cfg(test)]
@@ -10,14 +11,16 @@ mod erase;
 mod golden;
 mod hand_over;
 mod history;
+mod listing;
 mod message;
 mod miss;
 mod observer;
 mod report;
 mod retain;
 mod ticket;
+mod users;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -31,15 +34,18 @@ use ultrakv_actors::{CacheHandle, Domain, DomainTag, Entropy};
 use ultrakv_cache::BlockKey;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::peer::Callers;
+use ultrakv_config::PromptSettings;
 use ultrakv_wire::NodeId;
 
 pub use self::curve::CurvePoint;
 pub use self::erase::{EraseError, Erased, ErasureReport};
+pub use self::listing::{RetainedList, RetainedRow};
 pub use self::message::HEADER;
 pub use self::miss::{Miss, MissCount, MissReason, Novelty, model_row};
-pub use self::report::{PromptLookup, PromptStore, extend_hashes, hash_parts};
-pub use self::retain::{KEEP_MS_MAX, RetainedList, RetainedRow};
+pub use self::report::{EngineLookup, PromptLookup, PromptStore, extend_hashes, hash_parts};
+pub use self::retain::{KEEP_MS_MAX, PromptChain};
 pub use self::ticket::{Awaited, PromptOutcome, Ticket};
+pub use self::users::IN_MEMORY_SUFFIX;
 
 /// How many lookups a recorder of a trace may lag behind.
 const TRACE_LAG_MAX: usize = 256;
@@ -74,6 +80,7 @@ pub struct Prompts {
     node: NodeParts,
     /// The runtime of the client listeners.
     runtime: tokio::runtime::Handle,
+    settings: ArcSwap<PromptSettings>,
     explains: AtomicBool,
     queue: Mutex<report::Queue>,
     /// Ends the reporter's wait.
@@ -95,6 +102,8 @@ pub struct Prompts {
     copying: tokio::sync::Mutex<()>,
     /// Held during an erasure.
     erasing: tokio::sync::Mutex<()>,
+    /// The engines that have used this node for blocks of no user.
+    engines_without_users: Mutex<VecDeque<String>>,
     traces: broadcast::Sender<PromptLookup>,
 }
 
@@ -105,7 +114,9 @@ impl Prompts {
         Arc::new(Self {
             node,
             runtime: tokio::runtime::Handle::current(),
+            settings: ArcSwap::default(),
             explains: AtomicBool::new(false),
+            engines_without_users: Mutex::default(),
             queue: Mutex::default(),
             urgent: Notify::new(),
             observer: Mutex::default(),
@@ -120,6 +131,17 @@ impl Prompts {
             erasing: tokio::sync::Mutex::default(),
             traces: broadcast::Sender::new(TRACE_LAG_MAX),
         })
+    }
+
+    /// Replaces the default settings.
+    pub fn configure(&self, settings: PromptSettings) {
+        self.settings.store(Arc::new(settings));
+    }
+
+    /// The present settings.
+    #[must_use]
+    pub fn settings(&self) -> Arc<PromptSettings> {
+        self.settings.load_full()
     }
 
     /// Sends this node's reports, releases the prompts that expire and hands the rest over in a drain, until it is dropped.

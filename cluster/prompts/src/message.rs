@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{Deadline, DomainTag, RetainError, RetainedChain, RetainedPrompt};
+use ultrakv_actors::{
+    Deadline, DomainTag, RetainError, RetainedChain, RetainedPrefix, RetainedPrompt,
+};
 use ultrakv_cache::BlockKey;
-use ultrakv_cluster_protocol::metadata::ERASURES_SINCE;
+use ultrakv_cluster_protocol::metadata::{DeletedBlock, ERASURES_SINCE};
 use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
@@ -15,6 +17,7 @@ use ultrakv_wire::frame::Kind;
 use crate::Prompts;
 use crate::miss::Miss;
 use crate::report::Batch;
+use crate::retain::ChainPart;
 use crate::ticket::PromptOutcome;
 
 /// The header of requests and responses, with the version of their payload. Earlier releases refuse it as a malformed loan request.
@@ -33,16 +36,28 @@ pub(crate) fn words(key: &BlockKey) -> Key {
     [(); 4].map(|()| words.next().copied().map_or(0, u64::from_be_bytes))
 }
 
+pub(crate) fn block_key(words: &Key) -> BlockKey {
+    let mut bytes = [0; 32];
+    bytes.copy_from_slice(words.map(u64::to_be_bytes).as_flattened());
+    BlockKey::from_bytes(bytes)
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
     Observe(Arc<Batch>),
     /// For the gateway that issued the ticket with this number.
     Outcome(u64, PromptOutcome),
+    /// Retains all of the chains or none.
     Retain(DomainTag, RetainedPrompt, Vec<Vec<Key>>),
-    /// Releases a prompt, and if the flag is set even a pinned one.
+    /// Releases a prompt. With the flag, even a pinned one, and its earlier turns.
     Release(u64, bool),
     Pin(u64),
     List,
+    RetainPrefix(ChainPart),
+    /// Renews those of these attachments that are retained.
+    Renew(Vec<Key>),
+    /// Collects what these erasures did.
+    Coverage(Vec<DeletedBlock>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +69,9 @@ pub(crate) enum Response {
     /// The number of chains that were changed.
     Changed(usize),
     Listed(Vec<RetainedChain>, BTreeMap<String, u64>),
+    RetainedPrefix(RetainedPrefix),
+    /// The number of erased blocks, and the engines whose blocks have no user.
+    Coverage(usize, Vec<String>),
 }
 
 fn encode(payload: &impl Serialize) -> Bytes {
@@ -61,6 +79,14 @@ fn encode(payload: &impl Serialize) -> Bytes {
 }
 
 impl Prompts {
+    /// Whether a member knows the messages of a cluster version.
+    pub(crate) fn speaks(&self, node: NodeId, version: u16) -> bool {
+        let view = self.node.consensus.view();
+        view.members()
+            .get(node)
+            .is_some_and(|it| it.versions.max >= version)
+    }
+
     /// Sends a request to a member, which may be this one; `None` if it does not respond in time.
     pub(crate) async fn call(
         self: &Arc<Self>,
@@ -108,17 +134,32 @@ impl Prompts {
             }),
             Request::Release(id, even_pinned) => tokio::spawn(async move {
                 let cache = &self.node.cache;
-                let released = cache.release_retained(|_, prompt, _, is_pinned| {
-                    prompt.id == id && (even_pinned || !is_pinned)
-                });
-                self.changed(id, Request::Release(id, even_pinned), released.await)
+                let released = match even_pinned {
+                    true => {
+                        cache
+                            .release_retained(|_, prompt, _, _| prompt.id == id)
+                            .await
+                    }
+                    false => cache.withdraw_retained(id).await,
+                };
+                self.changed(id, Request::Release(id, even_pinned), released)
             }),
+            Request::RetainPrefix(part) => {
+                tokio::spawn(async move { Response::RetainedPrefix(self.retain_part(&part).await) })
+            }
+            Request::Renew(keys) => {
+                for key in &keys {
+                    self.node.cache.renew_retained(block_key(key));
+                }
+                return Some(Response::Changed(0));
+            }
+            Request::Coverage(erasures) => return Some(self.coverage_here(&erasures)),
             Request::Pin(id) => {
                 let chains = self.node.cache.pin_retained(id);
                 return Some(self.changed(id, Request::Pin(id), chains));
             }
             Request::List => {
-                let (chains, bytes) = self.node.cache.retained(crate::retain::LISTED_MAX);
+                let (chains, bytes) = self.node.cache.retained(crate::listing::LISTED_MAX);
                 return Some(Response::Listed(chains, bytes));
             }
         };

@@ -190,12 +190,11 @@ impl Observer {
     fn explain(&self, lookup: &PromptLookup, holders: &Holders, now: Now) -> Miss {
         let tokens =
             |blocks: usize| u64::try_from(blocks).unwrap_or(0) * u64::from(lookup.block_tokens);
-        let (cached, usable) = (
-            lookup.cached.min(lookup.hashes.len()),
-            lookup.usable.min(lookup.cached),
-        );
+        let local = lookup.local();
+        let cached = lookup.cached.clamp(local, lookup.hashes.len());
+        let usable = lookup.usable.clamp(local, cached);
         let mut miss = match lookup.is_too_slow {
-            true => Miss::of(0, MissReason::TooSlow, tokens(usable)),
+            true => Miss::of(tokens(local), MissReason::TooSlow, tokens(usable - local)),
             false => Miss::of(tokens(usable), MissReason::Unknown, 0),
         };
         // Windows and states have no history.
@@ -240,6 +239,10 @@ impl Observer {
             false => MissReason::Unknown,
         };
         miss.add(rest, tokens(lookup.hashes.len() - end));
+        // No cache has a part of a block, so a prompt whose blocks all hit has missed nothing.
+        if let Some(engine) = lookup.engine.filter(|_| !miss.tokens.is_empty()) {
+            miss.add(rest, engine.tail_tokens.into());
+        }
         miss
     }
 
@@ -281,7 +284,7 @@ impl Observer {
             let curve = self
                 .curve
                 .get_or_insert_with(|| Curve::new(shape, mean, chain.block_tokens));
-            curve.look_up(&chain, now);
+            curve.look_up(&chain, lookup.local(), now);
         }
     }
 }
@@ -379,6 +382,23 @@ mod tests {
         // The report of a store overtakes that of its lookup.
         it.store(8, |_| {});
         assert_eq!(it.missed(8, 50, |_| {}), [(NeverSeen, 10)]);
+    }
+
+    #[test]
+    fn blocks_in_the_engines_own_cache_are_not_missed() {
+        let it = &mut Fixture(Observer::new(0, &Batch::default(), Now(0)), 100);
+        it.store(1, |_| {});
+        let engine = |local_blocks| {
+            Some(crate::EngineLookup {
+                local_blocks,
+                tail_tokens: 3,
+            })
+        };
+        assert_eq!(
+            it.missed(1, 0, |it| it.engine = engine(7)),
+            [(NeverSeen, 5), (Evicted, 1)]
+        );
+        assert_eq!(it.missed(1, 0, |it| it.engine = engine(99)), []);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 use ultrakv_cache::Now;
+use ultrakv_cluster_protocol::metadata::TENANTS_SINCE;
 use ultrakv_wire::NodeId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -67,6 +68,27 @@ pub struct PromptLookup {
     pub holders: Vec<(usize, NodeId)>,
     /// The nodes that did not respond.
     pub silent: Vec<NodeId>,
+    /// What the engine has added. It is not sent while a member runs a release that cannot read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<EngineLookup>,
+}
+
+/// What only the engine knows of a prompt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct EngineLookup {
+    /// The leading blocks that its own cache has.
+    pub local_blocks: usize,
+    /// The tokens after the last block, which it always computes.
+    pub tail_tokens: u32,
+}
+
+impl PromptLookup {
+    /// The leading blocks that the engine's own cache has.
+    pub(crate) fn local(&self) -> usize {
+        self.engine
+            .map_or(0, |it| it.local_blocks.min(self.hashes.len()))
+    }
 }
 
 /// Consecutive blocks of a prompt that were stored or declined.
@@ -217,7 +239,7 @@ impl Prompts {
         self.count_miss(ticket.service(), model, &miss);
         let outcome = PromptOutcome {
             miss: Some(miss),
-            kept_tokens: None,
+            ..PromptOutcome::default()
         };
         self.notify(&ticket, outcome);
     }
@@ -226,8 +248,9 @@ impl Prompts {
 fn unexplained(lookup: &PromptLookup) -> Miss {
     let tokens =
         |blocks: usize| u64::try_from(blocks).unwrap_or(0) * u64::from(lookup.block_tokens);
-    let missed = lookup.hashes.len().saturating_sub(lookup.usable);
-    Miss::of(tokens(lookup.usable), MissReason::Unknown, tokens(missed))
+    let hit = lookup.usable.max(lookup.local());
+    let missed = lookup.hashes.len().saturating_sub(hit);
+    Miss::of(tokens(hit), MissReason::Unknown, tokens(missed))
 }
 
 impl Prompts {
@@ -250,6 +273,9 @@ impl Prompts {
         ticket: Option<Ticket>,
     ) {
         lookup.model.truncate(lookup.model.floor_char_boundary(256));
+        if self.node.consensus.view().version() < TENANTS_SINCE {
+            lookup.engine = None;
+        }
         if self.traces.receiver_count() > 0 {
             let _no_recorder = self.traces.send(lookup.clone());
         }

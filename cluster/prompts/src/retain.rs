@@ -1,109 +1,284 @@
-//! Retains prompts on the nodes that hold their blocks, and lets operators list, pin and release them.
+//! Retains prompts on the nodes that hold their blocks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{Deadline, Domain, DomainTag, RetainError, RetainedPrompt};
+use ultrakv_actors::{Deadline, Domain, DomainTag, RetainError, RetainedPrefix, RetainedPrompt};
 use ultrakv_cache::{BlockAddress, BlockKey};
-use ultrakv_cluster_protocol::metadata::MemberState;
+use ultrakv_cluster_protocol::metadata::{MemberState, TENANTS_SINCE};
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
-use crate::message::{Key, Request, Response, VERSION_MIN, words};
+use crate::message::{Key, Request, Response, block_key, words};
 
 /// The longest time for which a client can have a prompt retained after its last use.
 pub const KEEP_MS_MAX: u64 = 24 * 3_600_000;
 /// The most blocks of a chain in one request, which must fit a frame together with the attachments.
 const REQUEST_BLOCKS_MAX: usize = 65_536;
-/// The most chains that a node lists.
-pub(crate) const LISTED_MAX: usize = 2_048;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The table of retained blocks is saved whole, so the interval grows by a second for each multiple of this many.
-const SAVED_BLOCKS_PER_SECOND: usize = 20_000;
+const SAVED_BLOCKS_PER_SECOND: usize = 40_000;
 
-/// A retained prompt.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+/// One chain of a prompt that is to be retained.
+#[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
-pub struct RetainedRow {
-    /// The prompt's id, in hexadecimal.
-    pub id: String,
-    /// The service that is charged for it.
-    pub service: String,
-    /// The model's name.
-    pub model: String,
-    /// The tokens of its longest chain on one node.
-    pub tokens: u64,
-    /// How long it is retained after each use.
-    pub ttl_s: u64,
-    /// When it is released; none if it is pinned.
-    pub until_unix_ms: Option<u64>,
+pub struct PromptChain<'a> {
+    /// The blocks, from the first on.
+    pub blocks: &'a [BlockAddress],
+    /// The node of each leading block.
+    pub holders: &'a [NodeId],
+    /// The attachments without which the chain cannot be loaded. The last holder has them.
+    pub attachments: &'a [BlockAddress],
+    /// The bytes of a block and of an attachment, if they are not stored yet and only their quota is to be reserved.
+    pub reserved_bytes: Option<(u32, u32)>,
 }
 
-/// The prompts that the cluster retains.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct RetainedList {
-    /// The pinned prompts, and then those that are released last.
-    pub prompts: Vec<RetainedRow>,
-    /// The bytes that each service retains.
-    pub bytes: BTreeMap<String, u64>,
-    /// The members that did not respond.
-    pub silent: Vec<NodeId>,
+/// One member's part of a [`PromptChain`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChainPart {
+    domain: DomainTag,
+    prompt: Arc<RetainedPrompt>,
+    blocks: Vec<Key>,
+    attachments: Vec<Key>,
+    reserved_bytes: Option<(u32, u32)>,
 }
 
 impl Prompts {
+    /// As [`Self::retain_prefix`].
+    ///
+    /// # Errors
+    /// [`RetainError`], unless the whole chain is retained.
+    pub async fn retain(
+        self: &Arc<Self>,
+        domain: &Domain,
+        prompt: RetainedPrompt,
+        chain: &[BlockAddress],
+        holders: &[NodeId],
+        attachments: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<(), RetainError> {
+        let chain = PromptChain {
+            blocks: chain,
+            holders,
+            attachments,
+            reserved_bytes: None,
+        };
+        let kept = self.retain_prefix(domain, prompt, chain, deadline).await;
+        kept.limit.map_or(Ok(()), Err)
+    }
+
+    /// Retains as much of a chain as its holders can, for `prompt.ttl_ms` after each use.
+    pub async fn retain_prefix(
+        self: &Arc<Self>,
+        domain: &Domain,
+        prompt: RetainedPrompt,
+        chain: PromptChain<'_>,
+        deadline: Deadline,
+    ) -> RetainedPrefix {
+        let prompt = Arc::new(prompt);
+        let mut by_holder: BTreeMap<NodeId, Vec<(usize, Key)>> = BTreeMap::new();
+        for (depth, (node, address)) in chain.holders.iter().zip(chain.blocks).enumerate() {
+            by_holder
+                .entry(*node)
+                .or_default()
+                .push((depth, words(&address.key)));
+        }
+        let mut calls = Vec::new();
+        for (node, blocks) in &by_holder {
+            for blocks in blocks.chunks(REQUEST_BLOCKS_MAX) {
+                let is_last = blocks
+                    .last()
+                    .is_some_and(|(depth, _)| depth + 1 == chain.blocks.len());
+                let attachments = if is_last { chain.attachments } else { &[] };
+                let part = ChainPart {
+                    domain: domain.tag,
+                    prompt: Arc::clone(&prompt),
+                    blocks: blocks.iter().map(|(_, key)| *key).collect(),
+                    attachments: attachments.iter().map(|it| words(&it.key)).collect(),
+                    reserved_bytes: chain.reserved_bytes,
+                };
+                calls.push(async move {
+                    let kept = self.send_part(*node, part, deadline).await;
+                    let (depth, _) = blocks.get(kept.blocks)?;
+                    Some(RetainedPrefix::cut(*depth, kept.limit?))
+                });
+            }
+        }
+        let cuts = join_all(calls).await.into_iter().flatten();
+        let held = chain.holders.len();
+        let kept = match cuts.min_by_key(|cut| cut.blocks) {
+            Some(cut) => cut,
+            None if held == 0 || held < chain.blocks.len() => {
+                RetainedPrefix::cut(held, RetainError::NotCached)
+            }
+            None => RetainedPrefix::whole(held),
+        };
+        let step = if chain.reserved_bytes.is_some() {
+            "reserve"
+        } else {
+            "keep"
+        };
+        let code = kept.limit.map_or("ok", |limit| limit.code());
+        metrics::counter!("ultrakv_retention_requests_total", "service" => prompt.service.clone(), "step" => step, "code" => code)
+            .increment(1);
+        kept
+    }
+
+    /// Renews those of these attachments that their chain's holders retain.
+    pub async fn renew_attachments(
+        self: &Arc<Self>,
+        holders: &[NodeId],
+        attachments: &[BlockAddress],
+        deadline: Deadline,
+    ) {
+        let keys = Vec::from_iter(
+            attachments
+                .iter()
+                .take(REQUEST_BLOCKS_MAX)
+                .map(|it| words(&it.key)),
+        );
+        for node in BTreeSet::from_iter(holders) {
+            self.call(*node, Request::Renew(keys.clone()), deadline)
+                .await;
+        }
+    }
+
+    async fn send_part(
+        self: &Arc<Self>,
+        node: NodeId,
+        part: ChainPart,
+        deadline: Deadline,
+    ) -> RetainedPrefix {
+        let blocks = part.blocks.len();
+        let request = if self.speaks(node, TENANTS_SINCE) {
+            Request::RetainPrefix(part)
+        } else if part.reserved_bytes.is_none() {
+            let chains = part
+                .attachments
+                .iter()
+                .map(|key| vec![*key])
+                .chain([part.blocks]);
+            Request::Retain(
+                part.domain,
+                Arc::unwrap_or_clone(part.prompt),
+                chains.collect(),
+            )
+        } else {
+            return RetainedPrefix::cut(0, RetainError::Unavailable);
+        };
+        match self.call(node, request, deadline).await {
+            Some(Response::RetainedPrefix(kept)) => kept,
+            Some(Response::Retained(None)) => RetainedPrefix::whole(blocks),
+            Some(Response::Retained(Some(limit))) => RetainedPrefix::cut(0, limit),
+            _ => RetainedPrefix::cut(0, RetainError::Unavailable),
+        }
+    }
+
+    pub(crate) async fn retain_part(&self, part: &ChainPart) -> RetainedPrefix {
+        if self.is_about_to_leave() {
+            return RetainedPrefix::cut(0, RetainError::Unavailable);
+        }
+        let Some(domain) = self.node.local.domain(part.domain) else {
+            return RetainedPrefix::cut(0, RetainError::NotCached);
+        };
+        let cache = &self.node.cache;
+        let quota = self.quota_here(&part.prompt.service);
+        let deadline = self.node.clock.deadline(TIMEOUT);
+        let retain = |keys: Vec<BlockKey>, reserved_bytes| async move {
+            match reserved_bytes {
+                Some(bytes) => {
+                    cache.reserve_retained(&domain, &part.prompt.service, &keys, bytes, quota)
+                }
+                None => {
+                    cache
+                        .retain_prefix(&domain, &part.prompt, &keys, quota, deadline)
+                        .await
+                }
+            }
+        };
+        let (block_bytes, attachment_bytes) = part.reserved_bytes.unzip();
+        let kept = retain(part.blocks.iter().map(block_key).collect(), block_bytes).await;
+        if kept.limit.is_some() {
+            return kept;
+        }
+        for key in &part.attachments {
+            if let Some(limit) = retain(vec![block_key(key)], attachment_bytes).await.limit {
+                return RetainedPrefix::cut(0, limit);
+            }
+        }
+        kept
+    }
+
+    /// Retains all of these chains or none.
     pub(crate) async fn retain_here(
         &self,
         tag: DomainTag,
         prompt: RetainedPrompt,
         chains: &[Vec<Key>],
     ) -> Result<(), RetainError> {
-        let (cache, view) = (&self.node.cache, self.node.consensus.view());
         let domain = self.node.local.domain(tag).ok_or(RetainError::NotCached)?;
+        let quota = self.quota_here(&prompt.service);
+        let chains = Vec::from_iter(
+            chains
+                .iter()
+                .map(|chain| chain.iter().map(block_key).collect()),
+        );
+        let deadline = self.node.clock.deadline(TIMEOUT);
+        self.node
+            .cache
+            .retain(&domain, prompt, &chains, quota, deadline)
+            .await
+    }
+
+    /// The bytes that a service may retain on this node.
+    fn quota_here(&self, service: &str) -> u64 {
+        let view = self.node.consensus.view();
         let part =
             |bytes: u64, parts: usize| bytes / u64::try_from(parts.max(1)).unwrap_or(u64::MAX);
-        let quota = view
+        let Some(quota) = view
             .access()
-            .quota(&prompt.service)
-            .and_then(|it| it.pinned_bytes_max);
-        // Without quotas, no service can take another's share.
-        let share = || part(cache.retained_bytes_max(), view.services().iter().count());
+            .quota(service)
+            .and_then(|it| it.pinned_bytes_max)
+        else {
+            // Without quotas, no service can take another's share.
+            return part(
+                self.node.cache.retained_bytes_max(),
+                view.services().iter().count(),
+            );
+        };
         // A draining member passes its prompts on, and so its part of the quota.
         let members = view.members().present();
         let draining = members.filter(|(_, it)| it.state == MemberState::Draining);
-        let parts = view.quota_parts().saturating_sub(draining.count());
-        let bytes_max = quota.map_or_else(share, |bytes| part(bytes, parts));
-        let key = |words: &Key| {
-            words
-                .map(u64::to_be_bytes)
-                .as_flattened()
-                .try_into()
-                .map(BlockKey::from_bytes)
-        };
-        let keys = |chain: &Vec<Key>| Vec::from_iter(chain.iter().flat_map(key));
-        let (chains, deadline) = (
-            Vec::from_iter(chains.iter().map(keys)),
-            self.node.clock.deadline(TIMEOUT),
-        );
-        cache
-            .retain(&domain, prompt, &chains, bytes_max, deadline)
-            .await
+        part(quota, view.quota_parts().saturating_sub(draining.count()))
+    }
+
+    #[expect(clippy::as_conversions, reason = "a gauge is a float")]
+    fn publish_retained(&self) {
+        for (service, bytes) in self.node.cache.retained_bytes() {
+            let quota = self
+                .quota_here(&service)
+                .min(self.node.cache.retained_bytes_max());
+            let labels = [("service", service)];
+            metrics::gauge!("ultrakv_retained_bytes", &labels).set(bytes as f64);
+            metrics::gauge!("ultrakv_retained_limit_bytes", &labels).set(quota as f64);
+        }
     }
 
     /// Releases what has expired or was purged, and saves the rest.
     pub(crate) async fn expire_retained(&self) -> Infallible {
-        let (cache, mut unsaved_s, mut known) = (&self.node.cache, 0, Vec::new());
+        let cache = &self.node.cache;
+        let mut unsaved_s = 0;
+        let mut known = Vec::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
             self.publish_curve();
             let blocks = cache.expire_retained().await;
+            self.publish_retained();
             let view = self.node.consensus.view();
             let domains = view.services().iter().filter(|_| blocks > 0);
             let current =
@@ -124,138 +299,5 @@ impl Prompts {
                 unsaved_s = 0;
             }
         }
-    }
-
-    /// Retains a chain on the holder of each block for `prompt.ttl_ms` after each use, and `attachments` on the last holder.
-    ///
-    /// # Errors
-    /// [`RetainError`].
-    pub async fn retain(
-        self: &Arc<Self>,
-        domain: &Domain,
-        prompt: RetainedPrompt,
-        chain: &[BlockAddress],
-        holders: &[NodeId],
-        attachments: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<(), RetainError> {
-        let last = holders.last().filter(|_| holders.len() == chain.len());
-        let last = *last.ok_or(RetainError::NotCached)?;
-        let mut keys: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
-        for (node, address) in holders.iter().zip(chain) {
-            keys.entry(*node).or_default().push(words(&address.key));
-        }
-        let parts = keys.iter().flat_map(|(node, keys)| {
-            let parts = keys.chunks(REQUEST_BLOCKS_MAX).enumerate();
-            parts.map(move |(index, keys)| (*node, index, keys.to_vec()))
-        });
-        let calls = Vec::from_iter(parts)
-            .into_iter()
-            .map(|(node, index, keys)| {
-                let attached = attachments.iter().filter(|_| node == last && index == 0);
-                let chains = attached
-                    .map(|it| vec![words(&it.key)])
-                    .chain([keys])
-                    .collect();
-                self.call(
-                    node,
-                    Request::Retain(domain.tag, prompt.clone(), chains),
-                    deadline,
-                )
-            });
-        // Parts that were retained stay so, since an earlier call may have promised them.
-        join_all(calls)
-            .await
-            .into_iter()
-            .try_for_each(|response| match response {
-                Some(Response::Retained(refusal)) => refusal.map_or(Ok(()), Err),
-                _ => Err(RetainError::Unavailable),
-            })
-    }
-
-    /// The response of each member.
-    async fn query_all(
-        self: &Arc<Self>,
-        request: &Request,
-        deadline: Deadline,
-    ) -> Vec<(NodeId, Option<Response>)> {
-        let view = self.node.consensus.view();
-        let members = view
-            .members()
-            .present()
-            .filter(|(_, it)| it.versions.max >= VERSION_MIN);
-        let deadline = deadline.min(self.node.clock.deadline(TIMEOUT / 4));
-        join_all(members.map(|(node, _)| async move {
-            match self.responds(node) {
-                true => (node, self.call(node, request.clone(), deadline).await),
-                false => (node, None),
-            }
-        }))
-        .await
-    }
-
-    async fn change_prompt(
-        self: &Arc<Self>,
-        request: &Request,
-        deadline: Deadline,
-    ) -> (usize, Vec<NodeId>) {
-        let (mut chains, mut silent) = (0, Vec::new());
-        for (node, response) in self.query_all(request, deadline).await {
-            match response {
-                Some(Response::Changed(count)) => chains += count,
-                _ => silent.push(node),
-            }
-        }
-        (chains, silent)
-    }
-
-    /// Stops retaining a prompt, whose blocks stay until they are evicted. Returns the number of its chains, and the members that did
-    /// not respond.
-    pub async fn release_prompt(
-        self: &Arc<Self>,
-        id: u64,
-        even_pinned: bool,
-        deadline: Deadline,
-    ) -> (usize, Vec<NodeId>) {
-        self.change_prompt(&Request::Release(id, even_pinned), deadline)
-            .await
-    }
-
-    /// Retains a retained prompt until an operator releases it. Returns the same as [`Self::release_prompt`].
-    pub async fn pin_prompt(self: &Arc<Self>, id: u64, deadline: Deadline) -> (usize, Vec<NodeId>) {
-        self.change_prompt(&Request::Pin(id), deadline).await
-    }
-
-    /// Lists the retained prompts.
-    pub async fn retained_prompts(self: &Arc<Self>, deadline: Deadline) -> RetainedList {
-        let (mut list, mut rows) = (RetainedList::default(), BTreeMap::<u64, RetainedRow>::new());
-        for (node, response) in self.query_all(&Request::List, deadline).await {
-            let Some(Response::Listed(chains, bytes)) = response else {
-                list.silent.push(node);
-                continue;
-            };
-            for (service, bytes) in bytes {
-                *list.bytes.entry(service).or_default() += bytes;
-            }
-            for chain in chains {
-                let prompt = chain.prompt;
-                // The chain that is released last comes first.
-                let row = rows.entry(prompt.id).or_insert_with(|| RetainedRow {
-                    id: format!("{:016x}", prompt.id),
-                    service: prompt.service,
-                    model: prompt.model,
-                    tokens: 0,
-                    ttl_s: prompt.ttl_ms / 1_000,
-                    until_unix_ms: chain.until_unix_ms,
-                });
-                row.tokens = row
-                    .tokens
-                    .max(u64::from(chain.blocks) * u64::from(prompt.block_tokens));
-            }
-        }
-        list.prompts = rows.into_values().collect();
-        list.prompts
-            .sort_by_key(|row| std::cmp::Reverse(row.until_unix_ms.unwrap_or(u64::MAX)));
-        list
     }
 }

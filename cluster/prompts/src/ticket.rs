@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use ultrakv_actors::RetainError;
 use ultrakv_cache::{EffectiveDomain, opaque_key};
+use ultrakv_cluster_protocol::metadata::TENANTS_SINCE;
 use ultrakv_config::DEFAULT_SERVICE;
 use ultrakv_wire::NodeId;
 
@@ -46,6 +47,9 @@ pub struct PromptOutcome {
     pub miss: Option<Miss>,
     /// How much of its prompt is retained.
     pub kept_tokens: Option<Result<u64, RetainError>>,
+    /// Why only a part of it is. Omitted if there is no such reason, so that earlier releases can read the rest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<RetainError>,
 }
 
 /// A gateway's request whose outcome is collected until this is dropped.
@@ -67,16 +71,28 @@ impl Drop for Awaited {
 impl Prompts {
     /// Sends a part of a request's outcome to its gateway, in the background.
     pub(crate) fn notify(self: &Arc<Self>, ticket: &Ticket, outcome: PromptOutcome) {
-        let (node, number) = (ticket.node, ticket.number);
-        if node == self.node.me {
-            return self.learn(number, outcome);
+        if ticket.node == self.node.me {
+            return self.learn(ticket.number, outcome);
         }
-        let (prompts, deadline) = (Arc::clone(self), self.node.clock.deadline(TIMEOUT));
-        tokio::spawn(async move {
-            prompts
-                .call(node, Request::Outcome(number, outcome), deadline)
-                .await
-        });
+        let prompts = Arc::clone(self);
+        let ticket = ticket.clone();
+        tokio::spawn(async move { prompts.report_outcome(&ticket, outcome).await });
+    }
+
+    /// Sends a part of a request's outcome to its gateway, and waits until that has it or has failed to respond.
+    pub async fn report_outcome(self: &Arc<Self>, ticket: &Ticket, mut outcome: PromptOutcome) {
+        if !self.speaks(ticket.node, TENANTS_SINCE) {
+            outcome.limit = None;
+        }
+        if self.responds(ticket.node) {
+            let deadline = self.node.clock.deadline(TIMEOUT);
+            self.call(
+                ticket.node,
+                Request::Outcome(ticket.number, outcome),
+                deadline,
+            )
+            .await;
+        }
     }
 
     pub(crate) fn learn(&self, number: u64, part: PromptOutcome) {
@@ -84,7 +100,9 @@ impl Prompts {
         if let Some(outcome) = self.awaited.lock().get(&number) {
             outcome.send_modify(|known| {
                 known.miss = known.miss.take().or(part.miss);
-                known.kept_tokens = known.kept_tokens.or(part.kept_tokens);
+                // What was stored corrects what was reserved.
+                known.kept_tokens = part.kept_tokens.or(known.kept_tokens);
+                known.limit = known.limit.or(part.limit);
             });
         }
     }
@@ -147,8 +165,8 @@ impl Prompts {
         kept_tokens: Result<u64, RetainError>,
     ) {
         let outcome = PromptOutcome {
-            miss: None,
             kept_tokens: Some(kept_tokens),
+            ..PromptOutcome::default()
         };
         self.notify(ticket, outcome);
     }

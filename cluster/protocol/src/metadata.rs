@@ -8,11 +8,13 @@ mod access;
 mod command;
 mod deletions;
 mod entry;
+mod erased;
 mod jobs;
 mod logs;
 mod member;
 mod outcome;
 mod packed;
+mod salts;
 mod services;
 mod slots;
 mod snapshot;
@@ -28,6 +30,7 @@ pub use command::{
 };
 pub use deletions::{DELETIONS_MAX, DeletedBlock, Erasure, MissedDeletions};
 pub use entry::{ENTRY_BYTES_MAX, Entry, EntryBuilder, EntryDecodeError};
+pub use erased::{DRAIN_ERASED, ErasedName, ErasedUsers};
 pub use jobs::{JOBS_MAX, Job, JobId, JobKind, JobState, Jobs};
 pub use logs::EntryLogState;
 pub use member::{
@@ -35,6 +38,7 @@ pub use member::{
     VersionRange,
 };
 pub use outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
+pub use salts::SaltPrefix;
 pub use services::{KeySource, Keyring, SERVICES_MAX, Secret, Services, Sharing};
 pub use slots::{COPIES_MAX, SlotCounts, SlotRecord, Slots, SlotsStage, slot_shard};
 pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
@@ -59,6 +63,9 @@ const SICK_MEMBERS_SINCE: u16 = 9;
 
 /// The version from which a service can be cleared without its work, and its files are rendered when they are downloaded.
 pub const KEPT_WORK_SINCE: u16 = 9;
+
+/// The version from which salts name their service, erased users are remembered, and prompts are retained as far as they fit.
+pub const TENANTS_SINCE: u16 = 9;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

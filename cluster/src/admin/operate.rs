@@ -364,6 +364,7 @@ impl ClusterHandle {
     }
 
     /// Removes a member that is permanently down, and returns the new layout. Data that only this member held is lost.
+    /// For a former member, it confirms that its files are deleted.
     ///
     /// # Errors
     /// If the member is unknown or not down, there is no majority, or the deadline passes.
@@ -373,6 +374,12 @@ impl ClusterHandle {
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
         self.refresh_metadata(deadline).await?;
+        let view = self.inner.reconciler.consensus.view();
+        if self.member(node).is_err() && view.unerased_members().contains(&node) {
+            self.commit_command(Command::DeletionsApplied { node, index: 0 }, deadline)
+                .await?;
+            return Ok(self.layout());
+        }
         let state = self.member(node)?;
         if state != MemberState::Down {
             return Err(OperateError::WrongState {

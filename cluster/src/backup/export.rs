@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use ultrakv_actors::{Deadline, DomainTag};
-use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, SLOT_COUNT};
+use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, SLOT_COUNT, UserMark};
 use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
 use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 use ultrakv_wire::NodeId;
@@ -289,6 +289,9 @@ impl Export {
     }
 
     fn pending(&self, node: NodeId, block: &ListedBlock) -> Option<PendingBlock> {
+        if UserMark::of(&BlockKey::from_bytes(block.key)).is_in_memory() {
+            return None;
+        }
         let record = BlockRecord {
             domain: self.domains.get(&block.tag)?.0,
             key: block.key,

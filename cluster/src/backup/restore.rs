@@ -17,11 +17,13 @@ use ultrakv_cluster_protocol::metadata::{
 use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
+use super::erased::ErasedFilter;
 use super::lineage::Lineage;
 use super::{BackupError, Chunks, RETRY_FOR, Summary, Verifier};
 use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
+const ERASURES_DROPPED: &str = "the cluster no longer remembers every user that was erased after this backup; erase them again";
 const PROPOSAL_COMMANDS_MAX: usize = 64;
 /// The number of an archive's records that a restore writes concurrently.
 pub(super) const BATCH_RECORDS_MAX: usize = 64;
@@ -43,6 +45,12 @@ pub struct Restored {
     pub expired: u64,
     /// Blocks that the cache did not admit, for their size, a quota or its policy.
     pub refused_blocks: u64,
+    /// The number of entries and blocks that were left out because their user was erased after the backup.
+    #[serde(default)]
+    pub erased: u64,
+    /// Set if erased users may have returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The metadata changes of a restore.
@@ -251,7 +259,10 @@ impl ClusterHandle {
         let view = self.backup_view().await?;
         let mut plan = Plan::new(&view, &manifest, service)?;
         let domains = self.restore_metadata(&plan).await?;
-        let (mut batch, mut batch_bytes, mut lineage) = (Vec::new(), 0, Lineage::new(self));
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        let mut lineage = Lineage::new(self);
+        let mut erased = ErasedFilter::new(&self.inner.reconciler, &manifest);
         loop {
             let item = reader.read().await.map_err(incomplete)?;
             let (index, expires_unix_ms) = match &item {
@@ -265,6 +276,7 @@ impl ClusterHandle {
             let ttl_ms = expires_unix_ms.map(|at| at.saturating_sub(self.clock().unix().0));
             match item {
                 _ if ttl_ms == Some(0) => plan.report.expired += 1,
+                _ if erased.is_erased(&item) => plan.report.erased += 1,
                 Item::Entry(entry, name, value) => {
                     // A client must not find a large value before its parts.
                     if value.starts_with(GUARD_MARK) {
@@ -289,7 +301,9 @@ impl ClusterHandle {
         }
         restore_entries(&mut batch).await?;
         lineage.finish().await?;
-        (plan.report.blocks, plan.report.refused_blocks) = (lineage.stored, lineage.refused);
+        plan.report.blocks = lineage.stored;
+        plan.report.refused_blocks = lineage.refused;
+        plan.report.warning = (!erased.is_complete).then(|| ERASURES_DROPPED.to_owned());
         Ok(plan.report)
     }
 

@@ -120,11 +120,10 @@ impl ReconcilerShared {
             self.drop_computed(tag).await.ok()?;
         }
         let mut erasures = earlier.erasures.clone();
-        if let Some(erasure) =
-            self.erased
-                .begin(&self.consensus.view(), &added, self.clock.unix().0)
-        {
-            self.cache.forget_all(&erasure).await.ok()?;
+        let view = self.consensus.view();
+        if let Some(erasure) = self.erased.begin(&view, &added, self.clock.unix().0) {
+            let keys = self.cache.forget_listing(&erasure).await.ok()?;
+            self.erased.count(&view, &added, &keys);
             erasures.push(erasure);
             erasures.dedup();
         }
@@ -158,6 +157,11 @@ impl ReconcilerShared {
         }
         if let Some(disk) = self.cache.disk() {
             disk.erase(forgotten.keys.clone(), Deadline::NEVER).await?;
+        }
+        // Members have the erased users in Raft.
+        let must_save = self.transports.is_none() && !forgotten.erasures.is_empty();
+        if must_save && !self.save_disk_state(Deadline::NEVER).await {
+            return Err(RequestError::Stopped);
         }
         Ok(())
     }

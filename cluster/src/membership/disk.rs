@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{CacheHandle, Deadline, Disk};
 use ultrakv_cache::BlockKey;
-use ultrakv_cluster_protocol::metadata::{KeySource, Secret, Sharing, View};
+use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};
 
 use super::ReconcilerShared;
@@ -25,8 +25,8 @@ const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file in a member's data folder that holds the id that ties the folder to its disk tier.
 const TOKEN_FILE: &str = "disk-token";
 
-/// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`] follow as a second value, which
-/// earlier releases ignore.
+/// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`] and [`ErasedUsers`] follow as
+/// further values, which earlier releases ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
     /// The random id that ties the disk tier to a member's data folder; `None` on a standalone node.
@@ -45,6 +45,7 @@ type ShareGroups = BTreeMap<String, String>;
 #[derive(Debug, Default)]
 pub(crate) struct FoundDisk {
     saved: DiskState,
+    erased: ErasedUsers,
     /// The id in the data folder that ties it to its disk tier. If it differs from the saved one, the member ran without this disk tier,
     /// whose blocks may have been deleted meanwhile.
     token: Option<String>,
@@ -64,6 +65,13 @@ pub(crate) fn saved_groups(mut state: &[u8]) -> ShareGroups {
     groups.unwrap_or_default()
 }
 
+/// The erased users in a state file.
+fn saved_erased(mut state: &[u8]) -> Option<ErasedUsers> {
+    rmp_serde::from_read::<_, DiskState>(&mut state).ok()?;
+    rmp_serde::from_read::<_, ShareGroups>(&mut state).ok()?;
+    rmp_serde::from_slice(state).ok()
+}
+
 /// The domains of a standalone node's last run. Does blocking I/O.
 pub(crate) fn saved_tags(disk: &Disk) -> Vec<(Sharing, DomainTag)> {
     let domains = saved_state(disk).domains.into_iter();
@@ -76,8 +84,12 @@ impl FoundDisk {
     pub(crate) fn read(cache: &CacheHandle, data: Option<&Path>, boot: BootId) -> io::Result<Self> {
         let saved = cache.disk().map(saved_state).unwrap_or_default();
         let Some(path) = data.map(|data| data.join(TOKEN_FILE)) else {
+            let erased = cache
+                .disk()
+                .and_then(|disk| saved_erased(&disk.saved_state()?));
             return Ok(Self {
                 saved,
+                erased: erased.unwrap_or_default(),
                 ..Self::default()
             });
         };
@@ -112,6 +124,13 @@ impl ReconcilerShared {
         Some((*secret, *generation, restored.map(|(_, keys)| *keys)))
     }
 
+    /// The erased users, with those of a standalone node's earlier runs.
+    pub(crate) fn erased_users(&self) -> ErasedUsers {
+        let mut erased = self.disk.erased.clone();
+        erased.merge(self.consensus.view().erased_users());
+        erased
+    }
+
     /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
     pub(super) async fn save_disk_state(&self, deadline: Deadline) -> bool {
         let Some(disk) = self.cache.disk() else {
@@ -135,8 +154,17 @@ impl ReconcilerShared {
         let groups: ShareGroups = (self.services.iter())
             .filter_map(|(service, group)| Some((service.clone(), group.clone()?)))
             .collect();
-        if self.transports.is_none() && !groups.is_empty() {
+        // Empty values are left out, so that an earlier release's file needs no write.
+        let erased = self
+            .transports
+            .is_none()
+            .then(|| self.erased_users())
+            .filter(|it| !it.is_empty());
+        if erased.is_some() || self.transports.is_none() && !groups.is_empty() {
             state.extend(rmp_serde::to_vec(&groups).unwrap_or_default());
+        }
+        if let Some(erased) = erased {
+            state.extend(rmp_serde::to_vec(&erased).unwrap_or_default());
         }
         let is_safe = disk.save_state(state, deadline).await;
         let disk = disk.clone();

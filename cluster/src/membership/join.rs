@@ -235,7 +235,7 @@ impl ReconcilerShared {
                     restored,
                 },
                 // This new secret is used only if the command is the first to register its domain.
-                None => Command::ServiceSet(set(Secret::from_bytes(self.entropy.draw().ok()?))),
+                None => Command::ServiceSet(set(Secret::generate(self.entropy.draw().ok()?))),
             })
         });
         set.collect()

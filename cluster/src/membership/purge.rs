@@ -2,6 +2,7 @@
 //!
 //! A purge is confirmed only once this node can serve none of its data.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +52,11 @@ impl Reconciler {
         let before = shared.domains.load_full();
         let (now, ended) = before.follow(view.shared_services(), || shared.cache.open_arena());
         if let Some(disk) = shared.cache.disk() {
-            disk.set_domains(now.tags());
+            disk.set_domains(if self.is_leaving(view) {
+                BTreeMap::new()
+            } else {
+                now.tags()
+            });
         }
         // Publish first, so that from here on this node's client APIs no longer address an old generation.
         shared.domains.store(Arc::new(now));
@@ -114,6 +119,9 @@ impl ReconcilerShared {
         let freed = self.cache.purge(ended.held.arena, deadline).await;
         let entries = self.host.retire(ended.held.tag, deadline).await;
         let is_saved = self.save_disk_state(deadline).await;
+        self.cache
+            .release_retained(|_, _, domain, _| domain == ended.held.tag)
+            .await;
         match (freed, entries) {
             _ if !is_saved => None,
             (Ok(freed), Ok(entries)) => Some(Purged {

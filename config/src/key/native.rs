@@ -264,6 +264,12 @@ pub(super) const KEYS: &[Key] = &[
         "Prefetch blocks from other nodes."
     ),
     setting!(
+        "cache.retention_is_hint",
+        Kind::Flag,
+        persistence.prompts.retention_is_hint,
+        "A duration in `prompt_cache_retention` guarantees nothing; only marks keep a prompt."
+    ),
+    setting!(
         "cache.clear_keeps_work",
         Kind::Flag,
         persistence.clear_keeps_work,
@@ -363,6 +369,12 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Flag,
         model.server_salt,
         "Send those servers a `cache_salt` per service; disable if they reject it."
+    ),
+    setting!(
+        "model.upgrade_salts",
+        Kind::Flag,
+        persistence.prompts.upgrade_salts,
+        "Charge and clear the servers' blocks also for services that an earlier release created; their prompts miss once."
     ),
     setting!(
         "model.embedding_folder",

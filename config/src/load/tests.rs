@@ -308,7 +308,8 @@ fn invalid_input_is_reported_with_location_and_hint() {
     );
     assert_refused(
         "services: {bul: {group: x}}",
-        "error[config.unknown_key]: services.bul.group: is not a setting\n  --> kv.yaml:1:18\n  hint: a service has: share_group, strategy, error_max, compress, quantize, quantization_bits, compression_ratio, prefetch_blocks, port, response_ttl, priority, requests_concurrent_max, bytes_max, tokens_max, rate, weight, wait_max, allow, deny, webhook, ack, resp_values",
+        "error[config.unknown_key]: services.bul.group: is not a setting\n  --> kv.yaml:1:18\n  hint: a service has: share_group, strategy, error_max, compress, quantize, quantization_bits, compression_ratio, prefetch_blocks, port, response_ttl, priority, requests_concurrent_max, bytes_max, tokens_max, rate, weight, wait_max, allow, deny, webhook, ack, resp_values, \
+             retention_is_hint",
     );
 }
 

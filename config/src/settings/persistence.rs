@@ -29,6 +29,8 @@ pub struct PersistenceSettings {
     pub(crate) hardware: super::HardwareSettings,
     /// Likewise; see [`Settings::insight`].
     pub(crate) insight: super::InsightSettings,
+    /// Likewise; see [`Settings::prompts`].
+    pub(crate) prompts: super::PromptSettings,
     /// `cache.remote_read_ahead`, likewise.
     pub remote_read_ahead: bool,
     /// `cache.clear_keeps_work`, likewise.
@@ -48,6 +50,7 @@ impl Default for PersistenceSettings {
             embedding: EmbeddingSettings::default(),
             hardware: super::HardwareSettings::default(),
             insight: super::InsightSettings::default(),
+            prompts: super::PromptSettings::default(),
             remote_read_ahead: false,
             clear_keeps_work: false,
         }

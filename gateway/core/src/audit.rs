@@ -59,6 +59,20 @@ pub(crate) struct Record<'r> {
     pub(crate) status: u16,
     /// The request's id, as in its response and in the node's log.
     pub(crate) request_id: &'r str,
+    /// What the request did, if its route says so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) result: Option<&'r AuditResult>,
+}
+
+/// An extension of a response, which becomes the `result` of its audit record. It must hold nothing that the client sent.
+#[derive(Clone, Debug, Serialize)]
+pub struct AuditResult(serde_json::Value);
+
+impl AuditResult {
+    /// Records a value as JSON.
+    pub fn of(value: &impl Serialize) -> Self {
+        Self(serde_json::to_value(value).unwrap_or_default())
+    }
 }
 
 /// A handle to the audit log. Cheap to clone.

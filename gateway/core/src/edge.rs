@@ -256,6 +256,7 @@ impl<'r> AuditedRequest<'r> {
             route: self.route,
             status: status.as_u16(),
             request_id: self.id.as_str(),
+            result: found.get(),
         }
     }
 }

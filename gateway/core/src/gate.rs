@@ -98,6 +98,7 @@ impl Gate {
                 route: operation,
                 status: problem.status().as_u16(),
                 request_id: "",
+                result: None,
             });
         }
         caller

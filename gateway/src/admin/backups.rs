@@ -71,7 +71,8 @@ struct BackupResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = RestoreAnswer)]
 struct RestoreResponse {
-    /// What was restored: the `services`, and the numbers of `tokens`, `entries`, `blocks`, `expired` records and `refused_blocks`.
+    /// What was restored: the `services`, and the numbers of `tokens`, `entries`, `blocks`, `expired` and `erased` records, and
+    /// `refused_blocks`.
     #[schema(value_type = Object)]
     restored: Restored,
 }

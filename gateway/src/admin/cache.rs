@@ -4,19 +4,15 @@
 //! Clearing affects only the caller's service.
 
 pub(super) mod clear;
+mod erase;
 mod response;
 mod settings;
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use futures::TryFutureExt as _;
-use ultrakv_cluster::prompt::ErasureReport;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::extract;
-use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_gateway_inference::process::server_salt;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -37,7 +33,7 @@ pub(crate) fn cache() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(stats))
         .merge(clear::router())
-        .routes(routes!(erase))
+        .routes(routes!(erase::erase))
         .routes(routes!(cache_health))
         .routes(routes!(self_test::test))
 }
@@ -71,81 +67,6 @@ async fn stats(
         .misses
         .retain(|count| count.service == caller.service);
     Ok(Json(response))
-}
-
-/// The user to erase.
-#[derive(Debug, serde::Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-struct EraseBody {
-    /// The `cache_salt` of the user's requests.
-    #[schema(min_length = 1, example = "user-4711")]
-    cache_salt: String,
-}
-
-#[derive(Debug, serde::Serialize)]
-struct EraseResponse {
-    #[serde(flatten)]
-    report: ErasureReport,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<&'static str>,
-}
-
-/// Erases all that the caller's service stored under a `cache_salt`.
-///
-/// When the response arrives, the user's blocks, cached responses and conversations are gone from the memory and the files of all nodes
-/// that are up. The others erase them when they return.
-#[utoipa::path(
-    post,
-    path = "/api/v1/kv-cache/erase",
-    tag = "cache",
-    request_body = EraseBody,
-    responses((status = 200, description = "The number of deleted `entries`, and the `pending_nodes`, which are down or have a failing disk.", body = Object)),
-)]
-async fn erase(
-    State(state): State<AppState>,
-    caller: Caller,
-    ResponseDeadline(deadline): ResponseDeadline,
-    extract::Json(EraseBody { cache_salt }): extract::Json<EraseBody>,
-) -> Result<Json<EraseResponse>, Problem> {
-    if cache_salt.is_empty() {
-        let problem =
-            Problem::bad_request("field_invalid", "cache_salt is empty").param("cache_salt");
-        return Err(
-            problem.hint("name a user's salt, or clear the service's cache with /clear/computed")
-        );
-    }
-    let (cluster, salt) = (&state.cluster, Some(cache_salt.as_str()));
-    let (plain, numbers) = (
-        cluster.domain(&caller.service, salt)?,
-        cluster.numbers_domain(&caller.service, salt)?,
-    );
-    let delete = |domain| {
-        cluster
-            .delete_own_entries(domain, deadline)
-            .map_err(|error| error.to_string())
-    };
-    let entries = async {
-        // Earlier releases cached responses in the lossy domain.
-        let lossy = match numbers.effective == plain.effective {
-            true => 0,
-            false => delete(&numbers).await?,
-        };
-        Ok(lossy + delete(&plain).await?)
-    };
-    let report = cluster
-        .prompts()
-        .erase(&caller.service, &cache_salt, server_salt, entries, deadline)
-        .await?;
-    tracing::info!(
-        service = caller.service,
-        pending = report.pending_nodes.len(),
-        "a user was erased"
-    );
-    let is_unsalted = state.processor.has_servers() && !state.settings.model.server_salt;
-    let warning = is_unsalted.then_some(
-        "model.server_salt is false, so the model servers' blocks belong to no user, and remain",
-    );
-    Ok(Json(EraseResponse { report, warning }))
 }
 
 /// Returns a detailed health report of the cache.

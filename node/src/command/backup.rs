@@ -122,6 +122,9 @@ async fn restore(arguments: &TransferArguments) -> Result<(), Failure> {
     };
     let response: RestoreResponse = with_progress(&client, upload).await?.into_result()?;
     let restored = &response.restored;
+    if let Some(warning) = &restored.warning {
+        output::message(&one_line(warning));
+    }
     output::result(arguments.reach.output, &response, || {
         output::print_text_table(&[
             row("services", one_line(&restored.services.join(", "))),
@@ -129,6 +132,7 @@ async fn restore(arguments: &TransferArguments) -> Result<(), Failure> {
             row("entries", format::count(restored.entries)),
             row("blocks", format::count(restored.blocks)),
             row("expired", format::count(restored.expired)),
+            row("erased", format::count(restored.erased)),
             row("refused blocks", format::count(restored.refused_blocks)),
         ])
     })

@@ -50,6 +50,11 @@ pub(super) async fn run(command: &PromptsCommand) -> Result<(), Failure> {
                 .post("/api/v1/kv-cache/erase", &body)
                 .await?
                 .into_result()?;
+            if let Some((blocks, entries)) =
+                Value::get(&response, "blocks").zip(Value::get(&response, "entries"))
+            {
+                output::message(&format!("found {blocks} blocks and {entries} entries"));
+            }
             if let Some(warning) = Value::get(&response, "warning").and_then(Value::as_str) {
                 output::message(&one_line(warning));
             }
@@ -160,9 +165,14 @@ async fn warm(arguments: &WarmArguments) -> Result<(), Failure> {
     output::result(arguments.client.output, &results, || {
         output::data(&results.join("\n"))
     })?;
-    match results.iter().all(|it| it.starts_with("kept")) {
+    match results
+        .iter()
+        .all(|it| it.starts_with("kept") && !it.contains("limit="))
+    {
         true => Ok(()),
-        false => Err(Failure::new(Status::Failed, "not every prompt is kept")
-            .hint("see docs/prompts.md for the reasons")),
+        false => Err(
+            Failure::new(Status::Failed, "not every prompt is kept whole")
+                .hint("see docs/prompts.md for the reasons"),
+        ),
     }
 }

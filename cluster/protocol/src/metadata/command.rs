@@ -145,7 +145,7 @@ pub enum Command {
         /// The key material that a restore had installed.
         restored: Option<KeySource>,
     },
-    /// Blocks were deleted while these members were down.
+    /// Blocks were deleted while these members were down. Without members, it records [`super::ErasedName`]s.
     DeletionsMissed {
         /// The members that were down and missed the deletions.
         nodes: Vec<NodeId>,

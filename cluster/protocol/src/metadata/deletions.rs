@@ -13,7 +13,18 @@ pub const DELETIONS_MAX: usize = 65_536;
 
 /// The key of a deleted block, and that of its run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeletedBlock([u8; 32], [u8; 32]);
+pub struct DeletedBlock(pub(super) [u8; 32], pub(super) [u8; 32]);
+
+impl DeletedBlock {
+    /// Packs another kind of record. Its first field is a text with which no real key begins.
+    pub(super) fn from_fields(fields: [[u8; 16]; 4]) -> Self {
+        let mut keys = [[0; 32]; 2];
+        keys.as_flattened_mut()
+            .copy_from_slice(fields.as_flattened());
+        let [key, run] = keys;
+        Self(key, run)
+    }
+}
 
 impl From<&BlockAddress> for DeletedBlock {
     fn from(address: &BlockAddress) -> Self {
@@ -70,9 +81,8 @@ impl Erasure {
 
 impl From<&Erasure> for DeletedBlock {
     fn from(erasure: &Erasure) -> Self {
-        let join = |halves: [[u8; 16]; 2]| halves.as_flattened().try_into().unwrap_or_default();
         let domain = erasure.domain.map_or(ALL_DOMAINS, |tag| tag.0);
-        Self(join([ERASURE, erasure.user.0]), join([domain, [0; 16]]))
+        Self::from_fields([ERASURE, erasure.user.0, domain, [0; 16]])
     }
 }
 

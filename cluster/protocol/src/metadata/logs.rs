@@ -15,6 +15,7 @@ use ultrakv_wire::{BootId, Incarnation, NodeId};
 use super::SICK_MEMBERS_SINCE;
 use super::command::{SlotChange, SlotClaim};
 use super::deletions::Deletions;
+use super::erased::Remains;
 use super::member::MemberState;
 use super::outcome::{Done, FieldName, Outcome, Refusal};
 use super::state::{Core, View};
@@ -64,11 +65,18 @@ struct MemberLog {
 pub(super) struct Disks {
     pub(super) deletions: Arc<Deletions>,
     logs: Arc<BTreeMap<NodeId, MemberLog>>,
+    /// Omitted while empty, which it is before [`super::TENANTS_SINCE`].
+    #[serde(default, skip_serializing_if = "Remains::is_empty")]
+    pub(super) remains: Remains,
 }
 
 impl Disks {
     pub(super) fn is_empty(&self) -> bool {
-        self.deletions.is_empty() && self.logs.is_empty()
+        self.deletions.is_empty() && self.logs.is_empty() && self.remains.is_empty()
+    }
+
+    pub(super) fn has_log(&self, node: NodeId) -> bool {
+        self.logs.contains_key(&node)
     }
 
     pub(super) fn forget_log(&mut self, node: NodeId) {

@@ -17,6 +17,9 @@ use super::outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
 /// Maximum services per cluster.
 pub const SERVICES_MAX: usize = 1_024;
 
+/// Begins the secret of a service whose salts name it. As part of the secret, it is in every log, state file and backup that has the keys.
+const NAMED_SALTS: [u8; 4] = *b"UKV2";
+
 /// The scope in which blocks are shared: a named share group, or a single service.
 ///
 /// There are two variants so that a group and a service with the same name stay distinct.
@@ -45,7 +48,8 @@ impl Sharing {
     }
 }
 
-/// A domain's secret: 32 random bytes. Never printed, and serialized only in binary formats: the log and snapshots.
+/// A domain's secret: 32 bytes, of which at least 28 are random.
+/// Never printed, and serialized only in binary formats: the log and snapshots.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
@@ -54,6 +58,22 @@ impl Secret {
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
+    }
+
+    /// Makes a new service's secret from random bytes.
+    #[must_use]
+    pub fn generate(mut random: [u8; 32]) -> Self {
+        random
+            .split_at_mut(NAMED_SALTS.len())
+            .0
+            .copy_from_slice(&NAMED_SALTS);
+        Self(random)
+    }
+
+    /// Whether the service has had salts that name it from the start. Other salts would make its blocks in engines miss.
+    #[must_use]
+    pub fn has_named_salts(&self) -> bool {
+        self.0.starts_with(&NAMED_SALTS)
     }
 
     /// Derives the tag that identifies this secret's domain at a purge generation.
@@ -95,6 +115,14 @@ pub struct KeySource {
     pub generation: u64,
 }
 
+impl KeySource {
+    /// The domain of callers with this salt.
+    #[must_use]
+    pub fn effective(&self, salt: &[u8]) -> EffectiveDomain {
+        DomainSecret::from_bytes(self.secret.0).effective(self.generation, salt)
+    }
+}
+
 /// A domain's secret, its purge generation, and the incarnations that have not confirmed that generation yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring {
@@ -134,8 +162,7 @@ impl Keyring {
     /// The domain of callers with this salt at the present generation.
     #[must_use]
     pub fn effective(&self, salt: &[u8]) -> EffectiveDomain {
-        let KeySource { secret, generation } = self.key_source();
-        DomainSecret::from_bytes(secret.0).effective(generation, salt)
+        self.key_source().effective(salt)
     }
 
     /// The tag that identifies the domain at a generation in traffic between nodes.
@@ -146,12 +173,17 @@ impl Keyring {
 
     /// A caller's present domain, and then those of the earlier generations, newest first.
     pub fn all_effective(&self, salt: &[u8]) -> impl Iterator<Item = EffectiveDomain> {
-        let secret = DomainSecret::from_bytes(self.secret.0);
+        self.all_key_sources().map(|keys| keys.effective(salt))
+    }
+
+    /// The present source of the domain's keys, and then those of the earlier generations, newest first.
+    pub fn all_key_sources(&self) -> impl Iterator<Item = KeySource> {
         let generations = (0..=self.generation).rev();
-        let restored = self.restored.map(|_| self.effective(salt));
-        restored
-            .into_iter()
-            .chain(generations.map(move |generation| secret.effective(generation, salt)))
+        let own = generations.map(|generation| KeySource {
+            secret: self.secret,
+            generation,
+        });
+        self.restored.into_iter().chain(own)
     }
 
     /// A key for one purpose, the same on every node, and of no use for any other. No purge changes it.

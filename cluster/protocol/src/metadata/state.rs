@@ -361,14 +361,8 @@ impl State {
             }
             Command::QuotaSet(set) => Arc::make_mut(&mut core.access).set_quota(set, index),
             Command::PinSet(set) => self.pin_set(set),
-            Command::DeletionsMissed { nodes, blocks } => {
-                let members = core.members.present().map(|(node, _)| node);
-                let members = members.filter(|node| nodes.contains(node));
-                Arc::make_mut(&mut core.disks.deletions).add(members, blocks, index)
-            }
-            Command::DeletionsApplied { node, index } => {
-                Arc::make_mut(&mut core.disks.deletions).confirm(*node, *index)
-            }
+            Command::DeletionsMissed { nodes, blocks } => core.miss_deletions(nodes, blocks, index),
+            Command::DeletionsApplied { node, index } => core.confirm_deletions(*node, *index),
             Command::EntryLogSet { life, state } => core.set_log(*life, *state),
             Command::SlotChange(change) => core.change_slot(change),
             Command::SlotClaim(claim) => core.claim_slot(claim),
@@ -452,6 +446,7 @@ impl State {
         let outcome = Arc::make_mut(&mut core.members).leave(incarnation, index);
         if outcome == Outcome::Applied(Done::Set) {
             Arc::make_mut(&mut core.disks.deletions).confirm(incarnation.node, index);
+            core.note_files_of(incarnation.node);
             core.disks.forget_log(incarnation.node);
             self.close(incarnation.node);
         }

@@ -56,6 +56,11 @@ impl Fields {
         format!("{}{name}", self.path)
     }
 
+    /// Reads a field without taking it.
+    pub(crate) fn peek(&self, name: &str) -> Option<&Value> {
+        self.map.get(name)
+    }
+
     /// Takes a field; `null` counts as omitted.
     pub(crate) fn take(&mut self, name: &str) -> Option<Value> {
         self.map.remove(name).filter(|value| !value.is_null())

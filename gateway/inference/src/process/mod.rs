@@ -160,6 +160,7 @@ impl Processor {
         node.attach(gateway_actor::branch(&admission, &services, &names))
             .await?;
         let limits = ProcessLimits::from_settings(settings);
+        cluster.prompts().configure(settings.prompts().clone());
         cluster
             .prompts()
             .set_explains_misses(settings.insight().explain_misses);
@@ -174,6 +175,12 @@ impl Processor {
             limits,
             node.clock().clone(),
         ))
+    }
+
+    /// Whether a duration in this service's `prompt_cache_retention` guarantees nothing.
+    pub(crate) fn is_retention_hint(&self, service: &str) -> bool {
+        let cluster = self.inner.store.cluster();
+        cluster.is_some_and(|it| it.prompts().settings().is_retention_hint(service))
     }
 
     /// Creates a pipeline over any store and any model.

@@ -12,6 +12,8 @@ use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_cache::{EffectiveDomain, opaque_key};
+use ultrakv_cluster::metadata::TENANTS_SINCE;
+use ultrakv_cluster::prompt::IN_MEMORY_SUFFIX;
 
 use crate::admission::{GenerationPermit, SlotRequest, Spent, Work};
 use crate::backend::{
@@ -28,7 +30,7 @@ use crate::process::generate::elapsed_us;
 /// client's block name.
 const SALT: &[u8] = b"\xffultrakv:salt for servers";
 
-/// The `cache_salt` that model servers get for a caller's lossless domain.
+/// The `cache_salt` that model servers get for a caller's lossless domain, if its service has no salts that name it.
 #[must_use]
 pub fn server_salt(domain: &EffectiveDomain) -> String {
     let salt = blake3::Hash::from_bytes(*opaque_key(domain, SALT).as_bytes());
@@ -198,6 +200,25 @@ impl RequestContext {
         Ok(permits)
     }
 
+    /// The `cache_salt` that the servers get.
+    fn salt_for(&self, raw: &RawRequest) -> Result<String, ProcessError> {
+        let store = &self.inner.store;
+        let own = self.request.cache_salt.as_deref();
+        let cluster = store.cluster().filter(|it| it.version() >= TENANTS_SINCE);
+        let named = cluster.and_then(|it| {
+            it.prompts()
+                .named_salt(&self.service, own.unwrap_or_default())
+        });
+        let mut salt = match named {
+            Some(salt) => salt,
+            None => server_salt(&store.lasting_domain(&self.service, own)?.effective),
+        };
+        if cluster.is_some() && raw.keep.as_ref().is_some_and(|it| it.is_in_memory) {
+            salt.push_str(IN_MEMORY_SUFFIX);
+        }
+        Ok(salt)
+    }
+
     /// Returns the servers' response and the time to its first token.
     #[boxed]
     async fn call_servers(
@@ -218,11 +239,7 @@ impl RequestContext {
             .generations_started
             .fetch_add(1, Ordering::Relaxed);
         let store = &self.inner.store;
-        let salt = server_salt(
-            &store
-                .lasting_domain(&self.service, self.request.cache_salt.as_deref())?
-                .effective,
-        );
+        let salt = self.salt_for(&raw)?;
         let api = raw.api;
         let request = UpstreamRequest {
             raw,

@@ -131,6 +131,14 @@ impl Session {
         Ok(body)
     }
 
+    /// Where this client's new chains belong.
+    pub(super) fn affinity(&self) -> Affinity {
+        match self.socket.is_local() {
+            true => Affinity::Machine,
+            false => Affinity::None,
+        }
+    }
+
     /// Finds the chain's placement, and moves keys from `unresolved` to the request until one is missing.
     async fn place(
         &self,
@@ -138,10 +146,7 @@ impl Session {
         unresolved: &mut &[&[u8]],
     ) -> Result<Placement, Problem> {
         let cluster = &self.shared.state.cluster;
-        let affinity = match self.socket.is_local() {
-            true => Affinity::Machine,
-            false => Affinity::None,
-        };
+        let affinity = self.affinity();
         if let Some(key) = request.join_key(request.blocks() - 1) {
             let agreed = self.shared.joins.placement(key);
             let find = || Placement::find(cluster, request, affinity);

@@ -13,6 +13,7 @@ mod parts;
 mod prompt;
 mod receive;
 mod region;
+mod retain;
 mod session;
 mod socket;
 mod store;
@@ -105,6 +106,9 @@ struct NodesResponse {
     /// Whether the node takes the options for users, tickets, traces and retention. Only in `HELLO`.
     #[serde(skip_serializing_if = "Option::is_none")]
     prompts: Option<bool>,
+    /// The version of those options; 1 if absent. Only in `HELLO`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prompts_version: Option<u32>,
     /// The most parts that a block can have. Only in `HELLO`.
     #[serde(skip_serializing_if = "Option::is_none")]
     parts_max: Option<u8>,
@@ -142,6 +146,7 @@ impl NodesResponse {
             gpus: gpus.iter().map(ToString::to_string).collect(),
             codecs: None,
             prompts: None,
+            prompts_version: None,
             parts_max: None,
             nodes: nodes.collect(),
         }

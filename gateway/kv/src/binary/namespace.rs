@@ -3,11 +3,11 @@
 //! Clients count *blocks*, one for each key. A block has one address for each of its [parts], and *positions* count those.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::{BlockAddress, BlockLayout, TTL_ADMITTED};
+use ultrakv_cluster::Tenant;
 use ultrakv_cluster::prompt::{extend_hashes, hash_parts};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::gate::Admitted;
@@ -60,6 +60,9 @@ pub(super) struct Request {
     pub(super) prefetch: bool,
     pub(super) prompt: PromptOptions,
     pub(super) user: Option<String>,
+    /// The service that the user's salt names.
+    pub(super) tenant: Option<Tenant>,
+    pub(super) may_hide_user: bool,
     /// A digest of the model and the layout, and the seed of the prefixes' hashes, which differs by domain and user.
     pub(super) space: u64,
     seed: u64,
@@ -87,16 +90,21 @@ impl Request {
         }
         metrics::counter!("ultrakv_binary_keys_total")
             .increment(u64::try_from(chain.keys.len()).unwrap_or(0));
-        let (domain, namespace, space, shape) = options.namespace(state, caller)?;
+        let tenant = options
+            .user
+            .as_ref()
+            .and_then(|it| state.cluster.tenant(it));
+        let (domain, namespace, space, shape) =
+            options.namespace(state, caller, tenant.as_ref())?;
         // A layout describes the chain's own blocks.
         let shape = shape.filter(|_| options.attachments.is_empty());
         let tokens = options.tokens();
-        let timeout = options
-            .timeout_ms
-            .map_or(Duration::MAX, Duration::from_millis);
+        let timeout = options.timeout().min(state.settings.limits.request_timeout);
         let has_handle = prefix != Prefix::default();
         let mut request = Self {
             domain,
+            tenant,
+            may_hide_user: options.may_hide_user(),
             resolved: match has_handle {
                 true => shared
                     .handles
@@ -120,9 +128,7 @@ impl Request {
             layout: shape.as_ref().map_or(BlockLayout::OPAQUE, |it| it.stored),
             block_bytes: shape.map(|shape| shape.block_bytes),
             tokens: tokens.unwrap_or(state.settings.cache.block_tokens),
-            deadline: state
-                .clock
-                .deadline(timeout.min(state.settings.limits.request_timeout)),
+            deadline: state.clock.deadline(timeout),
             ttl_ms: options
                 .ttl_ms
                 .or(options.prompt.admit.then_some(TTL_ADMITTED)),

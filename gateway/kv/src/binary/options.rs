@@ -1,8 +1,11 @@
 //! The JSON options of a request about a chain.
 
+use std::time::Duration;
+
 use serde::Deserialize;
 use ultrakv_actors::Domain;
 use ultrakv_cache::{BlockKind, BlockLayout, Dtype, LAYOUT_VERSION, Namespace};
+use ultrakv_cluster::Tenant;
 use ultrakv_cluster::prompt::{KEEP_MS_MAX, hash_parts};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::parse_json;
@@ -28,7 +31,7 @@ pub(super) struct Options {
     salt: Option<String>,
     layout: Option<Layout>,
     tokens: Option<u32>,
-    pub(super) timeout_ms: Option<u64>,
+    timeout_ms: Option<u64>,
     pub(super) ttl_ms: Option<u64>,
     pub(super) next_use_ms: Option<u32>,
     pub(super) prefetch: Option<bool>,
@@ -115,8 +118,19 @@ impl Options {
         Ok(())
     }
 
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout_ms.map_or(Duration::MAX, Duration::from_millis)
+    }
+
     pub(super) fn parts(&self) -> u8 {
         self.parts.unwrap_or(1)
+    }
+
+    /// Whether SGLang sends this without a user, and does not say when the request began, which a backend does if it knows the request.
+    pub(super) fn may_hide_user(&self) -> bool {
+        self.model.starts_with("sglang/")
+            && self.user.is_none()
+            && self.prompt.began_unix_ms.is_none()
     }
 
     /// The tokens of a block, if the client has given them.
@@ -129,6 +143,7 @@ impl Options {
         &self,
         state: &KvState,
         caller: &Caller,
+        tenant: Option<&Tenant>,
     ) -> Result<(Domain, Namespace, u64, Option<Shape>), Problem> {
         let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
         let shape = self.layout.map(|it| it.shape().ok_or_else(unsized_layout));
@@ -141,8 +156,10 @@ impl Options {
         };
         let encoded = shape.as_ref().map_or(&[][..], |shape| &shape.encoded);
         let encoded = &parts::encode_format(encoded, self.parts());
+        let domain = tenant.map_or(domain, |tenant| tenant.charge(domain));
+        let service = tenant.map_or(&caller.service, |tenant| &tenant.service);
         let user = self.user.as_ref();
-        let user = user.and_then(|user| state.cluster.prompts().user_keys(&caller.service, user));
+        let user = user.and_then(|user| state.cluster.prompts().user_keys(service, user));
         let namespace = Namespace::new(&domain, &self.model, encoded).for_user(user);
         Ok((
             domain,

@@ -1,24 +1,20 @@
 //! The options that concern a whole prompt: its retention, its trace, and the reports from which misses are explained.
 
+use std::fmt::Display;
+
 use serde::Deserialize;
-use serde_json::json;
-use ultrakv_actors::RetainedPrompt;
 use ultrakv_cache::TTL_ADMITTED;
-use ultrakv_cache::placement::Affinity;
-use ultrakv_cluster::prompt::{PromptLookup, PromptStore, Ticket, hash_parts};
+use ultrakv_cluster::prompt::{EngineLookup, PromptLookup, PromptStore, Ticket};
 use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
-use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::client::{Item, KEYS_MAX, Kind};
+use ultrakv_wire::client::{Item, Kind};
 
 use super::locate::Placement;
 use super::namespace::Request;
-use super::session::to_json;
 use super::store::{NOT_STORED, STORED};
-use crate::KvState;
 
-/// The characters of a model's name that are kept with a retained prompt.
-const MODEL_CHARS_MAX: usize = 128;
+/// Version 2 adds `engine`, `prefix` and `reserve`.
+pub(super) const OPTIONS_VERSION: u32 = 2;
 
 /// The option `prompt`.
 #[derive(Default, Deserialize)]
@@ -31,24 +27,41 @@ pub(super) struct PromptOptions {
     /// `STORE`: the policy may not decline the blocks.
     pub(super) admit: bool,
     /// `STORE`: when the request began for which the blocks were computed.
-    began_unix_ms: Option<u64>,
+    pub(super) began_unix_ms: Option<u64>,
     /// `EXPECT`: how long to retain the chain; 0 releases it.
     pub(super) keep_ms: Option<u64>,
     /// `EXPECT`: more chains of the prompt follow.
-    partial: bool,
+    pub(super) partial: bool,
+    /// `EXPECT`: it is no error if only a prefix is retained.
+    pub(super) prefix: bool,
+    /// `EXPECT`: the bytes of a part of a block and of an attachment, if the chain is not stored yet.
+    pub(super) reserve: Option<(u32, u32)>,
+    /// `LOCATE`: what the engine has or computes whatever is cached.
+    engine: Option<EngineLookup>,
 }
 
 impl Request {
-    fn ticket(&self, cluster: &ClusterHandle) -> Option<Ticket> {
+    pub(super) fn ticket(&self, cluster: &ClusterHandle) -> Option<Ticket> {
         cluster.prompts().read_ticket(self.prompt.ticket.as_ref()?)
     }
 
-    fn tokens_of(&self, blocks: usize) -> u64 {
+    pub(super) fn tokens_of(&self, blocks: usize) -> u64 {
         u64::try_from(blocks).unwrap_or(0) * u64::from(self.tokens)
     }
 
-    /// Whether the blocks' user was erased while they were computed.
+    /// Has later erasures name the client, if its blocks may lack their user.
+    pub(super) fn note_missing_user(&self, cluster: &ClusterHandle, address: impl Display) {
+        if self.may_hide_user && !self.items.is_empty() {
+            let engine = format!("SGLang at {address}, through node {}", cluster.node_id());
+            cluster.prompts().note_engine_without_users(engine);
+        }
+    }
+
+    /// Whether the blocks' user was erased, or their tenant cleared, while they were computed.
     pub(super) fn is_erased(&self, cluster: &ClusterHandle) -> bool {
+        if self.tenant.as_ref().is_some_and(|tenant| tenant.is_cleared) {
+            return true;
+        }
         let began = self.user.as_ref().zip(self.prompt.began_unix_ms);
         began.is_some_and(|(user, at)| cluster.prompts().is_erased_since(self.domain.tag, user, at))
     }
@@ -88,10 +101,15 @@ impl Request {
         };
         let wanted = self.blocks() + unresolved.len() - self.start;
         let hit = if self.prompt.too_slow { 0 } else { usable };
+        let local = self
+            .prompt
+            .engine
+            .map_or(0, |it| it.local_blocks.saturating_sub(self.start));
+        let missed = wanted.saturating_sub(hit.max(local));
         cluster.count_lookup(
             service,
             model,
-            (self.tokens_of(hit), self.tokens_of(wanted - hit)),
+            (self.tokens_of(hit), self.tokens_of(missed)),
         );
         if !cluster.prompts().explains_misses() {
             return;
@@ -103,6 +121,7 @@ impl Request {
         lookup.cached = self.start + found.cached();
         lookup.usable = self.start + usable;
         lookup.hashes = self.hashes_with(unresolved);
+        lookup.engine = self.prompt.engine;
         lookup.is_too_slow = self.prompt.too_slow;
         lookup.silent.clone_from(&found.silent);
         let mut end = self.start;
@@ -110,6 +129,7 @@ impl Request {
             end += blocks;
             lookup.holders.push((end, *node));
         }
+        let service = self.tenant.as_ref().map_or(service, |it| &it.service);
         cluster
             .prompts()
             .report_lookup(service, lookup, self.ticket(cluster));
@@ -154,65 +174,5 @@ impl Request {
                 .to_vec();
             cluster.prompts().report_store(store);
         }
-    }
-
-    /// Serves an `EXPECT` with `keep_ms`, and responds with the prompt's id.
-    pub(super) async fn retain(&self, state: &KvState, caller: &str) -> Result<Vec<u8>, Problem> {
-        let (cluster, chain) = (&state.cluster, self.addresses());
-        let ticket = self.ticket(cluster);
-        let service = ticket.as_ref().map_or(caller, Ticket::service);
-        let model = self.count_as.as_ref().map_or("", |(_, model)| model);
-        let last = self
-            .hashes()
-            .last()
-            .map(|hash| hash.to_le_bytes())
-            .unwrap_or_default();
-        let id = hash_parts(&[&last, service.as_bytes(), model.as_bytes()]);
-        let response = to_json(&json!({"id": format!("{id:016x}")}));
-        let Some(ttl_ms @ 1..) = self.prompt.keep_ms else {
-            cluster
-                .prompts()
-                .release_prompt(id, false, self.deadline)
-                .await;
-            return Ok(response);
-        };
-        let mut prompt = RetainedPrompt::default();
-        prompt.id = id;
-        service.clone_into(&mut prompt.service);
-        prompt.ttl_ms = ttl_ms;
-        prompt.block_tokens = self.part_tokens();
-        prompt.model = model
-            .chars()
-            .filter(|it| !it.is_control())
-            .take(MODEL_CHARS_MAX)
-            .collect();
-        let mut attachments = Vec::new();
-        for name in &self.attachments {
-            let (addresses, found) = self.find_attachments(cluster, chain, name).await?;
-            attachments.extend(
-                self.last_attachments(&addresses, &found)
-                    .take(KEYS_MAX / 2 / self.attachments.len()),
-            );
-        }
-        let found = cluster
-            .locate_chain(&self.domain, (chain, 0), Affinity::None, self.deadline)
-            .await?;
-        let outcome = cluster
-            .prompts()
-            .retain(
-                &self.domain,
-                prompt,
-                chain,
-                &found.holders,
-                &attachments,
-                self.deadline,
-            )
-            .await;
-        if let Some(ticket) = ticket.filter(|_| outcome.is_err() || !self.prompt.partial) {
-            cluster
-                .prompts()
-                .report_retention(&ticket, outcome.map(|()| self.tokens_of(self.blocks())));
-        }
-        Ok(outcome.map(|()| response)?)
     }
 }

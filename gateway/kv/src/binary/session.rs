@@ -134,12 +134,14 @@ impl Session {
             let cache = shared.state.cluster.cache();
             request.domain = cache.near_gpu(request.domain, region.uuid());
         }
+        request.note_missing_user(&shared.state.cluster, self.client.address);
         let mut span = request.span(kind);
         let outcome = match kind {
             Kind::Load => self.load(&request).await,
             Kind::Store => self.store(&request).await,
             Kind::Expect if request.prompt.keep_ms.is_some() => {
-                Box::pin(request.retain(&shared.state, &caller.service)).await
+                Box::pin(request.retain(&shared.state.cluster, &caller.service, self.affinity()))
+                    .await
             }
             Kind::Expect if request.next_use_ms.is_none() => {
                 Err(malformed("EXPECT needs the option next_use_ms or keep_ms"))
@@ -234,6 +236,7 @@ impl Session {
         Ok(to_json(&NodesResponse {
             codecs: domain.map(|domain| !is_plain(domain.encoding())),
             prompts: (self.version > VERSION).then_some(true),
+            prompts_version: (self.version > VERSION).then_some(super::prompt::OPTIONS_VERSION),
             parts_max: (self.version > VERSION).then_some(PARTS_MAX),
             ..NodesResponse::of(state, self.version)
         }))

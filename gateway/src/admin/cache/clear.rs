@@ -45,6 +45,9 @@ pub(crate) struct ClearResponse {
     /// The members that are down or sick, and drop their blocks later.
     #[schema(value_type = Vec<String>)]
     pending_nodes: Vec<NodeId>,
+    /// Set if blocks that model servers stored for the service may remain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<&'static str>,
 }
 
 /// Clears the caller's cache.
@@ -107,7 +110,11 @@ pub(crate) async fn respond(
     deadline: Deadline,
 ) -> Result<Json<ClearResponse>, Problem> {
     let cleared = clearing::clear(&state.tasks, &state.settings, service, scope, deadline).await?;
+    let is_named = state.settings.model.server_salt
+        && state.cluster.prompts().named_salt(service, "").is_some();
+    let warning = "blocks that model servers store under another service remain; see model.server_salt and model.upgrade_salts";
     Ok(Json(ClearResponse {
+        warning: (state.processor.has_servers() && !is_named).then_some(warning),
         service: cleared.report.service,
         shares: cleared.report.shares,
         generation: cleared.report.generation,

@@ -124,7 +124,8 @@ pub(super) async fn create(
     let prompt = processor.conversation(conversation);
     let prompt = prompt.map_err(|error| error.problem(PROMPT))?;
     let extension = parameters.extension();
-    let request = Route::Chat.request(prompt, parameters.sampling, parameters.cache_salt, &headers);
+    let cache = parameters.cache_control(&headers);
+    let request = Route::Chat.request(prompt, parameters.sampling, parameters.cache_salt, cache);
     let head = Head::new(&processor, Route::Chat);
     let stream = processor
         .open_extended(&caller, request, extension, deadline)

@@ -171,7 +171,7 @@ impl Batch {
             prompt,
             parameters.sampling.clone(),
             parameters.cache_salt.clone(),
-            headers,
+            parameters.cache_control(headers),
         );
         processor
             .open_extended(caller, request, parameters.extension(), deadline)

@@ -11,7 +11,7 @@ use crate::api::fields::Fields;
 use crate::api::request_head::cache_control;
 use crate::backend::Filters;
 use crate::process::{
-    Extension, InferenceApi, KeepHints, Priority, ProcessRequest, Prompt, Sampling,
+    CacheControl, Extension, InferenceApi, KeepHints, Priority, ProcessRequest, Prompt, Sampling,
 };
 
 /// Declares the OpenAPI schema of a route's request: its own fields, and those that both routes share.
@@ -94,7 +94,7 @@ impl Route {
         prompt: Prompt,
         sampling: Sampling,
         cache_salt: Option<String>,
-        headers: &HeaderMap,
+        cache: CacheControl,
     ) -> ProcessRequest {
         ProcessRequest {
             door: if self == Self::Chat {
@@ -107,7 +107,7 @@ impl Route {
             session_id: None,
             priority: Priority::Normal,
             cache_salt,
-            cache: cache_control(headers),
+            cache,
             hints: KeepHints::default(),
         }
     }
@@ -127,6 +127,8 @@ pub(super) struct Parameters {
     pub(super) include_usage: bool,
     /// Separates this caller's cache from that of other callers (a vLLM extension).
     pub(super) cache_salt: Option<String>,
+    /// Whether the prompt must not reach a disk.
+    is_in_memory: bool,
 }
 
 /// A request parameter that is accepted only at neutral values, at which it has no effect.
@@ -194,11 +196,7 @@ const NO_OPS: [NoOp; 28] = [
         "a label of at most 512 characters, which is not used",
         is_label,
     ),
-    both(
-        "prompt_cache_retention",
-        "a label, which is not used",
-        is_label,
-    ),
+    both("prompt_cache_retention", "a label", is_label),
     both("kv_transfer_params", "null", |_| false),
     chat("logprobs", "false", is_false),
     chat("top_logprobs", "null", |_| false),
@@ -245,6 +243,14 @@ const HONOURED: [&str; 16] = [
 ];
 
 impl Parameters {
+    /// How far the request may use the caches.
+    pub(super) fn cache_control(&self, headers: &HeaderMap) -> CacheControl {
+        match self.is_in_memory {
+            true => CacheControl::NoStore,
+            false => cache_control(headers),
+        }
+    }
+
     /// Reads everything but the prompt, which the caller has taken from `fields` already.
     ///
     /// # Errors
@@ -262,6 +268,9 @@ impl Parameters {
         let stream = fields.flag("stream")?.unwrap_or(false);
         let include_usage = stream_options(&mut fields, stream)?;
         let cache_salt = cache_salt(&mut fields)?;
+        let is_in_memory = fields
+            .peek("prompt_cache_retention")
+            .is_some_and(|it| it == "in_memory" || it == "in-memory");
         let filters = filters(&mut fields)?;
         refuse_meaningful(&mut fields, route)?;
         refuse_unknown(&fields, route)?;
@@ -271,6 +280,7 @@ impl Parameters {
             stream,
             include_usage,
             cache_salt,
+            is_in_memory,
             filters,
         })
     }

@@ -86,7 +86,8 @@ pub(super) async fn relay(
     }
     let mut body = extract::Body::from_request(request, &()).await?;
     let cache_salt = read_body(std::mem::take(&mut body.bytes), &mut raw)?;
-    (raw.reservation, raw.keep) = (Some(body), Keep::of(&raw));
+    raw.reservation = Some(body);
+    raw.keep = Keep::of(&raw, processor.is_retention_hint(&caller.service));
     if !servers
         .serves(&raw.model)
         .await
@@ -161,13 +162,12 @@ impl ClientHead {
             Api::Completions => Route::Completion,
             _ => Route::Chat,
         };
-        let mut request = route.request(
+        let request = route.request(
             Prompt::Text(String::new()),
             sampling(raw),
             cache_salt,
-            &HeaderMap::new(),
+            self.cache,
         );
-        request.cache = self.cache;
         (route, request)
     }
 
@@ -208,7 +208,7 @@ impl ClientHead {
         if let Some(explanation) =
             explanation.filter(|_| !stream.is_shared() && status.is_success())
         {
-            rewriter.cache_usage = explanation.add_headers(&mut headers).await;
+            rewriter.cache_usage = explanation.add_headers(&mut headers);
         }
         trace_miss(&headers);
         let body = match (head.as_ref().map(|it| it.body), first) {

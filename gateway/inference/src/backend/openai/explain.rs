@@ -2,11 +2,12 @@
 
 use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use axum::http::HeaderMap;
 use ultrakv_cluster::ClusterHandle;
-use ultrakv_cluster::prompt::{Awaited, Miss, MissReason, Novelty, PromptOutcome};
+use ultrakv_cluster::prompt::{
+    Awaited, IN_MEMORY_SUFFIX, Miss, MissReason, Novelty, PromptOutcome,
+};
 use ultrakv_gateway_core::edge::spans::sampled_parent;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -20,15 +21,15 @@ use crate::process::ModelOutput;
 
 const MISS: &str = "x-ultrakv-miss";
 const RETENTION: &str = "x-ultrakv-retention";
-/// How long a response waits for its prompt to be stored and retained.
-const RETENTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What is known of a request's use of the cache.
 pub(crate) struct Explanation {
     api: Api,
     text: Novelty,
     position: Option<Position>,
-    keep: Option<Keep>,
+    keep: Keep,
+    /// Whether the prompt must stay off the disks, and its salt does not tell the nodes so.
+    forbids_save: bool,
     awaited: Option<Awaited>,
     /// Whether a connector may report on the request even if no lookup of it has been reported.
     expects_report: bool,
@@ -54,7 +55,7 @@ impl Servers {
         (raw.api.generates() && (explains || raw.keep.is_some())).then_some(())?;
         let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(request.salt.as_bytes()));
         let (text, position) = match explains {
-            true => self.texts.compare(seed, parts),
+            true => self.routing.texts.compare(seed, parts),
             false => Default::default(),
         };
         let has_connectors = cluster
@@ -64,13 +65,16 @@ impl Servers {
         // refuse the ticket's field.
         let keep = raw
             .keep
+            .clone()
             .filter(|it| self.salted || has_connectors || it.is_ours);
-        let needs_ticket = keep.is_some_and(|it| it.seconds.is_some())
-            || explains && self.salted && has_connectors;
+        let keep = keep.unwrap_or_default();
+        let needs_ticket = keep.seconds().is_some() || explains && self.salted && has_connectors;
         Some(Explanation {
             api: raw.api,
             text,
             position,
+            forbids_save: keep.is_in_memory
+                && !(self.salted && request.salt.ends_with(IN_MEMORY_SUFFIX)),
             keep,
             awaited: needs_ticket
                 .then(|| {
@@ -88,29 +92,20 @@ impl Servers {
 impl Explanation {
     /// The fields to add to the request's `kv_transfer_params`.
     pub(super) fn transfer_params(&self) -> Vec<Edit<'static>> {
+        let mut params = Vec::new();
         // An engine that took it nonetheless would charge its own service.
-        let invalid = self.keep.filter(|it| it.is_ours && it.seconds.is_none());
-        let invalid = invalid.map(|_| ("ultrakv_keep", None));
-        let Some(awaited) = &self.awaited else {
-            return Vec::from_iter(invalid);
-        };
-        let tokens_after = self.keep.and_then(|it| i64::try_from(it.tokens_after).ok());
-        let mut params = vec![
-            ("ultrakv_ticket", json_text(&awaited.ticket)),
-            ("ultrakv_traceparent", sampled_parent().and_then(json_text)),
-            (
-                "ultrakv_keep",
-                self.keep.and_then(|it| json_text(it.seconds?)),
-            ),
-            (
-                "ultrakv_keep_tokens",
-                tokens_after
-                    .filter(|it| *it > 0)
-                    .and_then(|it| json_text(-it)),
-            ),
-        ];
-        params.retain(|(_, value)| value.is_some());
-        params.extend(invalid);
+        if self.keep.is_ours && self.keep.is_invalid {
+            params.push(("ultrakv_keep", None));
+        }
+        if self.forbids_save {
+            params.push(("ultrakv_save", json_text(false)));
+        }
+        if let Some(awaited) = &self.awaited {
+            params.push(("ultrakv_ticket", json_text(&awaited.ticket)));
+            params
+                .extend(sampled_parent().map(|parent| ("ultrakv_traceparent", json_text(parent))));
+            params.extend(self.keep.transfer_params());
+        }
         params
     }
 
@@ -140,22 +135,17 @@ impl Explanation {
         }
     }
 
-    async fn outcome(&self) -> PromptOutcome {
-        let Some(mut outcome) = self.awaited.as_ref().map(|it| it.outcome.clone()) else {
-            return PromptOutcome::default();
-        };
-        let has_connector = self.expects_report || outcome.borrow().miss.is_some();
-        if has_connector && self.keep.is_some_and(|it| it.seconds.is_some()) {
-            let kept = outcome.wait_for(|it| it.kept_tokens.is_some());
-            let _is_late = tokio::time::timeout(RETENTION_TIMEOUT, kept).await.is_err();
-        }
-        outcome.borrow().clone()
+    fn outcome(&self) -> PromptOutcome {
+        self.awaited
+            .as_ref()
+            .map(|it| it.outcome.borrow().clone())
+            .unwrap_or_default()
     }
 
-    /// Adds the headers of a response that has begun. If its client wants the prompt kept, it waits for that, and returns what `usage`
-    /// should say.
-    pub(crate) async fn add_headers(&self, headers: &mut HeaderMap) -> Option<CacheUsage> {
-        let outcome = self.outcome().await;
+    /// Adds the headers of a response that has begun, from what the cache has reported so far. If the client wants the prompt kept, it
+    /// returns what `usage` should say.
+    pub(crate) fn add_headers(&self, headers: &mut HeaderMap) -> Option<CacheUsage> {
+        let outcome = self.outcome();
         let mut add = |name: &'static str, value: String| {
             value
                 .parse()
@@ -187,24 +177,28 @@ impl Explanation {
                 .map(|position| write!(value, "; at={position}"));
             add(MISS, value);
         }
-        let seconds = self.keep?.seconds;
-        add(
-            RETENTION,
-            match (seconds, outcome.kept_tokens) {
-                (None, _) => "refused; reason=retention_invalid".to_owned(),
-                (Some(seconds), Some(Ok(tokens))) => {
-                    format!("kept; tokens={tokens}; ttl={seconds}")
-                }
-                (_, Some(Err(error))) => format!("refused; reason={}", error.code()),
-                (_, None) => "unconfirmed".to_owned(),
-            },
-        );
-        Some(CacheUsage {
-            api: self.api,
-            hit: outcome.miss.as_ref().map_or(0, |miss| miss.hit_tokens),
-            kept: outcome.kept_tokens.and_then(Result::ok).unwrap_or(0),
-            seconds: seconds?,
+        add(RETENTION, self.retention(&outcome)?);
+        self.keep.seconds()?;
+        Some(CacheUsage::new(
+            self.api,
+            &self.keep,
+            self.awaited.as_ref()?.outcome.clone(),
+        ))
+    }
+
+    fn retention(&self, outcome: &PromptOutcome) -> Option<String> {
+        if self.keep.is_invalid {
+            return Some("refused; reason=retention_invalid".to_owned());
+        }
+        let seconds = self.keep.seconds()?;
+        Some(match (outcome.kept_tokens, outcome.limit) {
+            (Some(Ok(tokens)), None) => format!("kept; tokens={tokens}; ttl={seconds}"),
+            (Some(Ok(tokens)), Some(limit)) => format!(
+                "kept; tokens={tokens}; ttl={seconds}; limit={}",
+                limit.code()
+            ),
+            (Some(Err(error)), _) => format!("refused; reason={}", error.code()),
+            (None, _) => "unconfirmed".to_owned(),
         })
-        .filter(|_| outcome != PromptOutcome::default())
     }
 }

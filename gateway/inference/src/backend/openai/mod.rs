@@ -56,7 +56,6 @@ use self::fleet::{Fleet, Overrides, Server};
 use self::health::RetryBudget;
 pub(crate) use self::keep::{CacheUsage, Keep};
 use self::listing::ListedModel;
-use self::novelty::Texts;
 pub(crate) use self::object::{Edit, Object, json_text};
 use self::peers::Routing;
 use self::prefix::Prefixes;
@@ -80,7 +79,6 @@ pub struct Servers {
     overrides: tokio::sync::Mutex<(OnlyIf, Overrides)>,
     retries: Mutex<RetryBudget>,
     routing: Arc<Routing>,
-    texts: Texts,
 }
 
 /// The model server that a request was sent to, and the reason.
@@ -250,7 +248,6 @@ impl Servers {
             overrides: tokio::sync::Mutex::default(),
             retries: Mutex::default(),
             routing: Arc::new(Routing::new(Clock::machine())),
-            texts: Texts::new(),
         }))
     }
 

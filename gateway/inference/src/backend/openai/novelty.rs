@@ -3,11 +3,13 @@
 //! Prefixes are hashed at the end of each tool and message. The text after the longest known prefix is cut into stretches at places that
 //! depend only on the bytes there, so that a stretch is recognised wherever it has moved.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use memchr::{memchr2, memchr3_iter};
+use parking_lot::Mutex;
 use ultrakv_cluster::prompt::Novelty;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -20,6 +22,8 @@ const STRETCH_BYTES_MIN: usize = 48;
 const STRETCH_BYTES_MAX: usize = 1_024;
 /// The most bytes of a prompt that are cut into stretches.
 const CUT_BYTES_MAX: usize = 512 << 10;
+/// The latest hashes that other gateways can fetch. They fit one message.
+const LOG_HASHES_MAX: usize = 1 << 16;
 const MIX: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// A field of a request, or an element of it.
@@ -35,8 +39,19 @@ impl fmt::Display for Position {
     }
 }
 
-/// Hashes of the text of recent prompts. A new one replaces whichever has its index.
-pub(super) struct Texts(LazyLock<Box<[AtomicU32]>>);
+/// Hashes of the text of all gateways' recent prompts.
+pub(super) struct Texts {
+    /// A new hash replaces whichever has its index.
+    table: LazyLock<Box<[AtomicU32]>>,
+    log: Mutex<Log>,
+}
+
+/// The hashes that this gateway was the first to see.
+#[derive(Default)]
+struct Log {
+    hashes: VecDeque<u64>,
+    dropped: usize,
+}
 
 impl fmt::Debug for Texts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -45,10 +60,33 @@ impl fmt::Debug for Texts {
 }
 
 impl Texts {
-    pub(super) const fn new() -> Self {
-        Self(LazyLock::new(|| {
-            (0..1 << INDEX_BITS).map(|_| AtomicU32::new(0)).collect()
-        }))
+    pub(super) fn new() -> Self {
+        Self {
+            table: LazyLock::new(|| (0..1 << INDEX_BITS).map(|_| AtomicU32::new(0)).collect()),
+            log: Mutex::default(),
+        }
+    }
+
+    /// The log's end, and its hashes from `position` on.
+    pub(super) fn published(&self, position: usize) -> (usize, Vec<u64>) {
+        let log = self.log.lock();
+        let hashes = log.hashes.iter().skip(position.saturating_sub(log.dropped));
+        (log.dropped + log.hashes.len(), hashes.copied().collect())
+    }
+
+    /// Adds the hashes that another gateway has published.
+    pub(super) fn learn(&self, hashes: &[u64]) {
+        for hash in hashes {
+            self.add(*hash);
+        }
+    }
+
+    fn publish(&self, hashes: Vec<u64>) {
+        let mut log = self.log.lock();
+        log.hashes.extend(hashes);
+        let excess = log.hashes.len().saturating_sub(LOG_HASHES_MAX);
+        log.hashes.drain(..excess);
+        log.dropped += excess;
     }
 
     /// Adds a hash, and returns whether it was there.
@@ -59,19 +97,27 @@ impl Texts {
         );
         let entry = usize::try_from(index)
             .ok()
-            .and_then(|index| self.0.get(index));
+            .and_then(|index| self.table.get(index));
         entry.is_some_and(|entry| entry.swap(tag, Ordering::Relaxed) == tag)
     }
 
     /// Adds a prompt, and returns what is new in it, and where it leaves its nearest predecessor if it has one. Prompts with different
     /// seeds have nothing in common.
     pub(super) fn compare(&self, seed: u64, parts: &[Part<'_>]) -> (Novelty, Option<Position>) {
+        let mut new = Vec::new();
+        let mut add = |hash| {
+            let is_known = self.add(hash);
+            if !is_known {
+                new.push(hash);
+            }
+            is_known
+        };
         // Each element after the longest known prefix, with the hash of what precedes it.
         let (mut unseen, mut prefix, mut total) = (Vec::new(), seed, 0);
         for (position, text) in parts.iter().flat_map(|(name, json)| elements(name, json)) {
             unseen.push((position, text, prefix));
             (prefix, total) = (xxh3_64_with_seed(text, prefix), total + text.len());
-            if self.add(prefix) {
+            if add(prefix) {
                 unseen.clear();
             }
         }
@@ -85,8 +131,8 @@ impl Texts {
                 }
                 let hash = xxh3_64_with_seed(stretch, !seed);
                 prefix = (prefix.rotate_left(29) ^ hash).wrapping_mul(MIX);
-                let (is_continued, is_known) =
-                    (self.add(prefix) && continued == at, self.add(hash));
+                let is_continued = add(prefix) && continued == at;
+                let is_known = add(hash);
                 at += stretch.len();
                 if is_continued {
                     continued = at;
@@ -95,6 +141,7 @@ impl Texts {
                 }
             }
         }
+        self.publish(new);
         // A little new text among known text is the change itself.
         let span = moved_end.saturating_sub(continued);
         let changed = if moved * 2 >= span { span } else { moved };
@@ -132,12 +179,12 @@ fn elements<'a>(name: &'static str, json: &'a [u8]) -> impl Iterator<Item = (Pos
     }))
 }
 
-/// The offset of the comma or bracket that ends the first value of a list.
-fn value_end(json: &[u8]) -> Option<usize> {
+/// The offset of the comma or bracket that ends the first value of a list, or the first field of an object.
+pub(super) fn value_end(json: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (0, 0_usize);
     loop {
         match json.get(at)? {
-            b',' | b']' if depth == 0 => return Some(at),
+            b',' | b']' | b'}' if depth == 0 => return Some(at),
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth = depth.saturating_sub(1),
             b'"' => loop {

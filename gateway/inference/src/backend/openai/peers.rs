@@ -1,6 +1,9 @@
 //! Shares the router's events and load between nodes, so that all route alike.
 //!
 //! Each node keeps one request open to every other, a long poll that completes as soon as something changes there.
+//!
+//! The hashes of new text travel with them, as a second MessagePack value that earlier releases ignore: a request has its position in
+//! their log, and a response has the next position and the hashes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -15,6 +19,7 @@ use ultrakv_actors::clock::Clock;
 use ultrakv_cluster::{ClusterHandle, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::novelty::Texts;
 use super::router::{Event, Loads, Router};
 
 /// A long poll completes after this time even if nothing changed.
@@ -48,6 +53,7 @@ struct Update {
 #[derive(Debug)]
 pub(super) struct Routing {
     router: Mutex<Router>,
+    pub(super) texts: Texts,
     changes: watch::Sender<u64>,
     clock: Clock,
 }
@@ -56,6 +62,7 @@ impl Routing {
     pub(super) fn new(clock: Clock) -> Self {
         Self {
             router: Mutex::default(),
+            texts: Texts::new(),
             changes: watch::Sender::new(0),
             clock,
         }
@@ -79,16 +86,23 @@ impl Routing {
 
     /// Serves a peer's long poll for routing events and load. `boot` identifies this run of the node.
     pub(super) async fn serve(self: Arc<Self>, boot: u64, request: Bytes) -> Bytes {
-        let mut cursor: Cursor = rmp_serde::from_slice(&request).unwrap_or_default();
+        let (mut cursor, mut next_text): (Cursor, Option<usize>) =
+            decode(&request).unwrap_or_default();
         if cursor.boot != boot {
-            (cursor.boot, cursor.next_event, cursor.changes) = (boot, 0, None);
+            cursor.boot = boot;
+            cursor.next_event = 0;
+            cursor.changes = None;
+            next_text = next_text.and(Some(0));
         }
         let mut changes = self.changes.subscribe();
         let changed = changes.wait_for(|changes| Some(*changes) != cursor.changes);
         drop(tokio::time::timeout(POLL_TIMEOUT, changed).await);
         cursor.changes = Some(*changes.borrow());
         let update = self.with(|router, now_ms| update(router, cursor, now_ms));
-        rmp_serde::to_vec(&update).unwrap_or_default().into()
+        encode(
+            &update,
+            &next_text.map(|position| self.texts.published(position)),
+        )
     }
 
     async fn follow(self: Arc<Self>, cluster: ClusterHandle, peer: NodeId, wants_history: bool) {
@@ -97,12 +111,13 @@ impl Routing {
             wants_history,
             ..Cursor::default()
         };
+        let mut next_text = 0;
         loop {
-            let request = rmp_serde::to_vec(&cursor).unwrap_or_default().into();
+            let request = encode(&cursor, &next_text);
             let deadline = cluster.clock().deadline(RESPONSE_TIMEOUT);
             let response = cluster.call_router(peer, request, deadline).await;
-            let update = response.and_then(|it| rmp_serde::from_slice::<Update>(&it).ok());
-            let Some(update) = update else {
+            let update = response.and_then(|it| decode::<Update, (usize, Vec<u64>)>(&it));
+            let Some((update, texts)) = update else {
                 self.with(|router, _| router.peers.remove(&id));
                 if !cluster.peers().contains(&peer) {
                     return;
@@ -111,6 +126,10 @@ impl Routing {
                 continue;
             };
             cursor = update.cursor;
+            if let Some((position, hashes)) = texts {
+                next_text = position;
+                self.texts.learn(&hashes);
+            }
             let peers = self.with(|router, _| {
                 update
                     .events
@@ -148,6 +167,17 @@ impl Routing {
             tokio::time::sleep(POLL_TIMEOUT).await;
         }
     }
+}
+
+fn encode(routing: &impl Serialize, texts: &impl Serialize) -> Bytes {
+    let mut bytes = rmp_serde::to_vec(routing).unwrap_or_default();
+    bytes.extend(rmp_serde::to_vec(texts).unwrap_or_default());
+    bytes.into()
+}
+
+fn decode<R: DeserializeOwned, T: DeserializeOwned>(mut bytes: &[u8]) -> Option<(R, Option<T>)> {
+    let routing = rmp_serde::from_read(&mut bytes).ok()?;
+    Some((routing, rmp_serde::from_slice(bytes).ok()))
 }
 
 fn update(router: &Router, mut cursor: Cursor, now_ms: u64) -> Update {
@@ -239,6 +269,12 @@ mod tests {
             \x81\xa8Computed\x92\x05\x92\x91\x06\x07\x81\xa9Withdrawn\x92\x04\x91\x06\
             \x81\xa5Timed\x93\x04\x07\x08\x81\xa7Checked\x93\xc0\x09\xc3\x81\x04\x92\x07\x01\xc2";
         assert_eq!(rmp_serde::to_vec(&update).unwrap(), golden);
-        assert_eq!(rmp_serde::from_slice::<Update>(golden).unwrap(), update);
+        let with_texts = encode(&update, &(2, [8, 9]));
+        assert_eq!(with_texts, [&golden[..], b"\x92\x02\x92\x08\x09"].concat());
+        assert_eq!(
+            rmp_serde::from_slice::<Update>(&with_texts).unwrap(),
+            update
+        );
+        assert_eq!(decode::<_, usize>(golden), Some((update, None)));
     }
 }

@@ -14,8 +14,8 @@ use super::request::RawRequest;
 /// The bytes of a recording by which it is routed.
 const AUDIO_BYTES: usize = 4_096;
 
-/// The most marks of a kind that are removed from one part of a prompt.
-const MARKS_MAX: usize = 16;
+/// The most marks of a kind that are read in one part of a prompt. A conversation may keep those of all its turns.
+pub(super) const MARKS_MAX: usize = 1_024;
 
 /// Coding agents begin a system block with this, and change it with every request. Servers drop that block.
 static BILLING: LazyLock<Finder<'static>> =
@@ -23,6 +23,9 @@ static BILLING: LazyLock<Finder<'static>> =
 /// Clients move this field to the last message of each turn.
 pub(super) static CACHE_CONTROL: LazyLock<Finder<'static>> =
     LazyLock::new(|| Finder::new("\"cache_control\""));
+/// The same in `OpenAI`'s protocols.
+pub(super) static BREAKPOINT: LazyLock<Finder<'static>> =
+    LazyLock::new(|| Finder::new("\"prompt_cache_breakpoint\""));
 
 /// The name of a field of the prompt, and its JSON text.
 pub(super) type Part<'a> = (&'static str, Cow<'a, [u8]>);
@@ -53,7 +56,12 @@ fn without_unseen(json: &[u8]) -> Cow<'_, [u8]> {
             .take(MARKS_MAX)
             .collect()
     };
-    let mut spans = [found(&BILLING, b'"'), found(&CACHE_CONTROL, b'}')].concat();
+    let mut spans = [
+        found(&BILLING, b'"'),
+        found(&CACHE_CONTROL, b'}'),
+        found(&BREAKPOINT, b'}'),
+    ]
+    .concat();
     if spans.is_empty() {
         return json.into();
     }

@@ -1,0 +1,159 @@
+//! `EXPECT` with `keep_ms`: retains a chain, reserves the quota for one, or releases one.
+
+use serde_json::json;
+use ultrakv_actors::{RetainError, RetainedPrefix, RetainedPrompt};
+use ultrakv_cache::BlockAddress;
+use ultrakv_cache::placement::Affinity;
+use ultrakv_cluster::prompt::{PromptChain, PromptOutcome, Ticket, hash_parts};
+use ultrakv_cluster::{ClusterHandle, NodeId};
+use ultrakv_gateway_core::problem::Problem;
+use ultrakv_wire::client::KEYS_MAX;
+
+use super::namespace::Request;
+use super::session::to_json;
+
+/// The characters of a model's name that are kept with a retained prompt.
+const MODEL_CHARS_MAX: usize = 128;
+
+impl Request {
+    /// Responds with the prompt's id, and with how much of it is retained.
+    pub(super) async fn retain(
+        &self,
+        cluster: &ClusterHandle,
+        caller: &str,
+        affinity: Affinity,
+    ) -> Result<Vec<u8>, Problem> {
+        let ticket = self.ticket(cluster);
+        let prompt = self.retained_prompt(ticket.as_ref().map_or(caller, Ticket::service));
+        let id = format!("{:016x}", prompt.id);
+        if prompt.ttl_ms == 0 {
+            cluster
+                .prompts()
+                .release_prompt(prompt.id, false, self.deadline)
+                .await;
+            return Ok(to_json(&json!({"id": id})));
+        }
+        let RetainedPrefix { blocks, limit, .. } =
+            self.retain_blocks(cluster, prompt, affinity).await?;
+        let refusal = limit.filter(|_| blocks == 0 || !self.prompt.prefix);
+        let mut outcome = PromptOutcome::default();
+        // A client without `prefix` stops at the first chain that is cut, so its other chains are not retained.
+        match refusal.filter(|_| blocks == 0 || self.prompt.partial) {
+            // A holder that takes no reservation may still keep the prompt.
+            Some(RetainError::Unavailable) if self.prompt.reserve.is_some() => {}
+            Some(refusal) => outcome.kept_tokens = Some(Err(refusal)),
+            None => {
+                outcome.kept_tokens = (!self.prompt.partial).then(|| Ok(self.tokens_of(blocks)));
+                outcome.limit = limit;
+            }
+        }
+        if let Some(ticket) = ticket.filter(|_| outcome != PromptOutcome::default()) {
+            cluster.prompts().report_outcome(&ticket, outcome).await;
+        }
+        refusal.map_or(Ok(()), Err)?;
+        Ok(to_json(
+            &json!({"id": id, "blocks": blocks, "limit": limit.map(|it| it.code())}),
+        ))
+    }
+
+    fn retained_prompt(&self, service: &str) -> RetainedPrompt {
+        let model = self.count_as.as_ref().map_or("", |(_, model)| model);
+        let last = self
+            .hashes()
+            .last()
+            .map(|hash| hash.to_le_bytes())
+            .unwrap_or_default();
+        let mut prompt = RetainedPrompt::default();
+        prompt.id = hash_parts(&[&last, service.as_bytes(), model.as_bytes()]);
+        service.clone_into(&mut prompt.service);
+        prompt.ttl_ms = self.prompt.keep_ms.unwrap_or(0);
+        prompt.block_tokens = self.part_tokens();
+        prompt.model = model
+            .chars()
+            .filter(|it| !it.is_control())
+            .take(MODEL_CHARS_MAX)
+            .collect();
+        prompt
+    }
+
+    /// Returns the retained prefix that can be loaded, in whole blocks.
+    async fn retain_blocks(
+        &self,
+        cluster: &ClusterHandle,
+        prompt: RetainedPrompt,
+        affinity: Affinity,
+    ) -> Result<RetainedPrefix, Problem> {
+        let blocks = self.addresses();
+        let attachments = self.attachments_to_retain(cluster).await?;
+        let mut found = cluster
+            .locate_chain(&self.domain, (blocks, 0), affinity, self.deadline)
+            .await?;
+        if let Some(target) = found.target.filter(|_| self.prompt.reserve.is_some()) {
+            found.holders.resize(blocks.len(), target);
+        }
+        let mut chain = PromptChain::default();
+        chain.blocks = blocks;
+        chain.holders = &found.holders;
+        chain.attachments = &attachments;
+        chain.reserved_bytes = self.prompt.reserve;
+        let mut kept = cluster
+            .prompts()
+            .retain_prefix(&self.domain, prompt, chain, self.deadline)
+            .await;
+        kept.blocks /= self.parts;
+        // A prefix lacks the windows and states of its own end.
+        if kept.limit.is_some() && !self.attachments.is_empty() {
+            kept.blocks = 0;
+            self.renew_earlier_attachments(cluster, &found.holders)
+                .await?;
+        }
+        Ok(kept)
+    }
+
+    /// An earlier turn's windows and states are what can still be loaded of a prompt that is refused.
+    async fn renew_earlier_attachments(
+        &self,
+        cluster: &ClusterHandle,
+        holders: &[NodeId],
+    ) -> Result<(), Problem> {
+        for name in &self.attachments {
+            let (addresses, found) = self
+                .find_attachments(cluster, self.addresses(), name)
+                .await?;
+            let backwards = addresses.chunks(self.parts).zip(found).rev();
+            let cached = Vec::from_iter(
+                backwards
+                    .filter(|(_, is_cached)| *is_cached)
+                    .flat_map(|(parts, _)| parts)
+                    .copied(),
+            );
+            cluster
+                .prompts()
+                .renew_attachments(holders, &cached, self.deadline)
+                .await;
+        }
+        Ok(())
+    }
+
+    /// The last window or state of each name. In a reservation, that of the last block stands for a whole window.
+    async fn attachments_to_retain(
+        &self,
+        cluster: &ClusterHandle,
+    ) -> Result<Vec<BlockAddress>, Problem> {
+        let chain = self.addresses();
+        let mut attachments = Vec::new();
+        for name in &self.attachments {
+            if self.prompt.reserve.is_some() {
+                attachments
+                    .extend((0..self.parts).filter_map(|part| self.attached(chain, name, part)));
+            } else {
+                let (addresses, found) = self.find_attachments(cluster, chain, name).await?;
+                attachments.extend(
+                    self.last_attachments(&addresses, &found)
+                        .take(KEYS_MAX / 2 / self.attachments.len()),
+                );
+            }
+        }
+        Ok(attachments)
+    }
+}
