@@ -13,7 +13,7 @@ import stat
 import struct
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from time import monotonic
 from typing import TypeVar
@@ -410,3 +410,19 @@ class Cluster:
                     raise
                 problem = error.args
         raise UnavailableError(*problem)
+
+
+def parse_urls(urls: Sequence[str]) -> tuple[list[tuple[str, int]], bool]:
+    """The addresses, and whether they use TLS."""
+    hint = "use URLs such as http://127.0.0.1:7800, all with the same scheme"
+    invalid = RequestError("url_invalid", "the node URLs are not valid", hint)
+    try:
+        parsed = [urlsplit(url) for url in urls]
+        schemes = {parts.scheme for parts in parsed}
+        default_port = 443 if schemes == {"https"} else 80
+        seeds = [(parts.hostname or "", parts.port or default_port) for parts in parsed]
+    except ValueError:
+        raise invalid from None
+    if schemes not in ({"http"}, {"https"}) or not all(host for host, _ in seeds):
+        raise invalid
+    return seeds, schemes == {"https"}

@@ -141,7 +141,7 @@ class Connection:
             self.block_bytes_max: int = description["block_bytes_max"]
             self.members = _members(description["nodes"])
             self.has_codecs: bool = description.get("codecs", False)
-            self._takes_prompt_options: bool = description.get("prompts", False)
+            self._prompts_version: int = description.get("prompts_version", 1) if description.get("prompts") else 0
             self.parts_max: int = description.get("parts_max", 1)
             # The GPUs on which this connection can register pages.
             self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
@@ -216,11 +216,20 @@ class Connection:
             options += b',"part":%d,"join":%s' % (chain.part.number, json.dumps(chain.part.join).encode())
         # The node's deadline is a little earlier, so a slow request ends cleanly.
         timeout_ms = max(1, int((self.stream.deadline - monotonic()) * 900))
-        prompt = chain.prompt_options if self._takes_prompt_options else b""
+        prompt = self._prompt_options(chain)
         options = b'%s%s%s,"timeout_ms":%d}' % (chain.options, options, prompt, timeout_ms)
         kept = min(count, handle.keys) if handle.number else 0
         reference = _HANDLE.pack(handle.number, kept) if self.version > 1 else b""
         return _U32.pack(len(options)) + options + reference + chain.encode_keys(kept, count)
+
+    def _prompt_options(self, chain: Chain) -> bytes:
+        """Those that the node knows; it would refuse the others."""
+        if not self._prompts_version or not (chain.user or chain.prompt):
+            return b""
+        prompt = chain.prompt
+        if self._prompts_version == 1:
+            prompt = {name: value for name, value in prompt.items() if name not in ("engine", "prefix", "reserve")}
+        return _options({"user": chain.user, "prompt": prompt})
 
     def _request(self, kind: int, chain: Chain, positions: Sequence[int], views: list[memoryview], addresses: BufferAddresses) -> bytes:
         self._ensure_handle(chain)
@@ -280,10 +289,10 @@ class Connection:
     def expect(self, chain: Chain) -> None:
         self._call(EXPECT, self._encode(chain, chain.count))
 
-    def keep(self, chain: Chain, query: Mapping[str, Any]) -> str:
-        if not self._takes_prompt_options:
+    def keep(self, chain: Chain, query: Mapping[str, Any]) -> Any:
+        if self._prompts_version < (2 if chain.prompt.get("reserve") else 1):
             raise RequestError("retention_unsupported", "the node cannot keep prompts", "upgrade it")
-        return str(json.loads(self._call(EXPECT, self._encode(chain, chain.count, options=_options(query))))["id"])
+        return json.loads(self._call(EXPECT, self._encode(chain, chain.count, options=_options(query))))
 
     def load(self, chain: Chain, batch: Batch) -> None:
         """Loads the rest of a batch, up to the first miss."""

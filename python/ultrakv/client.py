@@ -19,14 +19,14 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import asdict
 from time import monotonic
 from typing import Any, Literal, NamedTuple, TypeVar
-from urllib.parse import urlsplit
 
 from . import _memory
-from ._cluster import Cluster, Node
+from ._batches import batches_of, first_undone, stripes_of
+from ._cluster import Cluster, Node, parse_urls
 from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection, Hello
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
-from .keys import Chain, Location, Match, Member, Part, RecentChains
+from .keys import Chain, Location, Match, Part, RecentChains
 from .layout import Layout
 
 logger = logging.getLogger("ultrakv")
@@ -40,8 +40,6 @@ _PENDING_CALLS_MAX = 4096
 _KEYS_PER_TIMEOUT = 8192
 # A node serves a connection on one core, so a large load into a `Client.buffer` uses several.
 _LOAD_STRIPES_MAX = min(os.cpu_count() or 1, 4)
-_STRIPE_BYTES_MIN = 8 << 20
-_STRIPE_BLOCKS = 16
 # Sending this much costs about as much as checking whether it is cached. Each store of only new blocks doubles it, up to the limit,
 # since a client that looks its chains up first gains nothing from the check.
 _UNLOCATED_BYTES_MIN, _UNLOCATED_BYTES_MAX = 128 << 10, 8 << 20
@@ -58,22 +56,6 @@ def _reset_after_fork() -> None:
 os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-def _parse_urls(urls: Sequence[str]) -> tuple[list[tuple[str, int]], bool]:
-    """The addresses, and whether they use TLS."""
-    hint = "use URLs such as http://127.0.0.1:7800, all with the same scheme"
-    invalid = RequestError("url_invalid", "the node URLs are not valid", hint)
-    try:
-        parsed = [urlsplit(url) for url in urls]
-        schemes = {parts.scheme for parts in parsed}
-        default_port = 443 if schemes == {"https"} else 80
-        seeds = [(parts.hostname or "", parts.port or default_port) for parts in parsed]
-    except ValueError:
-        raise invalid from None
-    if schemes not in ({"http"}, {"https"}) or not all(host for host, _ in seeds):
-        raise invalid
-    return seeds, schemes == {"https"}
-
-
 def _seconds(name: str, value: float) -> float:
     if not 0 < value < math.inf:
         raise RequestError("option_invalid", f"{name} must be a positive number")
@@ -87,31 +69,6 @@ def _milliseconds(name: str, seconds: float | None) -> bytes:
     return b',"%s_ms":%d' % (name.encode(), math.ceil(_seconds(name, seconds) * 1000))
 
 
-def _batches(location: Location, start: int, views: list[memoryview]) -> list[Batch]:
-    """The blocks from `start` on, by node."""
-    members = location.members[start - location.start : start - location.start + len(views)]
-    if members and members.count(members[0]) == len(members):
-        return [Batch(members[0], range(start, start + len(views)), views)]
-    groups: dict[Member, list[int]] = {}
-    for position, member in enumerate(members, start):
-        groups.setdefault(member, []).append(position)
-    return [Batch(member, positions, [views[position - start] for position in positions]) for member, positions in groups.items()]
-
-
-def _stripes(batch: Batch, count: int) -> list[Batch]:
-    """Splits a load into at most `count` consecutive parts."""
-    views = batch.views
-    count = min(count, len(views) * len(views[0]) // _STRIPE_BYTES_MIN, math.ceil(len(views) / _STRIPE_BLOCKS))
-    if count < 2 or not _memory.is_shared(views[0]):
-        return [batch]
-    size = math.ceil(len(views) / count)
-    return [Batch(batch.member, batch.positions[at : at + size], views[at : at + size]) for at in range(0, len(views), size)]
-
-
-def _first_undone(batches: list[Batch], end: int) -> int:
-    return min([batch.positions[batch.done] for batch in batches if batch.done < len(batch.views)], default=end)
-
-
 class NearestNode(NamedTuple):
     """The node that a client sends its lookups to."""
 
@@ -120,6 +77,15 @@ class NearestNode(NamedTuple):
     is_local: bool
     # The limit of `Namespace.in_parts`.
     parts_max: int
+
+
+class Kept(NamedTuple):
+    """The result of `Namespace.keep_prefix`."""
+
+    id: str
+    blocks: int
+    # The code of what kept the other blocks out, if there are any.
+    limit: str | None
 
 
 class Client:
@@ -155,7 +121,7 @@ class Client:
     ) -> None:
         if transport not in ("auto", "local", "tcp"):
             raise RequestError("option_invalid", "transport is auto, local or tcp")
-        seeds, is_tls = _parse_urls([url] if isinstance(url, str) else url)
+        seeds, is_tls = parse_urls([url] if isinstance(url, str) else url)
         if is_tls:
             ssl_context = ssl_context or ssl.create_default_context(cafile=ca)
             ssl_context.set_alpn_protocols(["ultrakv/1"])
@@ -382,12 +348,12 @@ class Client:
             else:
                 location = self._location(chain, start, chain.count, deadline)
                 end = min(location.end, chain.count)
-                batches = _batches(location, start, views[: end - start])
-            batches = [stripe for batch in batches for stripe in _stripes(batch, _LOAD_STRIPES_MAX // len(batches))]
+                batches = batches_of(location, start, views[: end - start])
+            batches = [stripe for batch in batches for stripe in stripes_of(batch, _LOAD_STRIPES_MAX // len(batches))]
             self._transfer(Connection.load, chain, batches, deadline)
         except UnavailableError as error:
             logger.debug("treated as a miss: %s", error)
-        if (loaded := _first_undone(batches, end)) < end:
+        if (loaded := first_undone(batches, end)) < end:
             chain.route.location = None
         return loaded - start
 
@@ -404,11 +370,11 @@ class Client:
             location = self._location(chain, start, 0, deadline)
             # One batch, so that no block precedes its parent, unless a node of version 1 has spread the chain.
             first = start if chain.attachment else max(start, location.end)
-            batches = _batches(location, first, views[first - start :])
+            batches = batches_of(location, first, views[first - start :])
         self._transfer(Connection.store, chain, batches, deadline)
         had_cached = first > start or any(batch.had_cached for batch in batches)
         self._unlocated_bytes = _UNLOCATED_BYTES_MIN if had_cached else min(2 * self._unlocated_bytes, _UNLOCATED_BYTES_MAX)
-        return _first_undone(batches, chain.count) - start
+        return first_undone(batches, chain.count) - start
 
 
 class Namespace:
@@ -449,6 +415,8 @@ class Namespace:
         began: float | None = None,
         ticket: str | None = None,
         is_too_slow: bool = False,
+        local_blocks: int = 0,
+        tail_tokens: int = 0,
     ) -> Namespace:
         """A view of the same blocks, for the calls of one request.
 
@@ -458,9 +426,19 @@ class Namespace:
             began: The request's `time.time()`. Its stores are declined if its user was erased since.
             ticket: The ``ultrakv_ticket`` that the gateway sent with the request.
             is_too_slow: The engine will not load, so a counted lookup's hit is a miss.
+            local_blocks: The leading blocks that the engine's own cache has, which are no miss.
+            tail_tokens: The prompt's tokens after its last block, which are added to a miss.
         """
-        prompt, view = {"traceparent": traceparent, "admit": will_keep, "ticket": ticket, "too_slow": is_too_slow}, copy.copy(self)
-        view._prompt = {name: value for name, value in (prompt | {"began_unix_ms": int((began or 0) * 1000)}).items() if value}
+        prompt = {
+            "traceparent": traceparent,
+            "admit": will_keep,
+            "ticket": ticket,
+            "too_slow": is_too_slow,
+            "began_unix_ms": int((began or 0) * 1000),
+            "engine": {"local_blocks": local_blocks, "tail_tokens": tail_tokens} if local_blocks or tail_tokens else None,
+        }
+        view = copy.copy(self)
+        view._prompt = {name: value for name, value in prompt.items() if value}
         return view
 
     def attachment(self, name: str) -> Namespace:
@@ -509,8 +487,8 @@ class Namespace:
         chain = Chain(self._options + hints, keys, (self._client, self._options), self._client._recent_chains)
         chain.attachment = self._attachment
         chain.part = self._part
-        if self._user or self._prompt or prompt:
-            chain.prompt_options = b"," + json.dumps({"user": self._user, "prompt": self._prompt | prompt}).encode()[1:-1]
+        chain.user = self._user
+        chain.prompt = self._prompt | prompt
         return chain
 
     def lookup(self, keys: Sequence[bytes], *, timeout: float | None = None) -> int:
@@ -643,20 +621,41 @@ class Namespace:
     ) -> str:
         """Keeps a cached chain, and its last attachments of these names, for `seconds` after each load. Returns the prompt's id.
 
-        A refusal raises an `UltraKVError` whose code begins with ``retention_``. Operators see the
-        prompt under the model `count_as`. `is_partial` tells a ticket's gateway that more chains follow.
+        A refusal raises an `UltraKVError` whose code begins with ``retention_``; the blocks before
+        the refused one are kept. Operators see the prompt under the model `count_as`.
+        `is_partial` tells a ticket's gateway that more chains follow.
         """
         prompt = {"keep_ms": math.ceil(_seconds("seconds", seconds) * 1000), "partial": is_partial}
+        return self._keep(self._chain(keys, b"", **prompt), list(attachments), count_as, timeout).id
+
+    def keep_prefix(
+        self,
+        keys: Sequence[bytes],
+        seconds: float,
+        attachments: Iterable[str] = (),
+        *,
+        reserve: tuple[int, int] | None = None,
+        count_as: str | None = None,
+        is_partial: bool = False,
+        timeout: float | None = None,
+    ) -> Kept:
+        """As `keep`, but raises only if no block is kept.
+
+        With `reserve`, the bytes of a block's part and of one attachment's window, the chain need not be
+        stored yet. Its quota is then set aside for a minute, in which a call without `reserve` must follow.
+        """
+        prompt = {"keep_ms": math.ceil(_seconds("seconds", seconds) * 1000), "partial": is_partial, "prefix": True, "reserve": reserve}
         return self._keep(self._chain(keys, b"", **prompt), list(attachments), count_as, timeout)
 
     def release(self, keys: Sequence[bytes], *, count_as: str | None = None, timeout: float | None = None) -> None:
         """Undoes `keep` of the same keys, unless an operator has pinned the prompt. The blocks stay until they are evicted."""
         self._keep(self._chain(keys, keep_ms=0), [], count_as, timeout)
 
-    def _keep(self, chain: Chain, attachments: list[str], count_as: str | None, timeout: float | None) -> str:
+    def _keep(self, chain: Chain, attachments: list[str], count_as: str | None, timeout: float | None) -> Kept:
         cluster, deadline = self._client._cluster, self._client._deadline(timeout)
         query = {"attachments": attachments, "count_as": count_as or self._model}
-        return cluster.run(cluster.local_node(deadline), lambda connection: connection.keep(chain, query), deadline)
+        response = cluster.run(cluster.local_node(deadline), lambda connection: connection.keep(chain, query), deadline)
+        return Kept(response["id"], response.get("blocks", chain.count), response.get("limit"))
 
     def _load_call(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int, segments: Segments, timeout: float | None

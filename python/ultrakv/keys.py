@@ -202,7 +202,8 @@ class Chain:
         self.attachment: str | None = None
         self.segments: Sequence[tuple[int, int]] = ()
         # More options, for the nodes that take them.
-        self.prompt_options = b""
+        self.user: str | None = None
+        self.prompt: dict[str, object] = {}
         self.part = Part()
         handles = self._keys._handles.setdefault(namespace[1], {})
         self.route = self._keys._routes.setdefault(namespace, Route(handles))

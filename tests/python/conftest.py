@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from harness import testbed
+from harness import prompts, testbed
 from model_server import ModelServer, whole
 from ultrakv import Client
 
@@ -77,3 +77,20 @@ def serve():
 
     with contextlib.ExitStack() as stack:
         yield serve
+
+
+@pytest.fixture
+def start_gateway(binary):
+    """Starts a gateway with an engine behind it."""
+
+    def start(settings=None):
+        engine = stack.enter_context(prompts.Engine())
+        merged = engine.settings() | prompts.SERVICES
+        for section, values in (settings or {}).items():
+            merged[section] = merged.get(section, {}) | values
+        node = stack.enter_context(testbed.start_node(binary, merged))
+        engine.connect(node)
+        return node, engine
+
+    with contextlib.ExitStack() as stack:
+        yield start

@@ -1,7 +1,9 @@
 """Runs the turns of conversations through the vLLM connector, with `fake_vllm` as the engine."""
 
+import collections
 import hashlib
 import itertools
+import random
 
 import fake_vllm
 from harness import testbed
@@ -19,6 +21,10 @@ GEOMETRY = {
     "strides": [1024, 128, 8, 1],
     "offsets": {"a": 0},
 }
+SYSTEM_BLOCKS = 32
+TURN_BLOCKS = 2
+# The agents' last prompts, the tokens of all their prompts, and those that no cache served.
+Traffic = collections.namedtuple("Traffic", "agents tokens computed")
 _numbers = itertools.count()
 
 
@@ -68,6 +74,7 @@ def run_turn(engine, conversation, local_blocks=0, **fields):
     if loaded:
         if failed_pages := engine.step():
             request.num_computed_tokens = pages.index(min(failed_pages)) * BLOCK_TOKENS
+            loaded = request.num_computed_tokens - local_tokens
         engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 0)
     engine.step({request.request_id: (request.num_tokens - request.num_computed_tokens, pages)})
     request.num_computed_tokens = request.num_tokens
@@ -75,3 +82,23 @@ def run_turn(engine, conversation, local_blocks=0, **fields):
     if engine.scheduler.has_pending_push_work():
         engine.step()
     return loaded
+
+
+def run_agents(engine, count, turns, **fields):
+    """A third of the agents are at work at any time. The engine's own cache has the system prompt and the latest conversations."""
+    draw = random.Random(71)
+    agents = [Conversation().extended(SYSTEM_BLOCKS)] * count
+    unfinished = list(range(count))
+    recent = collections.deque(maxlen=count // 6)
+    tokens = 0
+    served = 0
+    while unfinished:
+        number = draw.choice(unfinished[: count // 3 + 1])
+        local_blocks = len(agents[number].keys) if number in recent else SYSTEM_BLOCKS
+        agents[number] = agents[number].extended(TURN_BLOCKS)
+        served += local_blocks * BLOCK_TOKENS + run_turn(engine, agents[number], local_blocks, **fields)
+        tokens += len(agents[number].tokens) + 1
+        recent.append(number)
+        if len(agents[number].keys) == SYSTEM_BLOCKS + TURN_BLOCKS * turns:
+            unfinished.remove(number)
+    return Traffic(agents, tokens, tokens - served)

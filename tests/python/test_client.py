@@ -309,7 +309,7 @@ def test_the_example_in_the_book(node):
 
 def test_a_large_load_on_several_connections_stops_at_a_hole(client, monkeypatch):
     monkeypatch.setattr("ultrakv.client._LOAD_STRIPES_MAX", 4)
-    monkeypatch.setattr("ultrakv.client._STRIPE_BYTES_MIN", 1)
+    monkeypatch.setattr("ultrakv._batches._STRIPE_BYTES_MIN", 1)
     cache, keys, found = client.namespace("m"), chain(70), split(client.buffer(70 * 16), 16)
     assert cache.store(keys[:20], keys[:20]) == 20
     for key, buffer in zip(keys[21:], found[21:], strict=True):

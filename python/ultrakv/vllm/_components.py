@@ -131,6 +131,15 @@ class Components:
                 total += blocks * self._page_bytes[component.group]
         return max(total, 1)
 
+    def attachment_bytes(self, end: int) -> int:
+        """The bytes of a worker's largest window or state in a hit of `end` blocks."""
+        sizes = (
+            (end - self.first_needed(component, end)) * self._page_bytes[component.group]
+            for component in self.attachments.values()
+            if component.group is not None
+        )
+        return max(sizes, default=0)
+
     def runs_to_load(self, tables: Tables, start: int, end: int) -> list[Run]:
         runs = []
         for number, component in enumerate(self.all):

@@ -1,22 +1,61 @@
-"""Has the cluster keep the prompts of requests that ask for it, once they are saved."""
+"""Has the cluster keep the prompts of requests that ask for it.
+
+The quota is reserved beside the request's lookup, so that the outcome is known by its first token.
+The blocks are kept once they are saved.
+"""
 
 from __future__ import annotations
 
 import math
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import Any, NamedTuple
 
 from ..errors import UltraKVError
+from ..keys import Keys
 from ._catalog import Catalog
 from ._components import Components
 from ._lookups import OpenCache
 from ._names import Name, Scope
-from ._requests import RequestState
+from ._requests import RequestState, Retention
 from ._saves import Saves
 
 _THREADS = 4
 _PENDING_MAX = 1024
 _SECONDS_MAX = 24 * 3600
+_MARKS_MAX = 4
+_RESERVED_BYTES_MAX = 2**32 - 1
+
+
+class Mark(NamedTuple):
+    """A prefix to keep."""
+
+    blocks: int
+    seconds: float
+
+
+class Order(NamedTuple):
+    scope: Scope
+    keys: list[bytes]
+    # Each is longer than the one before it.
+    marks: list[Mark]
+
+
+def _marked_tokens(parameters: dict[str, Any], tokens: int) -> list[tuple[int, Any]]:
+    """The end and the seconds of each mark. Raises `TypeError` or `ValueError`."""
+    prompt = range(tokens)
+    marks = parameters.get("ultrakv_keep_marks")
+    if marks is None:
+        return [(len(prompt[: parameters.get("ultrakv_keep_tokens")]), parameters["ultrakv_keep"])]
+    if not 0 < len(marks) <= _MARKS_MAX:
+        raise ValueError
+    return [(len(prompt[: -after or None][:limit]), seconds) for seconds, after, limit in marks]
+
+
+def _refused(code: str) -> Future[Retention]:
+    outcome: Future[Retention] = Future()
+    outcome.set_result(Retention(0, 0, code))
+    return outcome
 
 
 class Keeps:
@@ -33,71 +72,118 @@ class Keeps:
         self._saves = saves
         self._open = open_cache
         self._model = model
-        self._pool = ThreadPoolExecutor(_THREADS, "ultrakv-keep")
+        # Two pools, because keeping takes far longer than reserving.
+        self._reserving = ThreadPoolExecutor(_THREADS, "ultrakv-reserve")
+        self._keeping = ThreadPoolExecutor(_THREADS, "ultrakv-keep")
         self._pending = threading.Semaphore(_PENDING_MAX)
-        self._waiting: list[tuple[RequestState, list[bytes], float]] = []
+        self._waiting: list[tuple[RequestState, Order]] = []
+
+    def reserve(self, state: RequestState) -> None:
+        """Takes a request whose turn has come. It may be called again."""
+        if state.reservation or state.retention or not state.may_save:
+            return
+        chains = self._catalog.chains(state.adapter)
+        if not chains or not state.name_media():
+            return
+        order = self._order(state)
+        # A prompt without a whole block will never be stored.
+        if order and order.keys and self._pending.acquire(blocking=False):
+            state.reservation = self._reserving.submit(self._send, chains, order, is_stored=False)
+            state.reservation.add_done_callback(lambda _: self._pending.release())
 
     def add(self, state: RequestState) -> None:
         """Takes a request whose prompt has just been computed."""
-        request = state.request
-        components = self._components
-        parameters = request.kv_transfer_params or {}
-        seconds = parameters["ultrakv_keep"]
-        tokens = parameters.get("ultrakv_keep_tokens")
-        state.retention = Future()
-        if not (
-            type(seconds) in (int, float)
-            and 0 < seconds <= _SECONDS_MAX
-            and (tokens is None or type(tokens) is int)
-        ):
-            state.retention.set_result("refused; reason=retention_invalid")
+        order = self._order(state)
+        if order is None:
+            state.retention = _refused("retention_invalid")
         elif not self._pending.acquire(blocking=False):
-            state.retention.set_result("refused; reason=retention_unavailable")
+            state.retention = _refused("retention_unavailable")
         else:
-            # Windows and states are saved only at the end of a prompt.
-            tokens = len(
-                range(request.num_prompt_tokens)[: None if components.attachments else tokens]
-            )
-            loadable = min(
-                state.computed, components.last_hit(request.num_prompt_tokens) + components.dropped
-            )
-            keys = components.keys(
-                state.hashed(), min(loadable, math.ceil(tokens / components.block_tokens))
-            )
-            # A prompt without a whole block is refused by the node, which also tells the gateway.
-            self._waiting.append((state, keys or [b"\0"], seconds))
+            state.retention = Future()
+            if not order.keys:
+                # The node refuses this, and also tells the gateway.
+                order = Order(order.scope, [b"\0"], [Mark(1, 1)])
+            self._waiting.append((state, order))
 
     def start_saved(self) -> None:
         waiting = self._waiting
         self._waiting = []
-        for state, keys, seconds in waiting:
+        for state, order in waiting:
+            keys = order.keys
             is_saving = self._saves.stored_at(state.adapter, len(keys) - 1, keys[-1]) == math.inf
             if is_saving or not self._catalog.has_names(state.adapter, state.names_step):
-                self._waiting.append((state, keys, seconds))
+                self._waiting.append((state, order))
             else:
                 chains = self._catalog.chains(state.adapter)
-                state.retention = self._pool.submit(self._keep, chains, state.scope, keys, seconds)
+                state.retention = self._keeping.submit(self._keep, chains, order, state.reservation)
                 state.retention.add_done_callback(lambda _: self._pending.release())
 
-    def _keep(self, chains: list[Name], scope: Scope, keys: list[bytes], seconds: float) -> str:
-        for number, name in enumerate(chains):
-            cache = self._open(name, scope)
-            attachments = self._components.attachments if name.has_attachments else ()
+    def _order(self, state: RequestState) -> Order | None:
+        """`None` if the request's parameters are not valid."""
+        components = self._components
+        tokens = state.request.num_prompt_tokens
+        try:
+            ends = _marked_tokens(state.request.kv_transfer_params or {}, tokens)
+        except (TypeError, ValueError):
+            return None
+        loadable = components.last_hit(tokens) + components.dropped
+        keys = components.keys(state.hashed(), loadable)
+        durations: dict[int, float] = {}
+        for end, seconds in ends:
+            if type(seconds) not in (int, float) or not 0 < seconds <= _SECONDS_MAX:
+                return None
+            blocks = min(len(keys), math.ceil(end / components.block_tokens))
+            # Windows and states are saved only at the end of a prompt.
+            if components.attachments:
+                blocks = len(keys)
+            durations[blocks] = max(seconds, durations.get(blocks, 0))
+        marks = sorted(Mark(blocks, seconds) for blocks, seconds in durations.items() if blocks)
+        return Order(state.scope, keys[: max(durations)], marks)
+
+    def _keep(
+        self, chains: list[Name], order: Order, reservation: Future[Retention] | None
+    ) -> Retention:
+        # The gateway takes the later report. The client's timeout bounds the wait.
+        if reservation:
+            wait([reservation])
+        return self._send(chains, order, is_stored=True)
+
+    def _send(self, chains: list[Name], order: Order, *, is_stored: bool) -> Retention:
+        """Keeps or reserves the marks. No chain is asked for more than an earlier one has got."""
+        if not chains:
+            return Retention(0, 0, "retention_not_cached")
+        keys = Keys(order.keys)
+        blocks = len(keys)
+        limit = None
+        refusal = None
+        # Only the longest prefix takes quota.
+        marks = order.marks if is_stored else order.marks[-1:]
+        calls = [(mark, name) for mark in marks for name in chains]
+        for mark, name in calls:
             try:
-                cache.keep(
-                    keys,
-                    seconds,
-                    attachments,
+                kept = self._open(name, order.scope).keep_prefix(
+                    keys[: min(blocks, mark.blocks)],
+                    mark.seconds,
+                    self._components.attachments if name.has_attachments else (),
+                    reserve=None if is_stored else self._sizes(name, blocks),
                     count_as=self._model,
-                    is_partial=number + 1 < len(chains),
+                    is_partial=refusal is not None or (mark, name) != calls[-1],
                 )
             except UltraKVError as error:
-                return f"refused; reason={error.code}"
-        return (
-            f"kept; tokens={len(keys) * self._components.block_tokens}; ttl={seconds}"
-            if chains
-            else "refused; reason=retention_not_cached"
-        )
+                refusal = Retention(0, 0, error.code)
+                # What the other chains keep of earlier turns must still be renewed.
+                if error.code in ("retention_quota", "retention_full"):
+                    continue
+                break
+            if kept.limit:
+                blocks = kept.blocks
+                limit = kept.limit
+        tokens = blocks * self._components.block_tokens
+        return refusal or Retention(tokens, marks[-1].seconds, limit)
+
+    def _sizes(self, name: Name, blocks: int) -> tuple[int, int]:
+        return name.part_bytes, min(self._components.attachment_bytes(blocks), _RESERVED_BYTES_MAX)
 
     def close(self) -> None:
-        self._pool.shutdown(cancel_futures=True)
+        self._keeping.shutdown(cancel_futures=True)
+        self._reserving.shutdown(cancel_futures=True)

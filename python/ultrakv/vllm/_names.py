@@ -24,6 +24,8 @@ class Scope(NamedTuple):
     will_keep: bool = False
     began: float | None = None
     is_too_slow: bool = False
+    local_blocks: int = 0
+    tail_tokens: int = 0
 
 
 class Division(NamedTuple):

@@ -240,10 +240,13 @@ class Queue:
         keys = state.prompt().lookup_keys(self._last_hit(state) + self._components.dropped)
         return Query(keys, state.adapter, state.scope, self._catalog.own)
 
-    def _counted(self, query: Query, *, is_too_slow: bool) -> Query:
-        return query._replace(
-            count_as=self._model, scope=query.scope._replace(is_too_slow=is_too_slow)
+    def _counted(self, state: RequestState, query: Query, *, is_too_slow: bool) -> Query:
+        scope = query.scope._replace(
+            is_too_slow=is_too_slow,
+            local_blocks=state.local,
+            tail_tokens=state.request.num_tokens - len(query.keys) * self._size,
         )
+        return query._replace(count_as=self._model, scope=scope)
 
     def _is_fresh(self, state: RequestState, lookup: Lookup) -> bool:
         if not lookup.is_done():
@@ -267,7 +270,7 @@ class Queue:
         # An early result, or one that another division may beat, is counted at admission.
         if turn and not others and not waiting.is_counted:
             pays = self._costs.should_load(state.local, self._last_hit(state), turn)
-            query = self._counted(query, is_too_slow=not pays)
+            query = self._counted(state, query, is_too_slow=not pays)
             waiting.is_counted = True
         waiting.is_prefetched |= prefetch
         waiting.lookup = self._lookups.start(query, is_awaited=True)
@@ -300,7 +303,7 @@ class Queue:
             self._costs.declined_load()
         if waiting.is_counted or waiting.skipped is Skip.DOWN or not self._is_ready(state):
             return
-        query = self._counted(self._query(state), is_too_slow=waiting.skipped is Skip.SLOW)
+        query = self._counted(state, self._query(state), is_too_slow=waiting.skipped is not None)
         if waiting.hit:
             query = query._replace(division=waiting.hit.division)
         lookup = self._lookups.start(query, is_awaited=False)

@@ -9,6 +9,7 @@ import logging
 import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from ..keys import Handles, Keys, with_handles
 from ._components import Components
@@ -64,6 +65,20 @@ def scope_of(request: Request) -> Scope:
         parameters.get("ultrakv_keep") is not None,
         time.time() if salt else None,
     )
+
+
+class Retention(NamedTuple):
+    """How much of a prompt is kept, and the code of what kept the rest out."""
+
+    tokens: int
+    seconds: float
+    limit: str | None
+
+    def __str__(self) -> str:
+        if not self.tokens:
+            return f"refused; reason={self.limit}"
+        kept = f"kept; tokens={self.tokens}; ttl={self.seconds}"
+        return f"{kept}; limit={self.limit}" if self.limit else kept
 
 
 class Skip(enum.Enum):
@@ -132,8 +147,9 @@ class RequestState:
     is_prefill: bool
     scope: Scope
 
-    # The outcome of keeping its prompt, once that is computed.
-    retention: Future[str] | None = None
+    # The outcomes of reserving quota for its prompt, and of keeping that once it is computed.
+    reservation: Future[Retention] | None = None
+    retention: Future[Retention] | None = None
     # The step that requested the workers' names.
     names_step: int = 0
     waiting: Waiting = field(default_factory=Waiting)
@@ -194,6 +210,15 @@ class RequestState:
         if self.scope.will_keep and self.retention is None:
             return 0
         return min(self._prompt.stored, self.computed)
+
+    def describe_retention(self) -> str:
+        if self.retention and self.retention.done():
+            return str(self.retention.result())
+        if self.reservation and self.reservation.done():
+            reserved = self.reservation.result()
+            if reserved.limit not in ("retention_unsupported", "retention_unavailable"):
+                return str(reserved)
+        return "unconfirmed"
 
     def forget_stored(self) -> None:
         self._prompt.stored = 0

@@ -141,6 +141,8 @@ class Scheduler:
         state = self.state(request)
         self._count_load(state)
         state.local = local_tokens // self._size
+        if state.scope.will_keep and not self._health.down.is_open():
+            self._keeps.reserve(state)
         return self._queue.matched_tokens(state)
 
     def on_allocate(
@@ -432,9 +434,7 @@ class Scheduler:
         # The gateway learns it from the cache.
         if not state.scope.will_keep or state.scope.ticket:
             return None
-        if state.retention and state.retention.done():
-            return {"ultrakv_retention": state.retention.result()}
-        return {"ultrakv_retention": "unconfirmed"}
+        return {"ultrakv_retention": state.describe_retention()}
 
     # A step ends.
 

@@ -7,6 +7,7 @@ import http.client
 import json
 import pathlib
 import random
+import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -17,6 +18,7 @@ from harness import testbed
 # A token is four bytes.
 BLOCK_TOKENS, BLOCK_TEXT, BLOCK_BYTES = 16, 64, 4096
 SYLLABLES = [consonant + vowel for consonant in "bcdfghklmnprstvw" for vowel in "aeiou"]
+SERVICES = {"services": {"probe": {}, "other": {}}}
 Response = collections.namedtuple("Response", "body miss retention")
 
 
@@ -28,6 +30,11 @@ def prose(seed, words):
 def block(text):
     """The K/V bytes of a block: its text, so that a search of files finds it, and incompressible padding."""
     return text + testbed.payload(text, BLOCK_BYTES - len(text))
+
+
+def text_of(message):
+    content = message["content"]
+    return content if isinstance(content, str) else "".join(part["text"] for part in content)
 
 
 class Engine(ThreadingHTTPServer):
@@ -55,7 +62,7 @@ class Engine(ThreadingHTTPServer):
     def compute(self, body):
         """Returns the prompt's tokens, and those that were cached."""
         system = body.get("system", [])
-        parts = [*map(json.dumps, body.get("tools", [])), *(it["text"] for it in system), *(it["content"] for it in body["messages"])]
+        parts = [*map(json.dumps, body.get("tools", [])), *(it["text"] for it in system), *map(text_of, body["messages"])]
         text, parameters = "\n".join(parts).encode(), body.get("kv_transfer_params", {})
         texts, keys, last = [text[at : at + BLOCK_TEXT] for at in range(0, len(text) - BLOCK_TEXT, BLOCK_TEXT)], [], b""
         for one in texts:
@@ -67,9 +74,9 @@ class Engine(ThreadingHTTPServer):
         hit = cache.load(keys, buffers)
         assert buffers[:hit] == list(map(block, texts[:hit]))
         cache.store(keys, map(block, texts[hit:]), hit)
-        with contextlib.suppress(UltraKVError):
-            if seconds:
-                cache.keep(keys[: len(range(len(text) // 4)[: parameters.get("ultrakv_keep_tokens")]) // BLOCK_TOKENS], seconds)
+        for duration, tokens_after, _ in parameters.get("ultrakv_keep_marks", [(seconds, 0, None)] if seconds else []):
+            with contextlib.suppress(UltraKVError):
+                cache.keep(keys[: (len(text) // 4 - tokens_after) // BLOCK_TOKENS], duration)
         return len(text) // 4, hit * BLOCK_TOKENS
 
 
@@ -89,7 +96,7 @@ class Handler(BaseHTTPRequestHandler):
             if body.get("stream"):
                 return self.respond("".join(f"event: {it['type']}\ndata: {json.dumps(it)}\n\n" for it in events), "text/event-stream")
             return self.respond(json.dumps(message))
-        choice = {"index": 0, "message": {"role": "assistant", "content": body["messages"][-1]["content"][:80]}, "finish_reason": "stop"}
+        choice = {"index": 0, "message": {"role": "assistant", "content": text_of(body["messages"][-1])[:80]}, "finish_reason": "stop"}
         usage = {"prompt_tokens": tokens, "completion_tokens": 1, "prompt_tokens_details": {"cached_tokens": cached}}
         return self.respond(json.dumps({"choices": [choice], "usage": usage}))
 
@@ -120,6 +127,14 @@ def cached(response):
     return response.body["usage"]["prompt_tokens_details"]["cached_tokens"]
 
 
+def kept(node):
+    return json.loads(node.get("/v1/prompts", "admin")[1])["prompts"]
+
+
+def erase(node, cache_salt, service="default"):
+    return send(node, {"cache_salt": cache_salt}, "/api/v1/kv-cache/erase", service).body
+
+
 def overview(node):
     return json.loads(node.get("/v1/overview", "admin")[1])
 
@@ -148,3 +163,15 @@ def files_with(text, *folders):
         with contextlib.suppress(FileNotFoundError):
             found += [path] * (text.encode() in path.read_bytes())
     return found
+
+
+def command(binary, node, *words):
+    address = ["--url", testbed.url(node)] if words[0] == "stats" or words[1] in ("warm", "erase") else ["--admin", node.admin]
+    return subprocess.run([binary, *map(str, words), *address], capture_output=True, text=True)
+
+
+def flood(cache, total_bytes):
+    """Stores chains and reads them again, so that the policy values them."""
+    for _ in range(total_bytes // (16 * 16 * BLOCK_BYTES)):
+        cache.store(keys := testbed.chain(16), [testbed.payload(keys[0], 16 * BLOCK_BYTES)] * 16)
+        cache.load(keys, [bytearray(16 * BLOCK_BYTES)] * 16)
