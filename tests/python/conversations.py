@@ -91,14 +91,19 @@ def run_agents(engine, count, turns, **fields):
     unfinished = list(range(count))
     recent = collections.deque(maxlen=count // 6)
     tokens = 0
-    served = 0
+    local = 0
+    loaded = 0
     while unfinished:
         number = draw.choice(unfinished[: count // 3 + 1])
-        local_blocks = len(agents[number].keys) if number in recent else SYSTEM_BLOCKS
+        local_blocks = SYSTEM_BLOCKS if tokens else 0
+        if number in recent:
+            local_blocks = len(agents[number].keys)
         agents[number] = agents[number].extended(TURN_BLOCKS)
-        served += local_blocks * BLOCK_TOKENS + run_turn(engine, agents[number], local_blocks, **fields)
+        local += local_blocks * BLOCK_TOKENS
+        loaded += run_turn(engine, agents[number], local_blocks, **fields)
         tokens += len(agents[number].tokens) + 1
         recent.append(number)
         if len(agents[number].keys) == SYSTEM_BLOCKS + TURN_BLOCKS * turns:
             unfinished.remove(number)
-    return Traffic(agents, tokens, tokens - served)
+    assert loaded, "the node served no token"
+    return Traffic(agents, tokens, tokens - local - loaded)
