@@ -162,13 +162,14 @@ def test_a_restore_leaves_an_erased_user_out(binary, start_gateway, tmp_path):
 
 def test_a_node_that_leaves_erases_its_files_or_is_named(binary, connect):
     with testbed.start_cluster(binary, 3, persistence.settings(16 * MIB, 64 * MIB)) as cluster:
-        staying, erasing, unconfirmed = cluster.nodes
-        cache = connect(erasing).namespace("m").for_user("ann")
+        cache = connect(cluster.nodes[1]).namespace("m").for_user("ann")
         keys = chain(4)
         cache.store(keys, [prompts.block(b"ann-secret")] * 4)
         cache.keep(keys, 3600)
-        folder = f"{cluster.folder.name}/data-1"
-        wait_until(lambda: prompts.files_with("ann-secret", folder), "the blocks to be written")
+        files = wait_until(lambda: prompts.files_with("ann-secret", cluster.folder.name), "the blocks to be written")
+        folder = next(it for it in files[0].parents if it.name.startswith("data-"))
+        erasing = cluster.nodes[int(folder.name.removeprefix("data-"))]
+        staying, unconfirmed = (node for node in cluster.nodes if node is not erasing)
         names = [json.loads(node.get("/v1/kv/nodes")[1])["node"] for node in (erasing, unconfirmed)]
         wait_until(lambda: command(binary, staying, "node", "drain", names[0], "--leave", "--wait").returncode == 0, "the first drain")
         assert not prompts.files_with("ann-secret", folder)
