@@ -74,7 +74,8 @@ impl Prompts {
         request: &Request,
         deadline: Deadline,
     ) -> (usize, Vec<NodeId>) {
-        let (mut chains, mut silent) = (0, Vec::new());
+        let mut chains = 0;
+        let mut silent = Vec::new();
         for (node, response) in self.query_all(request, deadline).await {
             match response {
                 Some(Response::Changed(count)) => chains += count,
@@ -103,7 +104,8 @@ impl Prompts {
 
     /// Lists the retained prompts.
     pub async fn retained_prompts(self: &Arc<Self>, deadline: Deadline) -> RetainedList {
-        let (mut list, mut rows) = (RetainedList::default(), BTreeMap::<u64, RetainedRow>::new());
+        let mut list = RetainedList::default();
+        let mut rows = BTreeMap::<u64, RetainedRow>::new();
         for (node, response) in self.query_all(&Request::List, deadline).await {
             let Some(Response::Listed(chains, bytes)) = response else {
                 list.silent.push(node);

@@ -326,7 +326,8 @@ impl LogStore {
         entries: impl IntoIterator<Item = Entry>,
     ) -> Result<(), StorageError> {
         let mut last = self.last;
-        let (mut steps, mut appended) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut appended = Vec::new();
         for entry in entries {
             let key = log_key(entry.log_id.index);
             if let EntryPayload::Normal(batch) = &entry.payload {

@@ -101,7 +101,8 @@ async fn make(call: Call) -> Result<Reply, Problem> {
         priority: parameters.priority.unwrap_or(3),
         is_once: false,
     };
-    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
     if parameters.wait {
         tasks.admit(service, 0, call.deadline).await?;
         let began_ms = tasks.now_ms();

@@ -266,7 +266,8 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
         skip: (page - 1).saturating_mul(limit),
         limit,
     };
-    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
     let Some(text) = &parameters.search else {
         let found = tasks.list(service, &wanted, call.deadline).await?;
         return Ok(page_json(
@@ -335,7 +336,8 @@ fn has_words(record: &TaskRecord, words: &str) -> bool {
 }
 
 async fn totals(call: &Call) -> Result<Value, TaskError> {
-    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
     let (open, totals) = tasks.totals(service, call.deadline).await?;
     let is_halted = tasks.is_halted(service, call.deadline).await?;
     let open = u64::try_from(open).unwrap_or(u64::MAX);

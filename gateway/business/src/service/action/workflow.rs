@@ -165,7 +165,8 @@ async fn status(
     stored: &StoredWorkflow,
     wanted: Option<&str>,
 ) -> Result<Value, TaskError> {
-    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
     let Some(id) = wanted
         .map(|id| view::id(Some(id)))
         .transpose()?
@@ -207,7 +208,8 @@ async fn for_each_run<F: Future<Output = Result<TaskRecord, TaskError>>>(
     stored: &StoredWorkflow,
     change: impl Fn(TaskId) -> F,
 ) -> Result<TaskRecord, TaskError> {
-    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
     let open = tasks.unfinished(service, WORKFLOW, call.deadline).await?;
     let open = open
         .iter()
@@ -228,7 +230,8 @@ async fn for_each_run<F: Future<Output = Result<TaskRecord, TaskError>>>(
 }
 
 async fn cancel_runs(call: &Call, stored: &StoredWorkflow) -> Result<(), TaskError> {
-    let (tasks, service) = (&call.state.tasks, &call.caller.service);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
     match for_each_run(call, stored, |run| {
         tasks.cancel(service, run, call.deadline)
     })
