@@ -29,6 +29,7 @@ mod eviction;
 mod extension;
 mod gpu;
 mod handle;
+mod memory_folder;
 mod node;
 mod persistence;
 mod placement;
@@ -59,6 +60,7 @@ pub use handle::{
     Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, LentPages, NEXT_MAX, PutError,
     Stored,
 };
+pub use memory_folder::{MemoryFolder, MemoryFolderError};
 pub use node::{Node, StartError, StopReason};
 pub use persistence::Disk;
 pub use plan::{NodePlan, UnknownPolicy};

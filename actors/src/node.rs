@@ -17,19 +17,21 @@ use crate::gpu::{GpuActor, GpuTier};
 use crate::handle::{CacheParts, DiskTier, NodeLimits};
 use crate::persistence::PersistenceActor;
 use crate::placement::Placement;
-use crate::plan::NodePlan;
+use crate::plan::{GROWTH_MAX, NodePlan};
 #[cfg(any(test, feature = "chaos"))]
 use crate::prefetch::PrefetchMsg;
 use crate::prefetch::{PrefetchActor, PrefetchHandle, PrefetchPort};
 #[cfg(any(test, feature = "chaos"))]
 use crate::shard::ShardMsg;
-use crate::shard::{Arenas, ShardActor, ShardLink, ShardPort};
+use crate::shard::{Arenas, BLOCK_SHARD, ShardActor, ShardLink, ShardPort};
 use crate::shrinker::Shrinker;
 use crate::supervise::{
     ActorInfo, ActorState, ChildSpec, Supervisor, SupervisorArgs, SupervisorContext, SupervisorMsg,
     Tree,
 };
-use crate::{BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, Gpus, telemetry};
+use crate::{
+    BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, Gpus, MemoryFolder, telemetry,
+};
 
 /// The path of the root supervisor in the supervision tree.
 const ROOT: &str = "node";
@@ -102,9 +104,22 @@ impl Node {
     /// # Errors
     /// As [`Node::start`].
     pub async fn start_with_gpus(
+        plan: NodePlan,
+        disk: Option<Disk>,
+        gpus: Gpus,
+    ) -> Result<Self, StartError> {
+        Self::start_in(plan, disk, gpus, None).await
+    }
+
+    /// As [`Node::start_with_gpus`], with the blocks in a folder that was opened for this plan and these GPUs.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub async fn start_in(
         mut plan: NodePlan,
         disk: Option<Disk>,
         gpus: Gpus,
+        folder: Option<MemoryFolder>,
     ) -> Result<Self, StartError> {
         if plan.devices.is_empty() {
             return Err(StartError::NoDevice);
@@ -122,7 +137,10 @@ impl Node {
             plan.reserve_demotion_headroom();
             disk.attach(boot_id, plan.devices.len(), plan.watcher.clone());
         }
-        let (cache, branch) = cache_branch(&plan, disk, gpus);
+        if let Some(folder) = folder.as_ref().filter(|it| it.is_in_use()) {
+            folder.touch_all();
+        }
+        let (cache, branch) = cache_branch(&plan, disk, gpus, folder);
 
         let args = SupervisorArgs {
             path: ROOT.to_owned(),
@@ -273,18 +291,18 @@ impl std::fmt::Debug for Node {
 }
 
 /// Builds the cache handle and the supervision branch of the cache's actors.
-fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle, ChildSpec) {
+fn cache_branch(
+    plan: &NodePlan,
+    disk: Option<Disk>,
+    gpus: Gpus,
+    folder: Option<MemoryFolder>,
+) -> (CacheHandle, ChildSpec) {
     let arenas = Arc::new(Arenas::default());
     let gpus = Arc::new(GpuTier::new(gpus, plan, &arenas));
     let extensions = Arc::new(OnceLock::new());
     let eviction = Arc::new(EvictionPort::default());
     let prefetch = Arc::new(PrefetchPort::default());
-    let parts = plan.shards().into_iter().zip(&plan.devices).enumerate();
-    let ports = parts.map(|(index, (shard, device))| {
-        let device = Arc::clone(&device.device);
-        Arc::new(ShardPort::new(index, shard, device, plan.clock.clone()))
-    });
-    let ports: Arc<[Arc<ShardPort>]> = ports.collect();
+    let ports = shard_ports(plan, folder.as_ref());
 
     let mut children: Vec<ChildSpec> = ports
         .iter()
@@ -297,6 +315,7 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
                 prefetch: Arc::clone(&prefetch),
                 watcher: plan.watcher.clone(),
                 disk: disk.clone(),
+                folder: folder.clone().filter(|_| port.index == BLOCK_SHARD),
                 gpus: Arc::clone(&gpus),
                 extensions: Arc::clone(&extensions),
             };
@@ -329,7 +348,8 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
     children.extend(tier_actors(disk.clone(), &gpus));
 
     let placement = Placement::new(&plan.weights());
-    let limits = NodeLimits::new(plan.budget, plan.devices.len(), plan.page_bytes);
+    let growth = if folder.is_some() { 1 } else { GROWTH_MAX };
+    let limits = NodeLimits::new(plan, growth);
     let prefetch = PrefetchHandle::new(prefetch);
     let disk = disk.map(|disk| DiskTier::new(disk, plan.prefetch.config.read_ahead_blocks_max));
     let handle = CacheHandle::new(CacheParts {
@@ -342,9 +362,22 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
         prefetch,
         disk,
         gpus,
+        folder,
     });
     let branch = ChildSpec::supervisor("cache", "CacheSupervisor", children);
     (handle, branch)
+}
+
+fn shard_ports(plan: &NodePlan, folder: Option<&MemoryFolder>) -> Arc<[Arc<ShardPort>]> {
+    let parts = plan.shards().into_iter().zip(&plan.devices).enumerate();
+    let ports = parts.map(|(index, (mut shard, device))| {
+        if let Some(folder) = folder {
+            shard.config.arena_bytes = folder.part_bytes();
+        }
+        let device = Arc::clone(&device.device);
+        Arc::new(ShardPort::new(index, shard, device, plan.clock.clone()))
+    });
+    ports.collect()
 }
 
 /// The actors of the tiers outside the host shards.

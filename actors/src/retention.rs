@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use ultrakv_cache::{BlockAddress, BlockKey};
+use ultrakv_cache::{BlockAddress, BlockKey, UserMark};
 
 use self::table::Table;
 pub(crate) use self::table::{Account, Block};
@@ -122,6 +122,7 @@ impl RetainError {
 pub(crate) struct Retention {
     table: Mutex<Table>,
     has_any: AtomicBool,
+    is_restored: AtomicBool,
     /// Held while the table and the blocks' protection change together.
     pub(crate) changing: tokio::sync::Mutex<()>,
 }
@@ -146,14 +147,28 @@ impl Retention {
         }
     }
 
-    /// The table's encoding, if it has changed since the last call.
+    /// The encoding of the runs that a disk may have, if the table has changed since the last call.
     pub(crate) fn take_changes(&self) -> Option<Vec<u8>> {
-        let runs = self.with(|it| std::mem::take(&mut it.is_changed).then(|| it.runs.clone()))?;
+        let mut runs =
+            self.with(|it| std::mem::take(&mut it.is_changed).then(|| it.runs.clone()))?;
+        runs.retain(|_, run| {
+            !run.blocks
+                .iter()
+                .all(|it| UserMark::of(&it.key).is_in_memory())
+        });
         file::encode(runs)
     }
 
-    /// Replaces the table with a saved one.
+    /// The encoding of the whole table.
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        file::encode(self.with(|table| table.runs.clone()))
+    }
+
+    /// Replaces the table with a saved one. Only the first call does, since a memory folder's table includes the disk's.
     pub(crate) fn restore(&self, bytes: &[u8]) {
+        if self.is_restored.swap(true, Ordering::SeqCst) {
+            return;
+        }
         match file::decode(bytes) {
             Some(saved) => self.with(|table| *table = saved),
             None => {

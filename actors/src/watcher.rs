@@ -27,6 +27,11 @@ pub trait BlockWatcher: fmt::Debug + Send + Sync {
         true
     }
 
+    /// A block that was listed before the node restarted is readable again.
+    fn restored(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec) {
+        self.listed(shard, key, slot, codec);
+    }
+
     /// A block that had appeared is no longer readable. `slot` is the slot of its run's first block.
     fn vanished(&self, shard: usize, key: &BlockKey, slot: u16);
 

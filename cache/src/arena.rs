@@ -62,6 +62,17 @@ impl Extents {
     pub fn first(&self) -> u32 {
         self.as_slice().first().map_or(0, |range| range.first)
     }
+
+    fn renumbered(self, number: impl Fn(u32) -> u32) -> Self {
+        let moved = |range: &PageRange| PageRange {
+            first: number(range.first),
+            ..*range
+        };
+        match self {
+            Self::One(range) => Self::One(moved(&range)),
+            Self::Many(ranges) => Self::Many(ranges.iter().map(moved).collect()),
+        }
+    }
 }
 
 /// The page allocator of one arena, which tracks its free and resident pages.
@@ -201,6 +212,18 @@ impl Arena {
             discarded.push(range);
         }
         done
+    }
+
+    /// Counts the free pages before `end` as resident.
+    fn assume_resident(&mut self, end: u32) {
+        for range in self.free.iter().filter(|range| range.first < end) {
+            let range = PageRange {
+                pages: range.end().min(end) - range.first,
+                ..range
+            };
+            self.resident_free.remove(range);
+            self.resident_free.insert(range);
+        }
     }
 
     fn take(&mut self, first: u32, pages: u32) -> PageRange {

@@ -134,7 +134,8 @@ pub use policy::{
 };
 pub use quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 pub use shard::{
-    BLOCKS_MAX, BlockStatus, Demoted, Demotion, EntryTable, Paging, Shard, ShardConfig, ShardStats,
+    BLOCKS_MAX, BlockStatus, Demoted, Demotion, EntryTable, Paging, RankedBlock, SavedBlock, Shard,
+    ShardConfig, ShardStats,
 };
 pub use simulation::{NotStored, Simulation};
 pub use time::Now;

@@ -95,6 +95,16 @@ impl BlockInfo {
     }
 }
 
+/// How a block has been used, as far as its policy tracks that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BlockUses {
+    /// The requests that used the block after it was stored.
+    pub hits: u8,
+    /// The requests since its last use.
+    pub age: u32,
+}
+
 /// A block that is not stored yet and needs another to be evicted.
 #[derive(Clone, Copy, Debug)]
 pub struct IncomingBlock<'a> {
@@ -172,6 +182,14 @@ pub trait Policy: fmt::Debug + Send {
     /// Hints that a client expects to use the block again in about `ms`. The block may still be evicted. The default ignores the
     /// hint; [`Adaptive`] uses it.
     fn expect_use(&mut self, _id: BlockId, _now: Now, _ms: u64) {}
+
+    /// Returns how the block has been used. The default knows nothing.
+    fn uses(&self, _id: BlockId) -> BlockUses {
+        BlockUses::default()
+    }
+
+    /// Gives a block that was just admitted the hits that it had before a restart. The default ignores them.
+    fn restore_hits(&mut self, _id: BlockId, _hits: u8) {}
 
     /// Explains the block's position in the eviction order.
     fn explain(&self, forest: &Forest, id: BlockId) -> Explanation;

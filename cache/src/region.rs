@@ -94,6 +94,14 @@ impl Regions {
         Some(slot)
     }
 
+    /// As [`Parts::assume_resident`], for the shared pool, which it opens if necessary.
+    pub(crate) fn assume_resident(&mut self, empty_pool: Parts, ends: &[u32]) {
+        if let Some(id) = self.shared_pool {
+            self.pools.entry(id).or_insert(empty_pool);
+            self.change(id, |pool| pool.assume_resident(ends));
+        }
+    }
+
     /// Removes a region that has no used pages. Returns its pool, unless another region uses that.
     pub(crate) fn close(&mut self, slot: u16) -> Option<ArenaId> {
         let region = self.slots[usize::from(slot)].take()?;

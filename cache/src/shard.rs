@@ -40,7 +40,9 @@ mod lookup;
 mod orders;
 mod paging;
 mod quota;
+mod ranking;
 mod recast;
+mod restart;
 mod sharing;
 mod status;
 mod store;
@@ -49,6 +51,8 @@ mod upkeep;
 pub use demote::{Demoted, Demotion};
 pub use entries::EntryTable;
 pub use paging::Paging;
+pub use ranking::RankedBlock;
+pub use restart::SavedBlock;
 pub use status::BlockStatus;
 
 #[doc(hidden)]
@@ -170,8 +174,8 @@ pub struct Shard {
     arena_parts: u8,
     /// The part of its arena in which a new block should lie.
     preferred_part: Option<u8>,
-    /// Whether a device has pinned memory of the shared pool.
-    is_memory_pinned: bool,
+    backing: Backing,
+    unverified: restart::Unverified,
     leases: Leases,
     /// Pages of blocks that were removed while leased; freed by the last release.
     remains: BTreeMap<AllocationId, Remains>,
@@ -203,6 +207,17 @@ pub struct Shard {
     counters: ShardStats,
 }
 
+/// What lies behind the pages of the shared pool, which decides when free ones are discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Backing {
+    /// Memory that is taken and returned by the page.
+    Sparse,
+    /// As `Sparse`, but a device has pinned some of it. Pages are discarded only to meet the budget, or on request.
+    Pinned,
+    /// Memory that is allocated as a whole. Pages are discarded only on request.
+    Fixed,
+}
+
 /// The pages of a block that was removed while leased.
 #[derive(Debug)]
 struct Remains {
@@ -230,7 +245,8 @@ impl Shard {
             regions: Regions::default(),
             arena_parts: 1,
             preferred_part: None,
-            is_memory_pinned: false,
+            backing: Backing::Sparse,
+            unverified: restart::Unverified::default(),
             leases: Leases::default(),
             remains: BTreeMap::new(),
             demoting: demote::Demoting::default(),
@@ -404,7 +420,7 @@ impl Shard {
         );
         // Free pages that share a system page with a leased or pinned block have to wait for it.
         assert!(
-            self.usage.bytes + self.resident_free_bytes() <= bytes_max || self.page_group() > 1,
+            self.excess_bytes() == 0 || self.page_group() > 1,
             "used and resident pages exceed {bytes_max} bytes: {:?}",
             self.usage,
         );

@@ -36,6 +36,8 @@ use crate::storage::Folders;
 
 /// How long a start waits for the disk tier. A larger one loads while the node serves.
 const DISK_LOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a start waits for the blocks of a memory folder. That is enough for tens of millions.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interface to the cluster for the API layers. Cheap to clone.
 #[derive(Clone)]
@@ -101,7 +103,7 @@ impl ClusterHandle {
                 return;
             }
             if self.is_settled() {
-                return self.await_disk().await;
+                return self.await_blocks().await;
             }
             let left = reconciler.clock.remaining(deadline);
             if left.is_zero() {
@@ -118,18 +120,24 @@ impl ClusterHandle {
         }
     }
 
-    /// Gives the disk tier a moment to load and to be listed, so that a restarted node is usually warm when it reports ready.
-    async fn await_disk(&self) {
-        let Some(disk) = self.cache().disk() else {
-            return;
-        };
-        let (clock, reports) = (self.clock(), self.inner.plan.reports.as_ref());
+    /// Gives the last run's blocks time to load and to be listed, so that a restarted node is usually warm when it reports ready.
+    async fn await_blocks(&self) {
+        let cache = self.cache();
+        let clock = self.clock();
+        let _still_restoring = cache.memory_restored(clock.deadline(RESTORE_TIMEOUT)).await;
         let deadline = clock.deadline(DISK_LOAD_TIMEOUT);
         let mut changes = self.inner.reconciler.consensus.changes();
-        let _still_loading = disk.loaded(deadline).await;
-        while reports.is_some_and(|reports| !reports.is_disk_listed())
-            && !deadline.passed(clock.now())
-        {
+        if let Some(disk) = cache.disk() {
+            let _still_loading = disk.loaded(deadline).await;
+        }
+        let Some(reports) = &self.inner.plan.reports else {
+            return;
+        };
+        let is_unlisted = || {
+            cache.disk().is_some() && !reports.is_disk_listed()
+                || cache.memory_folder().is_some() && !reports.is_idle()
+        };
+        while is_unlisted() && !deadline.passed(clock.now()) {
             let _no_change =
                 tokio::time::timeout(Duration::from_millis(10), changes.changed()).await;
         }
@@ -571,6 +579,15 @@ impl ClusterHandle {
             transports.bulk.close(deadline).await;
         }
         reconciler.host.close_log().await;
+    }
+
+    /// Stops the node's actors after [`Self::shut_down`], and seals its memory folder. It waits up to `within` for the actors, and for
+    /// a disk. Returns whether all succeeded.
+    pub async fn stop_node(&self, within: Duration) -> bool {
+        self.inner
+            .reconciler
+            .stop_node(&self.inner.node, within)
+            .await
     }
 }
 

@@ -12,6 +12,7 @@ mod entry_log;
 mod join;
 pub(crate) mod layout;
 mod leave;
+mod memory;
 mod pins;
 pub(crate) mod proposals;
 mod purge;
@@ -25,6 +26,7 @@ use arc_swap::ArcSwap;
 use bootstrap::InitialMembers;
 pub(crate) use disk::{FoundDisk, saved_groups, saved_tags};
 pub(crate) use join::{Origin, Phase};
+pub(crate) use memory::FoundMemory;
 use parking_lot::Mutex;
 use pins::PinKeeper;
 pub(crate) use purge::{Leftovers, Purged};
@@ -101,6 +103,7 @@ pub(crate) struct ReconcilerShared {
     pub(crate) leftovers: Mutex<Leftovers>,
     /// What this node saved in its disk tier before it last stopped.
     pub(crate) disk: FoundDisk,
+    pub(crate) memory: FoundMemory,
     pub(crate) erased: Arc<Erased>,
     pub(crate) prompts: OnceLock<Arc<Prompts>>,
     /// A lock that is held while the disk tier's state file is saved, so that saves stay in order.

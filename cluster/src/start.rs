@@ -8,6 +8,7 @@ pub(crate) mod control;
 pub(crate) mod monitor;
 pub(crate) mod plan;
 mod rebalancing;
+mod saved;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -38,19 +39,20 @@ use ultrakv_wire::{Incarnation, NodeId};
 use crate::admin::report::ReportSource;
 use crate::admin::stats::TrafficCounters;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, BlockRouter};
-use crate::entry::{EntryHost, EntryLog, EntryRouter, HostLinks, HostPlan, TenureCheck};
+use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, TenureCheck};
 use crate::handle::{ClusterHandle, Inner};
 use crate::membership;
 use crate::membership::layout::ClusterView;
 use crate::membership::proposals::{Records, SlotProposals};
 use crate::membership::worker::worker;
-use crate::membership::{FoundDisk, Origin, Phase, ReconcilerShared};
+use crate::membership::{FoundDisk, FoundMemory, Origin, Phase, ReconcilerShared};
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::{Handlers, NoPeers, Transports};
 use crate::rate::Rates;
 use crate::start::control::ControlRuntime;
 use crate::start::plan::{ClusterPlan, MemberPlan};
-use crate::storage::{self, Folders};
+use crate::start::saved::{find_saved, open_entry_log};
+use crate::storage::Folders;
 use crate::throttle::Throttle;
 
 /// How long a start waits to enter the cluster. A node that has not been admitted by then opens its listeners anyway, and reports
@@ -163,9 +165,9 @@ pub(crate) async fn start(
     } = start_control_plane(&plan, node, &handlers).await?;
     let proposals = Arc::new(SlotProposals::default());
     let host = entry_host(&plan, node, &network, &proposals, &tenures);
-    let log = open_entry_log(&plan, folders, node, &consensus, &network).await?;
+    let log = open_entry_log(&plan, folders.clone(), node, &consensus, &network).await?;
     log.into_iter().for_each(|log| host.set_log(log));
-    let disk = find_disk(&plan, node)?;
+    let (disk, memory) = find_saved(&plan, &folders, node)?;
     if !host.admit() {
         return Err(ClusterStartError::Occupied);
     }
@@ -193,6 +195,7 @@ pub(crate) async fn start(
     let reconciler_shared = Arc::new(ReconcilerShared {
         mesh,
         disk,
+        memory,
         ..reconciler_shared(&plan, node, network, host, cluster_view, mover)
     });
     let _ = handlers.backup.set(Arc::downgrade(&reconciler_shared));
@@ -258,33 +261,6 @@ fn branch(
     children.extend(monitor::child(plan, reconciler_shared));
     children.push(reconciler_child(reconciler_shared));
     ChildSpec::supervisor("cluster", "ClusterSupervisor", children)
-}
-
-fn find_disk(plan: &ClusterPlan, node: &Node) -> Result<FoundDisk, ClusterStartError> {
-    let data = plan.member.as_ref().map(|member| member.data.as_path());
-    FoundDisk::read(&node.cache(), data, node.boot_id()).map_err(|source| ClusterStartError::Data {
-        path: data.map(Path::to_owned).unwrap_or_default(),
-        source,
-    })
-}
-
-/// Loads the entry log of a node that has a disk tier, or refuses the start.
-async fn open_entry_log(
-    plan: &ClusterPlan,
-    folders: Folders,
-    node: &Node,
-    consensus: &Consensus,
-    network: &NodeNetwork,
-) -> Result<Option<EntryLog>, ClusterStartError> {
-    let (plan, node, consensus) = (plan.clone(), node.clone(), consensus.clone());
-    let transports = network.transports.clone();
-    let load = move || storage::load(&plan, &folders, &node, &consensus, transports.as_deref());
-    let loaded = tokio::task::spawn_blocking(load).await;
-    let loaded = loaded.map_err(|_| ClusterStartError::Panicked)?;
-    loaded.map_err(|error| ClusterStartError::Data {
-        path: Path::new("<persistence.path>").join("entries"),
-        source: std::io::Error::other(error),
-    })
 }
 
 /// The control plane of a node: its threads, network, Raft, tenures and rate limiter.
@@ -452,6 +428,7 @@ fn reconciler_shared(
         purged: Mutex::default(),
         leftovers: Mutex::default(),
         disk: FoundDisk::default(),
+        memory: FoundMemory::default(),
         erased: Arc::default(),
         prompts: OnceLock::new(),
         saving: tokio::sync::Mutex::default(),

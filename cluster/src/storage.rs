@@ -19,7 +19,7 @@ use ultrakv_config::Settings;
 /// The folders in which a node keeps its data.
 #[derive(Clone, Debug, Default)]
 pub struct Folders {
-    data: Option<PathBuf>,
+    pub(crate) data: Option<PathBuf>,
     /// The folder of the disk tier, also while that is off.
     persistence: Option<PathBuf>,
 }

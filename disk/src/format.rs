@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _};
-use ultrakv_cache::{BlockHeader, BlockKey, SLOT_COUNT};
+use ultrakv_cache::{ArenaId, BlockHeader, BlockKey, Listed, Pin, SLOT_COUNT};
 use ultrakv_wire::DomainTag;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -39,6 +39,8 @@ pub(crate) enum File {
     Retained,
     /// The main folder's list of the mount points that block folders are on.
     Mounts,
+    /// The index of the blocks in a memory folder.
+    MemoryIndex,
 }
 
 /// The result of checking a file's header.
@@ -60,6 +62,7 @@ impl File {
             Self::Folders => "folders".to_owned(),
             Self::Retained => "retained".to_owned(),
             Self::Mounts => "mounts".to_owned(),
+            Self::MemoryIndex => crate::memory_index::FILE_NAME.to_owned(),
         }
     }
 
@@ -90,6 +93,7 @@ impl File {
             Self::Folders => (b"UKVDLIST", 0),
             Self::Retained => (b"UKVRETAI", 0),
             Self::Mounts => (b"UKVMOUNT", 0),
+            Self::MemoryIndex => (b"UKVMEMRY", 0),
         };
         let mut bytes = magic.to_vec();
         bytes.put_u32_le(version);
@@ -189,6 +193,47 @@ impl Record {
     /// The bit of `slot` that marks a block which a cluster's directory does not list. A row with it is of version 2, which is only
     /// written once every member can read it; a reader of version 1 takes the row for damaged.
     pub const UNLISTED: u16 = 1 << 15;
+
+    /// The record of a block in memory.
+    #[must_use]
+    pub fn of(
+        block: &Listed,
+        header: BlockHeader,
+        domain: DomainTag,
+        is_in_directory: bool,
+        now_unix_ms: u64,
+    ) -> Self {
+        Self {
+            key: block.key,
+            run: block.run,
+            parent: block.parent,
+            slot: block.slot | if is_in_directory { 0 } else { Self::UNLISTED },
+            depth: block.depth,
+            domain,
+            expires_unix_ms: block
+                .ttl_ms
+                .map_or(u64::MAX, |ms| now_unix_ms.saturating_add(ms)),
+            header,
+        }
+    }
+
+    /// The block as memory would list it, without a pin.
+    #[must_use]
+    pub fn listed(&self, arena: ArenaId, now_unix_ms: u64) -> Listed {
+        let expires = Some(self.expires_unix_ms).filter(|at| *at < u64::MAX);
+        Listed {
+            key: self.key,
+            slot: self.slot & !Self::UNLISTED,
+            run: self.run,
+            parent: self.parent,
+            depth: self.depth,
+            arena,
+            pin: Pin::None,
+            ttl_ms: expires.map(|at| at.saturating_sub(now_unix_ms)),
+            payload_bytes: self.header.payload_bytes,
+            codec: self.header.codec,
+        }
+    }
 
     /// The row of this block, whose payload is at `offset` of the blocks file.
     pub(crate) fn encode(&self, position: Position, offset: u32) -> Vec<u8> {

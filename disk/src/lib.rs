@@ -17,6 +17,7 @@ mod directory;
 mod format;
 mod index;
 mod journal;
+pub mod memory_index;
 mod missed;
 mod mounts;
 #[cfg(any(test, feature = "simulation"))]

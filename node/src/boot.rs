@@ -1,4 +1,4 @@
-//! Node startup, in dependency order: settings, log, addresses, disk, GPUs, model, actors, cluster, listeners.
+//! Node startup, in dependency order: settings, log, addresses, disk, GPUs, model, memory, actors, cluster, listeners.
 //!
 //! Addresses are bound first, and a member's certificates, ports and directories are checked, so that errors are reported
 //! before the model loads. No request is accepted until everything behind the listeners works.
@@ -7,7 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use metrics_exporter_prometheus::PrometheusHandle;
-use ultrakv_actors::{Clock, Disk, DiskError, Gpus, Node, NodePlan};
+use ultrakv_actors::{
+    Clock, Disk, DiskError, Gpus, MemoryFolder, MemoryFolderError, Node, NodePlan,
+};
 use ultrakv_cache::Dtype;
 use ultrakv_cluster::storage::{Folders, StorageError};
 use ultrakv_cluster::{ClusterHandle, ClusterPlan, ClusterStartError};
@@ -19,7 +21,7 @@ use ultrakv_model::{Encoder, Engine, EngineOptions, ModelSource};
 
 use crate::exit::{Failure, Status};
 use crate::hub::{self, Part};
-use crate::memory;
+use crate::{memory, shutdown};
 
 /// The version of this binary.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -74,25 +76,7 @@ pub(crate) async fn boot(
 
     let mut plan = plan(&settings, engine.as_ref())?;
     plan.clock = clock.clone();
-    // Only a cluster member's blocks are requested by other nodes, so only a member reports them.
-    let reports = settings
-        .cluster
-        .is_member()
-        .then(|| ultrakv_cluster::block_reports_with_gpus(plan.devices.len(), gpus.count()));
-    if let Some(reports) = &reports {
-        let watcher = Arc::clone(reports);
-        plan.watcher = Some(watcher);
-    }
-    let node = Node::start_with_gpus(plan, disk, gpus)
-        .await
-        .map_err(|error| Failure::caused("starting the actors", &error))?;
-    let plan = ClusterPlan {
-        reports,
-        ..cluster_plan
-    };
-    let cluster = ClusterHandle::start_in(plan, Folders::from_settings(&settings), &node)
-        .await
-        .map_err(|error| cluster_failure(&error))?;
+    let (node, cluster) = start_actors(&settings, plan, cluster_plan, disk, gpus).await?;
 
     let parts = GatewayParts {
         node: node.clone(),
@@ -102,15 +86,60 @@ pub(crate) async fn boot(
         warnings,
         recorded,
     };
-    let gateway = ultrakv_gateway::open(held, parts)
-        .await
-        .map_err(|error| gateway_failure(&error))?;
+    let gateway = match ultrakv_gateway::open(held, parts).await {
+        Ok(gateway) => gateway,
+        Err(error) => {
+            shutdown::abandon_start(&cluster).await;
+            return Err(gateway_failure(&error));
+        }
+    };
     Ok(Running {
         gateway,
         cluster,
         node,
         clock,
     })
+}
+
+async fn start_actors(
+    settings: &Settings,
+    mut plan: NodePlan,
+    cluster_plan: ClusterPlan,
+    disk: Option<Disk>,
+    gpus: Gpus,
+) -> Result<(Node, ClusterHandle), Failure> {
+    // Only a cluster member's blocks are requested by other nodes, so only a member reports them.
+    let reports = settings
+        .cluster
+        .is_member()
+        .then(|| ultrakv_cluster::block_reports_with_gpus(plan.devices.len(), gpus.count()));
+    if let Some(reports) = &reports {
+        let watcher = Arc::clone(reports);
+        plan.watcher = Some(watcher);
+    }
+    let folder = settings
+        .persistence
+        .memory_path
+        .as_ref()
+        .map(|path| MemoryFolder::open(path, &plan, &gpus));
+    let folder = folder.transpose().map_err(|error| memory_failure(&error))?;
+    let node = Node::start_in(plan, disk, gpus, folder)
+        .await
+        .map_err(|error| Failure::caused("starting the actors", &error))?;
+    let plan = ClusterPlan {
+        reports,
+        ..cluster_plan
+    };
+    let cluster = ClusterHandle::start_in(plan, Folders::from_settings(settings), &node)
+        .await
+        .map_err(|error| cluster_failure(&error))?;
+    Ok((node, cluster))
+}
+
+pub(crate) fn memory_failure(error: &MemoryFolderError) -> Failure {
+    Failure::caused("opening cache.memory_path", error)
+        .code(error.code())
+        .hint(error.hint())
 }
 
 fn log_warning(warning: &Warning) {

@@ -2,19 +2,25 @@
 //!
 //! The node first reports not ready. A member then hands over its slots while the listeners are still open, so that every
 //! request is served or forwarded. Once load balancers have had time to notice, it stops accepting connections, finishes the
-//! requests in progress, writes memory to the disk tier and stops the actors. A second signal exits at once.
+//! requests in progress, stops the actors and seals the memory folder. Without such a folder, memory is written to the disk tier all
+//! the while. A second signal exits at once.
 
 use std::io::Read as _;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
+use ultrakv_actors::{CacheHandle, Deadline};
+use ultrakv_cluster::{ClusterHandle, SteppedAside};
 
 use crate::boot::Running;
 use crate::exit::{Failure, Status};
 
 /// The timeout for stopping the actors once no request is left: they only have to write their final stats.
 const ACTORS_WITHIN: Duration = Duration::from_secs(5);
+
+/// How often new blocks are written to disk while requests finish.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The durations of the shutdown phases.
 #[derive(Debug, Clone, Copy)]
@@ -116,38 +122,29 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
     let stopwatch = clock.stopwatch();
     gateway.announce_stop();
     let notice = tokio::time::sleep(grace.notice);
-    let aside = cluster.step_aside(clock.deadline(grace.hand_over)).await;
-    if !aside.alone {
-        let (handed_over, kept, following) = (aside.handed_over, aside.kept, aside.following);
-        if kept == 0 {
-            tracing::info!(handed_over, following, "every slot was handed over");
-        } else {
-            tracing::warn!(
-                handed_over,
-                kept,
-                "some slots were not handed over: other members take them over when this node's tenure expires"
-            );
-        }
-    } else if aside.kept > 0 && cluster.status().members.len() > 1 {
-        let fate = if node.cache().disk().is_none() || cluster.is_entry_log_failing() {
-            "are lost"
-        } else {
-            "are unavailable until it restarts"
-        };
-        tracing::warn!(
-            kept = aside.kept,
-            "no other member is up to take this node's slots: entries that only it holds {fate}"
-        );
+    let (closing, closed) = oneshot::channel();
+    let close = async {
+        hand_over(&cluster, clock.deadline(grace.hand_over)).await;
+        // Load balancers keep sending requests here until they have polled `/readyz` again.
+        notice.await;
+        let deadline = clock.deadline(grace.finish);
+        let finished = gateway.shutdown(deadline).await;
+        cluster.shut_down(clock.deadline(ACTORS_WITHIN)).await;
+        drop(closing);
+        (finished, deadline)
+    };
+    let flush = flush_until(
+        node.cache(),
+        closed,
+        clock.deadline(grace.notice + grace.finish),
+    );
+    let ((finished, deadline), ()) = tokio::join!(close, flush);
+    if !deadline.passed(clock.now())
+        && let Err(error) = node.cache().persist(deadline).await
+    {
+        tracing::warn!(%error, "the last writes to the disk tier did not finish");
     }
-    // Load balancers keep sending requests here until they have polled `/readyz` again.
-    notice.await;
-    let deadline = clock.deadline(grace.finish);
-    let finished = gateway.shutdown(deadline).await;
-    cluster.shut_down(clock.deadline(ACTORS_WITHIN)).await;
-    if let Err(error) = node.cache().persist(deadline).await {
-        tracing::warn!(%error, "not every block in memory was written to disk; raise limits.shutdown_timeout");
-    }
-    let clean = node.stop(clock.deadline(ACTORS_WITHIN)).await;
+    let clean = cluster.stop_node(ACTORS_WITHIN).await;
     let seconds = stopwatch.elapsed().as_secs_f64();
     if finished && clean {
         tracing::info!(seconds, "stopped");
@@ -160,4 +157,57 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
         "stopped, but requests or actors were dropped at the deadline"
     );
     Err(Failure::reported(Status::Failed))
+}
+
+async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
+    let aside = cluster.step_aside(deadline).await;
+    if !aside.alone {
+        let SteppedAside {
+            handed_over,
+            kept,
+            following,
+            ..
+        } = aside;
+        if kept == 0 {
+            tracing::info!(handed_over, following, "every slot was handed over");
+        } else {
+            tracing::warn!(
+                handed_over,
+                kept,
+                "some slots were not handed over: other members take them over when this node's tenure expires"
+            );
+        }
+    } else if aside.kept > 0 && cluster.status().members.len() > 1 {
+        let fate = if cluster.cache().disk().is_none() || cluster.is_entry_log_failing() {
+            "are lost"
+        } else {
+            "are unavailable until it restarts"
+        };
+        tracing::warn!(
+            kept = aside.kept,
+            "no other member is up to take this node's slots: entries that only it holds {fate}"
+        );
+    }
+}
+
+/// Writes memory to the disk tier, and then its new blocks, until the listeners are closed or the time is up.
+async fn flush_until(cache: CacheHandle, mut closed: oneshot::Receiver<()>, deadline: Deadline) {
+    while cache.persist(deadline).await.is_ok() {
+        if tokio::time::timeout(FLUSH_INTERVAL, &mut closed)
+            .await
+            .is_ok()
+        {
+            return;
+        }
+    }
+}
+
+/// Seals the memory folder of a node whose listeners did not open, so that a bad setting does not cost its blocks.
+pub(crate) async fn abandon_start(cluster: &ClusterHandle) {
+    if cluster.cache().memory_folder().is_some() {
+        cluster
+            .shut_down(cluster.clock().deadline(ACTORS_WITHIN))
+            .await;
+        cluster.stop_node(ACTORS_WITHIN).await;
+    }
 }

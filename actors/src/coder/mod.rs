@@ -165,6 +165,11 @@ impl Coder {
         u8::try_from(index + 1).map_or(ContractId::NONE, ContractId::numbered)
     }
 
+    /// The encodings of the quality contracts, from number 1.
+    pub(crate) fn contracts(&self) -> Vec<Encoding> {
+        self.inner.terms.lock().clone()
+    }
+
     /// Records that `tokens` tokens after a prefix of `before` tokens took `elapsed` to compute.
     pub(crate) fn computed(&self, tokens: u32, before: u64, elapsed: Duration) {
         self.inner.pace.computed(tokens, before, elapsed);

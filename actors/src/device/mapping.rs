@@ -1,4 +1,4 @@
-//! A read-write mapping that no other process sees. This is the crate's only unsafe module.
+//! A read-write mapping that no other process uses. This is the crate's only unsafe module.
 //!
 //! Callers must keep readers and writers of a range apart; [`super::Region`] does that.
 
@@ -7,6 +7,7 @@
     reason = "bytes of a mapping that threads share are reachable through raw pointers only"
 )]
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(super) fn system_page_bytes() -> usize {
     usize::try_from(bytes).unwrap_or(4 << 10)
 }
 
-/// A memory mapping of a fixed size, aligned to a huge page. It uses no physical memory until it is written.
+/// A memory mapping of a fixed size.
 #[derive(Debug)]
 pub(super) struct Mapping {
     map: MmapRaw,
@@ -37,7 +38,7 @@ pub(super) struct Mapping {
 
 impl Mapping {
     /// Creates a mapping: anonymous, or of a memfd under strict overcommit, where the kernel would charge all of an anonymous mapping and
-    /// refuse it. It charges a memfd by the page.
+    /// refuse it. It charges a memfd by the page. The mapping is aligned to a huge page, and takes no memory until it is written.
     pub(super) fn new(size_bytes: u64) -> io::Result<Self> {
         let policy = std::fs::read("/proc/sys/vm/overcommit_memory");
         Self::with_backing(size_bytes, policy.is_ok_and(|it| it.starts_with(b"2")))
@@ -66,13 +67,29 @@ impl Mapping {
         })
     }
 
+    /// Maps a range of a file that only this process uses. On hugetlbfs, it must consist of whole pages.
+    pub(super) fn of_file(file: &File, offset: u64, size_bytes: u64) -> io::Result<Self> {
+        let len = usize::try_from(size_bytes).map_err(io::Error::other)?;
+        let map = MmapOptions::new().offset(offset).len(len).map_raw(file)?;
+        map.advise(Advice::DontDump)?;
+        Ok(Self {
+            map,
+            start: 0,
+            size_bytes,
+            is_file: true,
+        })
+    }
+
     pub(super) fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
     pub(super) fn addresses(&self) -> Range<usize> {
         let start = self.map.as_ptr().addr() + self.start;
-        start..start + self.map.len() - HUGE_PAGE_BYTES
+        start
+            ..start
+                + usize::try_from(self.size_bytes)
+                    .unwrap_or_else(|_| unreachable!("these bytes are mapped"))
     }
 
     /// Enables or disables huge pages for a range; existing ones stay. Returns whether the memory supports them.
@@ -141,6 +158,16 @@ impl Mapping {
         // SAFETY: the whole range is mapped and initialised (fresh pages read as zero). The caller holds the only claim on it, so
         // no other slice over it exists.
         fill(unsafe { std::slice::from_raw_parts_mut(to, range.len()) })
+    }
+
+    /// Copies `bytes` to `offset`. The caller holds the only claim on that range.
+    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), TierError> {
+        let range = self.range(offset, u64::try_from(bytes.len()).unwrap_or(u64::MAX))?;
+        self.write_with(range, |pages| {
+            pages.copy_from_slice(bytes);
+            bytes.len()
+        });
+        Ok(())
     }
 
     /// Returns the range of the `len` bytes at `offset`, if they are inside the mapping.

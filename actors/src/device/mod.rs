@@ -5,6 +5,7 @@
 
 mod buffers;
 mod fake;
+mod file;
 mod host;
 mod mapping;
 mod region;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 
 pub use buffers::{Buffer, BufferPool};
 pub use fake::FakeDevice;
+pub(crate) use file::{FileAppender, FileMemory, allocate};
 pub use host::HostDevice;
 pub(crate) use region::{Claim, Pages, Region};
 pub use ultrakv_gpu::HostChunk;

@@ -41,7 +41,17 @@ struct Claims {
     /// The claimed extents by their first page: their end, and how many readers they have or [`WRITER`]. They do not overlap.
     extents: BTreeMap<u32, (u32, u32)>,
     pages: u64,
-    is_retired: bool,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Open,
+    /// Nothing new is read, and the pages keep their bytes.
+    Closed,
+    /// Nothing new is read, and unclaimed pages are released.
+    Retired,
 }
 
 impl Claims {
@@ -117,10 +127,15 @@ impl Region {
         self.discard_unchecked(pages)
     }
 
+    /// Admits no further readers, and leaves the memory as it is.
+    pub(crate) fn close(&self) {
+        self.claims.lock().phase = Phase::Closed;
+    }
+
     /// Retires the arena: nothing new will be claimed, and each page is released once it is unclaimed.
     pub(crate) fn retire(&self) {
         let mut claims = self.claims.lock();
-        claims.is_retired = true;
+        claims.phase = Phase::Retired;
         let claimed = claims.extents.clone();
         drop(claims);
         let mut from = 0;
@@ -171,13 +186,13 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Claims pages for shared reading, unless the region is retired and so may have released them.
+    /// Claims pages for shared reading, unless the region is closed or retired.
     ///
     /// # Panics
     /// If one of them has a writer: the cache exposed an uncommitted block.
     pub(crate) fn read(region: &Arc<Region>, pages: Pages) -> Option<Self> {
         let mut claims = region.claims.lock();
-        (!claims.is_retired).then(|| Self::new(region, &mut claims, pages, false))
+        (claims.phase == Phase::Open).then(|| Self::new(region, &mut claims, pages, false))
     }
 
     /// Claims pages for exclusive writing.
@@ -289,7 +304,7 @@ impl Drop for Claim {
             }
             claims.extents.remove(&extent.start);
             claims.pages -= u64::from(extent.end - extent.start);
-            let is_retired = claims.is_retired;
+            let is_retired = claims.phase == Phase::Retired;
             drop(claims);
             if is_retired {
                 self.region.discard_logged(extent.clone());

@@ -69,17 +69,13 @@ impl AsRef<[u8]> for Downloaded {
 impl GpuTier {
     /// Creates a shard for each selected GPU. Their numbers in the directory follow those of the host shards and the disk.
     pub(crate) fn new(gpus: Gpus, plan: &NodePlan, arenas: &Arc<Arenas>) -> Self {
-        let nodes: BTreeSet<u16> = gpus
-            .selected
-            .iter()
-            .filter_map(|gpu| gpu.numa_node)
-            .collect();
+        let numa_nodes = gpus.numa_nodes();
         let shards = (plan.devices.len() + 1..)
             .zip(gpus.selected)
             .map(|(part, gpu)| Arc::new(GpuShard::new(gpu, part, plan, Arc::clone(arenas))));
         Self {
             shards: shards.collect(),
-            numa_nodes: nodes.iter().copied().filter(|_| nodes.len() > 1).collect(),
+            numa_nodes,
             problems: gpus.problems,
             read_bytes: Arc::new(Semaphore::new(READ_BYTES_MAX)),
             recent: Mutex::default(),

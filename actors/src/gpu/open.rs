@@ -87,6 +87,14 @@ pub struct Gpus {
 }
 
 impl Gpus {
+    /// The NUMA nodes of the GPUs, in order, if there are several.
+    pub(crate) fn numa_nodes(&self) -> Vec<u16> {
+        let mut nodes = Vec::from_iter(self.selected.iter().filter_map(|gpu| gpu.numa_node));
+        nodes.sort_unstable();
+        nodes.dedup();
+        if nodes.len() > 1 { nodes } else { Vec::new() }
+    }
+
     /// Finds the selected GPUs, and creates no context. What fails becomes a problem, and the node runs without it.
     pub async fn open(settings: &CacheSettings) -> Self {
         let device = settings.device.to_ascii_lowercase();

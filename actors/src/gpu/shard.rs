@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::Semaphore;
-use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
+use ultrakv_cache::{BlockHeader, BlockKey};
 use ultrakv_gpu::{Gpu, GpuError, GpuInfo, PAGE_BYTES};
 
 use super::actor::{GpuMsg, Promotion};
@@ -157,14 +157,7 @@ impl GpuShard {
         header: &BlockHeader,
         extents: &[Bytes],
     ) -> bool {
-        let mut checksum = header.begin_checksum(key);
-        for extent in extents {
-            for chunk in extent.chunks(Checksum::CHUNK_BYTES) {
-                checksum.update(chunk);
-                tokio::task::consume_budget().await;
-            }
-        }
-        let is_intact = checksum.finish() == header.checksum;
+        let is_intact = crate::shard::is_intact(key, header, extents).await;
         if !is_intact {
             self.count(|counts| counts.damaged += 1);
             tracing::error!(?key, "block checksum mismatch in a copy to or from a GPU");

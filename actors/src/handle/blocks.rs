@@ -210,7 +210,12 @@ impl CacheHandle {
         if is_use {
             self.inner.retention.renew(addresses, || self.unix_ms());
         }
-        Ok(lent.into_iter().map(|lent| open(shard, lent?)).collect())
+        let mut leases = Vec::from_iter(lent.blocks.into_iter().map(|lent| open(shard, lent?)));
+        if !lent.unverified.is_empty() {
+            self.verify_restored(addresses, &mut leases, &lent.unverified, deadline)
+                .await;
+        }
+        Ok(leases)
     }
 
     /// Returns which of these blocks are present, and keeps each of those for `ms` milliseconds (at most the node's limit), even if
@@ -398,6 +403,7 @@ impl CacheHandle {
         keys: Vec<BlockKey>,
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
+        self.memory_restored(deadline).await?;
         if let Some(disk) = self.disk() {
             disk.store().begin_deletion(&Deletion::of(&keys));
         }

@@ -10,7 +10,7 @@ use ultrakv_cache::{Budget, Fit, PolicyKind};
 use super::CacheHandle;
 use crate::RequestError;
 use crate::clock::Deadline;
-use crate::plan::{BLOCK_BYTES_MAX, GROWTH_MAX, budgets};
+use crate::plan::{BLOCK_BYTES_MAX, NodePlan, budgets};
 use crate::shard::ShardMsg;
 
 /// The node's limits, and how they are divided among its shards.
@@ -19,18 +19,20 @@ pub(crate) struct NodeLimits {
     budget: Mutex<Budget>,
     shards: usize,
     page_bytes: u32,
-    bytes_at_start: u64,
+    /// The largest budget that the memory can hold.
+    capacity_bytes: u64,
     /// A lock that serializes changes of the node's budget and eviction policy.
     changing: tokio::sync::Mutex<()>,
 }
 
 impl NodeLimits {
-    pub(crate) fn new(budget: Budget, shards: usize, page_bytes: u32) -> Self {
+    /// The budget may grow to `growth` times that of the plan.
+    pub(crate) fn new(plan: &NodePlan, growth: u64) -> Self {
         Self {
-            budget: Mutex::new(budget),
-            shards,
-            page_bytes,
-            bytes_at_start: budget.bytes_max,
+            budget: Mutex::new(plan.budget),
+            shards: plan.devices.len(),
+            page_bytes: plan.page_bytes,
+            capacity_bytes: plan.budget.bytes_max.saturating_mul(growth),
             changing: tokio::sync::Mutex::default(),
         }
     }
@@ -223,7 +225,7 @@ impl NodeLimits {
         let (bytes, entry_bytes) = (budget.bytes_max, budget.entry_bytes_max);
         let shards = u64::try_from(self.shards).unwrap_or(u64::MAX);
         let bytes_min = shards.saturating_mul(u64::from(self.page_bytes));
-        let bytes_max = self.bytes_at_start.saturating_mul(GROWTH_MAX);
+        let bytes_max = self.capacity_bytes;
         if bytes < bytes_min {
             return Err(BudgetError::TooSmall { bytes, bytes_min });
         }

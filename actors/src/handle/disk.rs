@@ -1,4 +1,4 @@
-//! The handle's use of the disk tier: serving misses from it, promoting what was read, and writing memory to it before a stop.
+//! The handle's use of the disk tier: serving misses from it, and promoting what was read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{Admission, BlockPut, CacheHandle};
 use crate::clock::Deadline;
 use crate::persistence::DiskBlock;
 use crate::retention::Retention;
-use crate::shard::{BlockLease, BlockPage, Condition, ShardMsg};
+use crate::shard::{BlockLease, Condition};
 use crate::{Disk, Domain, RequestError};
 
 /// Most disk reads whose blocks wait to be promoted to memory. The blocks of further reads stay on disk only.
@@ -20,8 +20,6 @@ const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
 /// Most prefetches that are queued or running.
 const PREFETCHES_MAX: usize = 64;
 const PREFETCH_WINDOW_BYTES: u64 = 16 << 20;
-/// Blocks that a shard hands to the disk in one step before a shutdown.
-const PERSIST_BLOCKS: u32 = 256;
 
 /// The disk tier as the cache handle uses it, with the state of promotions and prefetches from disk.
 pub(crate) struct DiskTier {
@@ -238,30 +236,6 @@ impl CacheHandle {
     /// Returns the disk tier if `shard` is its number in block listings, which is the one after the last host shard's.
     pub(super) fn disk_at(&self, shard: usize) -> Option<&Disk> {
         self.disk().filter(|_| shard == self.shards())
-    }
-
-    /// Writes the blocks in host and GPU memory to disk and syncs it, as far as the time allows. Does nothing without a disk tier.
-    ///
-    /// # Errors
-    /// If the writing did not finish. What was written is kept.
-    pub async fn persist(&self, deadline: Deadline) -> Result<(), RequestError> {
-        let Some(disk) = self.disk().filter(|disk| disk.store().is_writable()) else {
-            return Ok(());
-        };
-        disk.save_retained(deadline).await;
-        for shard in self.inner.shards.iter() {
-            let mut next = Some(0);
-            while let Some(from) = next {
-                let (permit, page) = (shard.gate.order()?, (from, PERSIST_BLOCKS));
-                let page: BlockPage = shard
-                    .call(&permit, page, deadline, ShardMsg::Persist)
-                    .await?;
-                disk.flush(false, deadline).await?;
-                next = page.next;
-            }
-        }
-        let from_gpus = self.persist_gpus(disk, deadline).await;
-        disk.flush(true, deadline).await.and(from_gpus)
     }
 }
 

@@ -12,6 +12,8 @@ use crate::shard::ShardMsg;
 
 /// The most blocks that one step of the shard lists or removes.
 const STEP_BLOCKS: u16 = 4_096;
+/// The free pages that one step of the shard discards, in some tens of milliseconds.
+const STEP_BYTES: u64 = 256 << 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl CacheHandle {
@@ -53,6 +55,7 @@ impl CacheHandle {
     /// As [`CacheHandle::erase_where`].
     pub async fn forget_arena(&self, arena: ArenaId) -> Result<usize, RequestError> {
         let deadline = || self.block_shard().clock.deadline(STEP_TIMEOUT);
+        self.memory_restored(deadline()).await?;
         let mut count = 0;
         let mut next = Some((0, 0));
         while let Some((part, from)) = next {
@@ -79,6 +82,7 @@ impl CacheHandle {
     ) -> Result<Vec<BlockKey>, RequestError> {
         let shard = self.block_shard();
         let deadline = || shard.clock.deadline(STEP_TIMEOUT);
+        self.memory_restored(deadline()).await?;
         // From the top down, the way that blocks are demoted.
         let (mut keys, gpus) = (Vec::new(), self.inner.gpus.shards.iter());
         for part in Vec::from_iter(gpus.map(|gpu| gpu.part).chain([shard.index])) {
@@ -114,11 +118,21 @@ impl CacheHandle {
             disk.scrub(deletion).await?;
             disk.save_retained(Deadline::NEVER).await;
         }
+        self.scrub_memory().await
+    }
+
+    /// Removes the bytes of former blocks from the free pages.
+    pub(super) async fn scrub_memory(&self) -> Result<(), RequestError> {
         let shard = self.block_shard();
+        let deadline = || shard.clock.deadline(STEP_TIMEOUT);
+        self.memory_restored(deadline()).await?;
         let permit = shard.gate.order()?;
-        let deadline = shard.clock.deadline(STEP_TIMEOUT);
-        shard
-            .call(&permit, (), deadline, ShardMsg::DiscardFree)
-            .await
+        let discard = |bytes| shard.call(&permit, bytes, deadline(), ShardMsg::DiscardFree);
+        // Evictions free more pages meanwhile, so the steps are counted at the start.
+        let free_bytes = discard(Some(0)).await??;
+        for _ in 0..free_bytes / STEP_BYTES {
+            discard(Some(STEP_BYTES)).await??;
+        }
+        discard(None).await?.map(drop)
     }
 }

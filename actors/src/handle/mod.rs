@@ -9,11 +9,13 @@ mod capacity;
 mod disk;
 mod erase;
 mod extensions;
+mod flush;
 mod gate;
 mod gpu;
 mod policy;
 mod put;
 mod quotas;
+mod restart;
 mod retain;
 mod tiers;
 mod writer;
@@ -34,7 +36,6 @@ pub use policy::NEXT_MAX;
 pub use put::{Admission, BlockPut, PutError, Stored};
 pub use writer::{BlockWriter, LentPages};
 
-use crate::RequestError;
 use crate::clock::Deadline;
 use crate::coder::Coder;
 use crate::extension::ExtensionFactory;
@@ -46,6 +47,7 @@ use crate::shard::{
     ArenaPurge, Arenas, BLOCK_SHARD, ShardMsg, ShardPort, ShardReport, ShardRequest,
 };
 use crate::telemetry;
+use crate::{MemoryFolder, RequestError};
 
 /// A handle to this node's cache, through which blocks are read and written.
 #[derive(Clone)]
@@ -65,6 +67,7 @@ pub(crate) struct CacheParts {
     pub(crate) extensions: Arc<OnceLock<Arc<dyn ExtensionFactory>>>,
     pub(crate) prefetch: PrefetchHandle,
     pub(crate) disk: Option<DiskTier>,
+    pub(crate) folder: Option<MemoryFolder>,
     pub(crate) gpus: Arc<GpuTier>,
 }
 
@@ -78,6 +81,7 @@ struct Inner {
     prefetch: PrefetchHandle,
     disk: Option<DiskTier>,
     gpus: Arc<GpuTier>,
+    folder: Option<MemoryFolder>,
     retention: Arc<Retention>,
     seconds: Seconds,
     /// The ends of the chains that are being written block by block, to find each next block's stored ancestor.
@@ -111,6 +115,7 @@ impl CacheHandle {
                 extensions: parts.extensions,
                 prefetch: parts.prefetch,
                 disk: parts.disk,
+                folder: parts.folder,
                 gpus: parts.gpus,
                 seconds,
                 tips: Mutex::default(),

@@ -200,7 +200,7 @@ impl CacheHandle {
         Ok(sized)
     }
 
-    fn is_retained_by_pin(&self, key: &BlockKey) -> bool {
+    pub(super) fn is_retained_by_pin(&self, key: &BlockKey) -> bool {
         self.disk().is_none() || UserMark::of(key).is_in_memory()
     }
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use futures::future::join_all;
 use tokio::sync::watch;
-use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, Pin, UserMark};
+use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, RankedBlock, UserMark};
 use ultrakv_config::PersistenceSettings;
 use ultrakv_disk::{
     Deletion, Journal, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
@@ -374,6 +374,21 @@ impl Disk {
             .place(&block.key, block.payload_bytes, ancestors, self.now());
     }
 
+    /// Whether the cluster's directory needs a record of this block.
+    fn is_listed(&self, key: &BlockKey) -> bool {
+        let announcer = self.inner.announcer.load();
+        let watcher = announcer.as_ref().and_then(|it| it.watcher.as_ref());
+        watcher.is_none_or(|watcher| watcher.is_listed(key))
+    }
+
+    /// Whether the disk has this block of memory, in a form that [`Self::demote`] would not replace.
+    pub(crate) fn has_copy(&self, block: &RankedBlock) -> bool {
+        let found = self
+            .find(&block.key)
+            .filter(|found| found.has_checksum(block.checksum));
+        found.is_some_and(|found| !found.is_unlisted() || !self.is_listed(&block.key))
+    }
+
     /// Queues a shard's block for writing, and holds its lease until it is written. Never waits.
     pub(crate) fn demote(&self, block: &Listed, lease: BlockLease) {
         if UserMark::of(&block.key).is_in_memory() {
@@ -382,9 +397,8 @@ impl Disk {
         let Some(domain) = self.inner.domains.load().get(&block.arena).copied() else {
             return;
         };
-        let (now, announcer) = (self.now(), self.inner.announcer.load());
-        let watcher = announcer.as_ref().and_then(|it| it.watcher.as_ref());
-        let is_listed = watcher.is_none_or(|watcher| watcher.is_listed(&block.key));
+        let now = self.now();
+        let is_listed = self.is_listed(&block.key);
         // A block that was listed after it was written is written again, unless a crash in between must not lose it.
         if is_listed
             && self.find(&block.key).is_some_and(|it| it.is_unlisted())
@@ -392,16 +406,11 @@ impl Disk {
         {
             self.forget(&block.key);
         }
-        let record = Record {
-            key: block.key,
-            run: block.run,
-            parent: block.parent,
-            slot: block.slot | if is_listed { 0 } else { Record::UNLISTED },
-            depth: block.depth,
-            domain,
-            expires_unix_ms: lease.ttl_ms.map_or(u64::MAX, |ms| now.saturating_add(ms)),
-            header: lease.header,
+        let block = Listed {
+            ttl_ms: lease.ttl_ms,
+            ..*block
         };
+        let record = Record::of(&block, lease.header, domain, is_listed, now);
         if let Some(folder) = self.store().offer(record, lease.extents, now) {
             self.port(folder).wake();
         }
@@ -484,18 +493,8 @@ impl Disk {
 
     fn listed(&self, record: &Record) -> Option<Listed> {
         let domains = self.inner.domains.load();
-        Some(Listed {
-            key: record.key,
-            slot: record.slot & !Record::UNLISTED,
-            run: record.run,
-            parent: record.parent,
-            depth: record.depth,
-            arena: *domains.iter().find(|(_, tag)| **tag == record.domain)?.0,
-            pin: Pin::None,
-            ttl_ms: self.ttl_ms(record.expires_unix_ms),
-            payload_bytes: record.header.payload_bytes,
-            codec: record.header.codec,
-        })
+        let (arena, _) = domains.iter().find(|(_, tag)| **tag == record.domain)?;
+        Some(record.listed(*arena, self.now()))
     }
 
     pub(crate) fn ttl_ms(&self, expires_unix_ms: u64) -> Option<u64> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use ultrakv_cache::{BlockKey, UserMark};
+use ultrakv_cache::BlockKey;
 
 use super::RetainedPrompt;
 use super::table::{Account, Block, Promise, Run, RunId, Table};
@@ -37,11 +37,6 @@ type Version1 = (
 
 pub(super) fn encode(runs: BTreeMap<RunId, Run>) -> Option<Vec<u8>> {
     let mut runs = Vec::from_iter(runs);
-    runs.retain(|(_, run)| {
-        !run.blocks
-            .iter()
-            .all(|it| UserMark::of(&it.key).is_in_memory())
-    });
     runs.sort_by_key(|(_, run)| run.depth);
     let saved = runs.into_iter().map(|(id, run)| SavedRun {
         id,

@@ -10,9 +10,9 @@ use tokio::sync::Mutex;
 use ultrakv_cache::{BlockKey, ContractId, Demotion, Effect, Event, Lent, Shrink, Term};
 
 use super::budget::Excess;
-use super::lease::LentBlock;
 use super::message::{
-    ArenaPurge, Candidate, EvictionOutcome, EvictionStep, GetBlocks, ShardMsg, ShardRequest,
+    ArenaPurge, Candidate, EvictionOutcome, EvictionStep, GetBlocks, LentBlocks, ShardMsg,
+    ShardRequest,
 };
 use super::port::Incarnation;
 use super::reserve::{admit, commit, reserve};
@@ -116,14 +116,21 @@ fn step(state: &mut ShardState, message: ShardMsg) -> bool {
         }),
         ShardMsg::Capacity(request) => respond(state, request, ShardState::capacity),
         ShardMsg::Get(request) => respond(state, request, get),
-        ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Announce(_) | ShardMsg::Persist(_) => {
+        ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Announce(_) => {
             handle_list(state, message);
         }
         ShardMsg::PersistKeys(request) => respond(state, request, |state, keys| {
             let blocks = keys.iter().filter_map(|key| state.shard.describe(key));
             state.lend_all_to_disk(&blocks.collect::<Vec<_>>());
         }),
-        ShardMsg::DiscardFree(request) => respond(state, request, |state, ()| state.discard_free()),
+        ShardMsg::Rank(request) => {
+            respond(state, request, |state, ()| state.shard.chains_by_value())
+        }
+        ShardMsg::Restore(request) => respond(state, request, ShardState::restore),
+        ShardMsg::Verified(request) => respond(state, request, |state, results| {
+            state.run(|shard, effects| shard.record_verified(&results, effects));
+        }),
+        ShardMsg::DiscardFree(request) => respond(state, request, ShardState::discard_free),
         ShardMsg::Explain(request) => {
             respond(state, request, |state, key| state.shard.explain(&key));
         }
@@ -259,14 +266,12 @@ fn handle_list(state: &mut ShardState, message: ShardMsg) {
         ShardMsg::Announce(request) => respond(state, request, |state, (from, blocks_max)| {
             state.announce(from, blocks_max)
         }),
-        ShardMsg::Persist(request) => respond(state, request, |state, (from, blocks_max)| {
-            state.persist(from, blocks_max)
-        }),
         _ => {}
     }
 }
 
-fn get(state: &mut ShardState, wanted: GetBlocks) -> Vec<Option<LentBlock>> {
+fn get(state: &mut ShardState, wanted: GetBlocks) -> LentBlocks {
+    let unverified = state.shard.unverified_among(&wanted.keys);
     let effect = state.call(|ticket| Event::Get {
         ticket,
         keys: wanted.keys,
@@ -278,7 +283,10 @@ fn get(state: &mut ShardState, wanted: GetBlocks) -> Vec<Option<LentBlock>> {
         unexpected_effect(&effect)
     };
     let lend = |lent: Option<_>| lent.and_then(|lent| state.lend(lent, wanted.arena));
-    blocks.into_iter().map(lend).collect()
+    LentBlocks {
+        blocks: blocks.into_iter().map(lend).collect(),
+        unverified,
+    }
 }
 
 fn remove(state: &mut ShardState, keys: Vec<BlockKey>) -> u32 {

@@ -37,6 +37,10 @@ impl ShardState {
     /// Records a reservation that ends at this page.
     pub(super) fn follow_writer(&mut self, region: &Region, end: u32) {
         let first = region.part_around(end.saturating_sub(1)).start;
+        if self.link.folder.is_some() {
+            // A folder's pages are all resident, and those ahead may hold restored blocks.
+            return region.expect_writes(&(first..end));
+        }
         let written = u64::from(end - first) * self.page_bytes();
         let ahead = self.ahead.parts.entry(first).or_default();
         if written > ahead.start {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ultrakv_cache::{Demoted, Demotion, Effect, Event, Lent, Listed, ReserveBlock, Term};
 
-use super::message::{BlockPage, Condition, Reserve, Reserved, ShardMsg};
+use super::message::{Condition, Reserve, Reserved, ShardMsg};
 use super::port::ShardPort;
 use super::state::ShardState;
 use crate::RequestError;
@@ -98,13 +98,7 @@ impl ShardState {
         }
     }
 
-    /// Lends one page of the block list to the disk tier. The blocks also stay in memory.
-    pub(super) fn persist(&mut self, from: u32, blocks_max: u32) -> BlockPage {
-        let page = self.list(from, blocks_max);
-        self.lend_all_to_disk(&page.blocks);
-        page
-    }
-
+    /// Lends blocks to the disk tier. They also stay in memory.
     pub(super) fn lend_all_to_disk(&mut self, listed: &[Listed]) {
         let keys = listed.iter().map(|block| block.key).collect();
         let effect = self.call(|ticket| Event::Get {

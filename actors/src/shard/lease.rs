@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use ultrakv_cache::{BlockHeader, Extents, LeaseId, Lent, ReservationId};
+use ultrakv_cache::{BlockHeader, BlockKey, Checksum, Extents, LeaseId, Lent, ReservationId};
 
 use super::message::{Commit, Committed, Condition, ShardMsg};
 use super::port::Incarnation;
@@ -121,6 +121,18 @@ pub struct BlockLease {
     pub extents: Vec<Bytes>,
     /// The block's remaining time to live when it was leased, in milliseconds; `None` for no limit.
     pub ttl_ms: Option<u64>,
+}
+
+/// Whether `extents` are the payload of this key and header. It yields to other tasks.
+pub(crate) async fn is_intact(key: &BlockKey, header: &BlockHeader, extents: &[Bytes]) -> bool {
+    let mut checksum = header.begin_checksum(key);
+    for extent in extents {
+        for chunk in extent.chunks(Checksum::CHUNK_BYTES) {
+            checksum.update(chunk);
+            tokio::task::consume_budget().await;
+        }
+    }
+    checksum.finish() == header.checksum
 }
 
 /// A contiguous payload, and the pages that it may be a copy of.

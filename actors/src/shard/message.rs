@@ -7,7 +7,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use ultrakv_cache::{
     ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Listed,
-    Paging, Pin, PinOutcome, PutRefusal, Recast, ReservationId, ReserveBlock, Shrink,
+    Paging, Pin, PinOutcome, PutRefusal, RankedBlock, Recast, ReservationId, ReserveBlock,
+    SavedBlock, Shrink,
 };
 
 use super::capacity::Capacity;
@@ -39,19 +40,23 @@ pub(crate) enum ShardMsg {
     /// Returns the capacity for this arena's blocks.
     Capacity(ShardRequest<ArenaId, Capacity>),
     /// Leases blocks for reading.
-    Get(ShardRequest<GetBlocks, Vec<Option<LentBlock>>>),
+    Get(ShardRequest<GetBlocks, LentBlocks>),
     /// Leases blocks for a number of milliseconds, and returns which are present.
     Lease(ShardRequest<(ArenaId, Vec<BlockKey>, u32), Vec<bool>>),
     /// Lists one page of blocks, given a cursor and a limit.
     List(ShardRequest<(u32, u32), BlockPage>),
     /// Reports one page of blocks to the watcher, given a cursor and a limit.
     Announce(ShardRequest<(u32, u32), BlockPage>),
-    /// Lends one page of blocks to the disk tier, given a cursor and a limit.
-    Persist(ShardRequest<(u32, u32), BlockPage>),
+    /// Returns all blocks as chains, the most valuable first.
+    Rank(ShardRequest<(), Vec<Vec<RankedBlock>>>),
+    /// Takes over blocks from a memory folder's index, and returns the number of all blocks.
+    Restore(ShardRequest<Vec<SavedBlock>, u64>),
+    /// Says for restored blocks whether they are intact.
+    Verified(ShardRequest<Vec<(BlockKey, bool)>, ()>),
     /// Lends those of these blocks that are present to the disk tier.
     PersistKeys(ShardRequest<Vec<BlockKey>, ()>),
-    /// Returns all free pages to the operating system.
-    DiscardFree(ShardRequest<(), ()>),
+    /// Discards about this many bytes of the free pages, or all. Returns the bytes that are left.
+    DiscardFree(ShardRequest<Option<u64>, Result<u64, RequestError>>),
     /// Reserves pages for a writer. The response is empty if the writer must wait for the disk tier to release pages.
     Reserve(ShardRequest<Reserve, Vec<Reserved>>),
     /// Reserves pages for another encoding of a block, if they are free.
@@ -125,6 +130,7 @@ impl ShardMsg {
                 | Self::Describe(_)
                 | Self::Capacity(_)
                 | Self::Get(_)
+                | Self::Verified(_)
                 | Self::Reserve(_)
                 | Self::Commit { .. }
                 | Self::Abort { .. }
@@ -150,6 +156,13 @@ pub(crate) struct GetBlocks {
     pub(crate) keys: Vec<BlockKey>,
     /// Whether the policy counts this as a use, and not only as a hold.
     pub(crate) is_use: bool,
+}
+
+/// The response to [`GetBlocks`].
+pub(crate) struct LentBlocks {
+    pub(crate) blocks: Vec<Option<LentBlock>>,
+    /// The positions of the blocks that the reader must verify, because they are from an earlier run.
+    pub(crate) unverified: Vec<usize>,
 }
 
 /// A request for the pages of consecutive blocks of a chain.

@@ -20,6 +20,7 @@ mod meters;
 mod port;
 mod report;
 mod reserve;
+mod restore;
 mod share;
 mod state;
 mod timed;
@@ -29,7 +30,7 @@ pub(crate) use actor::{ShardActor, ShardLink};
 pub(crate) use arenas::Arenas;
 pub use capacity::Capacity;
 pub use lease::{BlockLease, LeasedBlock};
-pub(crate) use lease::{LentBlock, Reservation};
+pub(crate) use lease::{LentBlock, Reservation, is_intact};
 pub use message::{ArenaPurge, BlockPage};
 pub(crate) use message::{
     Candidate, Committed, Condition, EvictionOutcome, EvictionStep, GetBlocks, Reserved, ShardMsg,

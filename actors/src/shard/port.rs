@@ -169,9 +169,8 @@ impl ShardPort {
         self.incarnation.store(None);
     }
 
-    /// Retires a region, and tracks it while readers still hold its pages.
-    pub(crate) fn retire(&self, region: &Arc<Region>) {
-        region.retire();
+    /// Tracks a region that has ended, while readers still hold its pages.
+    pub(crate) fn track_residue(&self, region: &Arc<Region>) {
         if region.claimed_bytes() > 0 {
             self.retired.lock().push(Arc::downgrade(region));
         }

@@ -127,6 +127,9 @@ fn try_admit(
 }
 
 pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {
+    if !state.may_write() {
+        return Reserved::NotAdmitted;
+    }
     let (reservation, extents) = match state.call(event) {
         Effect::Reserved {
             reservation,

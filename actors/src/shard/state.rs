@@ -27,8 +27,9 @@ use crate::device::{Pages, Region, TierError};
 use crate::eviction::EvictionPort;
 use crate::extension::{ExtensionContext, ExtensionFactory, ShardExtension};
 use crate::gpu::GpuTier;
+use crate::memory_folder::Phase;
 use crate::prefetch::PrefetchPort;
-use crate::{BlockWatcher, Disk};
+use crate::{BlockWatcher, Disk, MemoryFolder, RequestError};
 
 /// Interval of the shard extension's fast ticks. The extension waits for responses from other nodes, which take a few hundred
 /// microseconds, and retransmits no sooner than after two intervals.
@@ -48,6 +49,8 @@ pub(crate) struct ShardLink {
     pub(crate) prefetch: Arc<PrefetchPort>,
     pub(crate) watcher: Option<Arc<dyn BlockWatcher>>,
     pub(crate) disk: Option<Disk>,
+    /// Takes the place of the block shard's device.
+    pub(crate) folder: Option<MemoryFolder>,
     pub(crate) gpus: Arc<GpuTier>,
     /// The factory of shard extensions, once one is installed.
     pub(crate) extensions: Arc<OnceLock<Arc<dyn ExtensionFactory>>>,
@@ -86,7 +89,7 @@ pub(crate) struct ShardState {
     pub(super) quotas: Arc<ShardQuotas>,
     pub(super) published: Published,
     /// The memory of all domains' blocks, mapped at the first write.
-    pool: Option<Arc<Region>>,
+    pub(super) pool: Option<Arc<Region>>,
     effects: Vec<Effect>,
     last_ticket: u64,
     // Dropped after the pool is retired, in this order: callers are notified of the end, and then the next incarnation may start.
@@ -115,6 +118,10 @@ impl ShardState {
             ..plan
         });
         shard.share_pool(POOL);
+        if let Some(folder) = &link.folder {
+            folder.set_stopped_shard(None);
+            shard.set_memory_fixed();
+        }
         shard.set_arena_parts(u8::try_from(link.gpus.numa_nodes.len()).unwrap_or(1));
         Self {
             incarnation,
@@ -299,15 +306,37 @@ impl ShardState {
         }
     }
 
-    pub(super) fn discard_free(&mut self) {
+    /// Discards about `bytes` of the free pages, or all of them. Returns the bytes that are left to discard.
+    pub(super) fn discard_free(&mut self, bytes: Option<u64>) -> Result<u64, RequestError> {
+        if !self.attach_folder() {
+            return Err(RequestError::Busy);
+        }
+        if let Some(folder) = self
+            .link
+            .folder
+            .as_ref()
+            .filter(|it| it.phase() == Phase::Released)
+        {
+            folder.retire(self.pool());
+            return Ok(0);
+        }
         self.release_leases();
-        self.run(Shard::discard_free_pages);
+        self.run(|shard, effects| match bytes {
+            Some(bytes) => shard.release_free_pages(bytes, effects),
+            None => shard.discard_free_pages(effects),
+        });
+        let stats = self.shard.stats();
+        Ok(stats.resident_bytes + stats.usage.entry_bytes - stats.usage.bytes)
     }
 
     fn close_pool(&mut self) {
         self.ahead = Ahead::default();
         if let Some(pool) = self.pool.take() {
-            self.link.port.retire(&pool);
+            match self.link.folder {
+                Some(_) => pool.close(),
+                None => pool.retire(),
+            }
+            self.link.port.track_residue(&pool);
         }
     }
 
@@ -473,10 +502,15 @@ impl ShardState {
 }
 
 impl Drop for ShardState {
-    /// Closes the shard extension's inbox and releases all pages except those being read, however the incarnation ends.
+    /// Closes the shard extension's inbox and releases all pages except those being read, however the incarnation ends. A memory folder
+    /// keeps its pages instead, and gets the tables unless a panic may have damaged them.
     fn drop(&mut self) {
         self.incarnation.close_inbox();
         self.close_pool();
+        if let Some(folder) = self.link.folder.as_ref().filter(|_| !self.is_in_step) {
+            let empty = Shard::new(self.link.port.plan.config);
+            folder.set_stopped_shard(Some(std::mem::replace(&mut self.shard, empty)));
+        }
     }
 }
 

@@ -7,6 +7,7 @@ mod disk;
 mod encoded;
 mod extensions;
 mod limits;
+mod memory_folder;
 mod policies;
 mod prefetch;
 mod quotas;

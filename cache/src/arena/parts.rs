@@ -26,6 +26,11 @@ impl Parts {
         self.parts.iter().map(Arena::free_pages).sum()
     }
 
+    /// Whether one part has this many free pages.
+    pub(crate) fn has_pages(&self, pages: u32) -> bool {
+        self.parts.iter().any(|part| part.free_pages() >= pages)
+    }
+
     pub(crate) fn resident_free_pages(&self) -> u32 {
         self.parts.iter().map(Arena::resident_free_pages).sum()
     }
@@ -66,6 +71,7 @@ impl Parts {
         let resident = |part: &Arena| part.used_pages() + part.resident_free_pages();
         let share = budget_pages / u64::try_from(self.parts.len()).ok()?;
         let parts = self.parts.iter_mut().zip(0..=u8::MAX);
+        let parts = parts.filter(|(part, _)| part.free_pages() >= pages);
         let (part, index) = parts.min_by_key(|(part, index)| {
             let is_resident = part.resident_free.best_fit(pages).is_some();
             let may_grow = u64::from(resident(part)) + u64::from(pages) <= share;
@@ -94,17 +100,35 @@ impl Parts {
         Some(self.numbered(index, extents))
     }
 
+    /// Allocates exactly these pages of a part, unless some are not free.
+    pub(crate) fn allocate_at(&mut self, index: u8, extents: &Extents) -> Option<Extents> {
+        let part = self.parts.get_mut(usize::from(index))?;
+        for (taken, range) in extents.as_slice().iter().enumerate() {
+            if !part.free.covers(*range) {
+                part.free(&Extents::Many(extents.as_slice().split_at(taken).0.into()));
+                return None;
+            }
+            part.take(range.first, range.pages);
+        }
+        Some(self.numbered(index, extents.clone()))
+    }
+
+    /// Counts the free pages before each part's end as resident.
+    pub(crate) fn assume_resident(&mut self, ends: &[u32]) {
+        for (part, end) in self.parts.iter_mut().zip(ends) {
+            part.assume_resident(*end);
+        }
+    }
+
+    /// Converts page numbers of the whole to those of their part.
+    pub(crate) fn within_part(&self, extents: Extents) -> Extents {
+        extents.renumbered(|page| page % self.part_pages)
+    }
+
     /// Converts a part's page numbers to those of the whole.
     fn numbered(&self, part: u8, extents: Extents) -> Extents {
         let start = u32::from(part) * self.part_pages;
-        let shifted = |range: &PageRange| PageRange {
-            first: start + range.first,
-            ..*range
-        };
-        match extents {
-            Extents::One(range) => Extents::One(shifted(&range)),
-            Extents::Many(ranges) => Extents::Many(ranges.iter().map(shifted).collect()),
-        }
+        extents.renumbered(|page| start + page)
     }
 
     pub(crate) fn free(&mut self, extents: &Extents) {

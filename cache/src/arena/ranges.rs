@@ -40,6 +40,12 @@ impl Ranges {
         self.last_overlapping(page).is_some()
     }
 
+    /// Whether a range has pages, and all are in the set.
+    pub(crate) fn covers(&self, range: PageRange) -> bool {
+        let found = self.last_overlapping(range).filter(|_| range.pages > 0);
+        found.is_some_and(|found| found.first <= range.first && range.end() <= found.end())
+    }
+
     /// The longest range of consecutive pages in the set.
     pub(crate) fn longest(&self) -> Option<PageRange> {
         let (pages, first) = *self.by_length.last()?;

@@ -44,16 +44,16 @@ use crate::policy::adaptive::record::{
 };
 use crate::policy::explain::{self, PREVIEW_SCAN_MAX};
 use crate::policy::ghosts::{Ghosts, hash_of};
-use crate::policy::price::as_f32;
 use crate::policy::rng::SplitMix64;
 use crate::policy::{
-    BlockInfo, ClassStats, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank,
-    Setup, as_f64, count, path,
+    BlockInfo, BlockUses, ClassStats, Explanation, IncomingBlock, Policy, PolicyDescriptor,
+    PolicyStats, Rank, Setup, as_f64, count, path,
 };
 use crate::slab::Slab;
 use crate::time::Now;
 
 mod curve;
+mod estimate;
 mod hints;
 mod leaves;
 mod pool;
@@ -95,14 +95,8 @@ const ESTIMATE_BLOCKS: u32 = 2_048;
 /// faster.
 const ESTIMATE_SHARE: u32 = 8;
 
-/// Sample size for counting the open reuse intervals at each estimate, once for blocks and once for ghosts.
-const ALIVE_SAMPLE: u32 = 1_000;
-
 /// The most block classes that the policy's statistics report.
 const CLASSES_SHOWN: usize = 32;
-
-/// Decay factor applied to past observations of reuse at each new estimate.
-const DECAY: f32 = 0.99;
 
 /// After a run arrives whose parent is on another shard, this many blocks count as part of chains spread over shards. With two shards, the
 /// probability that one gets this many without another such run is at most 1 in 65 536.
@@ -414,47 +408,6 @@ impl Adaptive {
         }
         next
     }
-
-    fn estimate(&mut self) {
-        self.curves.decay(DECAY);
-        self.curves.reset_alive();
-        let draws = ALIVE_SAMPLE.min(self.slots);
-        let weight = as_f32(u64::from(self.slots)) / as_f32(u64::from(draws));
-        for left in batches(draws) {
-            let ids = batch(left, || self.rng.below(self.slots));
-            let records = ids.map(|id| id.map(|id| self.records[id]));
-            for record in records.iter().flatten() {
-                if record.has(PRESENT) {
-                    let history = record.history();
-                    self.curves
-                        .record_alive(history.class(), self.age(&history), weight);
-                }
-            }
-        }
-        let ghost_slots = u32::try_from(self.ghosts.ring_len()).unwrap_or(u32::MAX);
-        let draws = ghost_slots.min(ALIVE_SAMPLE);
-        let weight = as_f32(u64::from(ghost_slots)) / as_f32(u64::from(draws));
-        for left in batches(draws) {
-            let picks = batch(left, || self.rng.next());
-            let histories = picks.map(|pick| self.ghosts.pick(pick?).copied());
-            for history in histories.iter().flatten() {
-                self.curves
-                    .record_alive(history.class(), self.age(history), weight);
-            }
-        }
-        self.curves.rebuild();
-    }
-}
-
-/// Yields the number of items remaining before each batch, for `total` items in total.
-fn batches(total: u32) -> impl Iterator<Item = usize> {
-    let total = usize::try_from(total).unwrap_or(usize::MAX);
-    (0..total).rev().step_by(BATCH).map(|left| left + 1)
-}
-
-/// Draws one batch, or only `left` items if that is fewer.
-fn batch<T>(left: usize, mut draw: impl FnMut() -> T) -> [Option<T>; BATCH] {
-    std::array::from_fn(|at| (at < left).then(&mut draw))
 }
 
 impl Policy for Adaptive {
@@ -608,6 +561,20 @@ impl Policy for Adaptive {
     fn expect_use(&mut self, id: BlockId, now: Now, ms: u64) {
         let is_stored = self.hints.add(id.0, now, ms);
         self.records[id.0].set(EXPECTED, is_stored);
+    }
+
+    fn uses(&self, id: BlockId) -> BlockUses {
+        let history = self.records[id.0].history();
+        BlockUses {
+            hits: u8::try_from(history.hits()).unwrap_or(u8::MAX),
+            age: self.age(&history),
+        }
+    }
+
+    fn restore_hits(&mut self, id: BlockId, hits: u8) {
+        for _ in 0..hits {
+            self.records[id.0].history_mut().hit(self.request);
+        }
     }
 
     fn explain(&self, forest: &Forest, id: BlockId) -> Explanation {

@@ -1,10 +1,10 @@
 //! Switches the eviction policy of a running shard. The new policy receives every block in the old policy's eviction order.
 
 use super::orders::Order;
-use super::{Shard, count, rank_of};
+use super::{Shard, count};
 use crate::event::{ArenaId, Pin};
 use crate::forest::BlockId;
-use crate::policy::{BlockInfo, Lru, Policy, PolicyKind, Rank, as_f64, path, price};
+use crate::policy::{BlockInfo, Lru, Policy, PolicyKind, Rank, as_f64, price};
 use crate::quota::{Account, DomainLocation, Quota};
 
 impl Shard {
@@ -82,23 +82,12 @@ impl Shard {
         is_fresh: bool,
         is_selected: impl Fn(BlockId) -> bool,
     ) -> u64 {
-        let ids = (0..self.forest.slots()).map(BlockId);
-        let stored = ids.filter(|id| self.table.records[id.0].is_stored());
-        let blocks: Vec<BlockId> = stored.filter(|id| is_selected(*id)).collect();
-        let mut registered = vec![false; usize::try_from(self.forest.slots()).unwrap_or(0)];
-        let mut is_new = |id: BlockId| {
-            let entry = usize::try_from(id.0).ok();
-            let entry = entry.and_then(|entry| registered.get_mut(entry));
-            entry.is_some_and(|registered| !std::mem::replace(registered, true))
-        };
-        for leaf in self.leaves_by_score(&blocks) {
+        let blocks = self.blocks_where(is_selected);
+        for chain in self.chains(self.leaves_by_score(&blocks)) {
             if is_fresh {
                 next.begin(self.now);
             }
-            let mut chain: Vec<BlockId> = path(&self.forest, leaf)
-                .take_while(|id| is_new(*id))
-                .collect();
-            while let Some(id) = chain.pop() {
+            for id in chain {
                 next.admit(&self.forest, id, &self.info_of(id));
             }
         }
@@ -112,19 +101,6 @@ impl Shard {
             }
         }
         count(blocks.len())
-    }
-
-    /// Returns the leaves among `blocks`, in eviction order.
-    fn leaves_by_score(&self, blocks: &[BlockId]) -> Vec<BlockId> {
-        let leaves = blocks.iter().copied().filter(|id| self.forest.is_leaf(*id));
-        let scored = leaves.map(|id| {
-            let rank = rank_of(self.table.records[id.0].pin());
-            let policy = self.policy(self.order_of(id));
-            (rank, policy.explain(&self.forest, id).score, id)
-        });
-        let mut scored: Vec<_> = scored.collect();
-        scored.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)).then(a.2.cmp(&b.2)));
-        scored.into_iter().map(|(_, _, id)| id).collect()
     }
 
     /// Returns the size, depth and recompute cost of a present block.

@@ -1,6 +1,6 @@
 //! Capacity management: usage accounting, eviction, and returning memory to the operating system.
 
-use super::{Remains, Shard};
+use super::{Backing, Remains, Shard};
 use crate::arena::Extents;
 use crate::effect::{Effect, PutRefusal};
 use crate::entry::{EntryId, Removal};
@@ -147,6 +147,7 @@ impl Shard {
     /// Removes a block from every table. Its history passes to its parent. Its pages are freed now, or when the last lease ends.
     pub(super) fn drop_block(&mut self, id: BlockId, is_evicted: bool) {
         self.newest.take_if(|newest| *newest == id);
+        self.unverified.remove(id);
         self.demoting.runs.remove(&id.0);
         self.demoting.parents.remove(&id.0);
         let record = self.table.records[id.0];
@@ -203,7 +204,7 @@ impl Shard {
         let budget_pages = self.pages(self.budget.bytes_max);
         let spare_bytes = self.budget.bytes_max.saturating_sub(self.held_bytes());
         let spare_pages = spare_bytes / u64::from(self.config.page_bytes);
-        let has_spare = u64::from(pages) <= spare_pages;
+        let has_spare = self.backing == Backing::Fixed || u64::from(pages) <= spare_pages;
         let avoids_growth = self.avoids_growth(pages);
         self.regions.allocate(arena, |pool| {
             if avoids_growth && let Some(extents) = pool.allocate_resident(pages, part, spare_pages)
@@ -232,7 +233,7 @@ impl Shard {
             self.budget.bytes_max,
             self.budget.watermark_high.midpoint(1_000),
         );
-        self.is_memory_pinned && self.held_bytes().saturating_add(bytes) > limit
+        self.backing == Backing::Pinned && self.held_bytes().saturating_add(bytes) > limit
     }
 
     /// Frees the pages of one block.
@@ -261,10 +262,7 @@ impl Shard {
     /// blocks, some of the blocks are evicted.
     pub(super) fn discard_excess(&mut self, effects: &mut Vec<Effect>) {
         while self.excess_bytes() > 0 {
-            let pages = self.pages(self.excess_bytes());
-            self.regions.discard(pages, |arena, pages| {
-                effects.push(Effect::Discard { arena, pages })
-            });
+            self.release_free_pages(self.excess_bytes(), effects);
             if self.excess_bytes() == 0
                 || self
                     .evict_block(self.newest)
@@ -278,22 +276,27 @@ impl Shard {
 
     /// Discards all free pages, and with them the bytes of the blocks that they held.
     pub fn discard_free_pages(&mut self, effects: &mut Vec<Effect>) {
-        self.release_free_pages(effects);
+        self.release_free_pages(u64::MAX, effects);
         // The others share an operating system page with a block. They stay resident, and are zeroed.
         let rest = self.regions.resident_free_ranges();
         effects.extend(rest.map(|(arena, pages)| Effect::Discard { arena, pages }));
     }
 
-    /// Returns free pages to the operating system, as far as they fill its pages.
-    fn release_free_pages(&mut self, effects: &mut Vec<Effect>) {
-        let pages = self.regions.resident_free_pages();
+    /// Discards about `bytes` of the free pages, as far as they fill pages of the operating system.
+    pub fn release_free_pages(&mut self, bytes: u64, effects: &mut Vec<Effect>) {
+        let pages = self.regions.resident_free_pages().min(self.pages(bytes));
         self.regions.discard(pages, |arena, pages| {
             effects.push(Effect::Discard { arena, pages })
         });
     }
 
-    fn excess_bytes(&self) -> u64 {
-        self.held_bytes().saturating_sub(self.budget.bytes_max)
+    pub(super) fn excess_bytes(&self) -> u64 {
+        match self.backing {
+            Backing::Fixed => 0,
+            Backing::Sparse | Backing::Pinned => {
+                self.held_bytes().saturating_sub(self.budget.bytes_max)
+            }
+        }
     }
 
     fn held_bytes(&self) -> u64 {
@@ -318,14 +321,14 @@ impl Shard {
     pub(super) fn close_region(&mut self, slot: u16, effects: &mut Vec<Effect>) {
         let is_purged = self.regions[slot].is_retired;
         let unused_pool = self.regions.close(slot);
-        if self.is_memory_pinned {
+        if self.backing != Backing::Sparse {
             return;
         }
         if let Some(pool) = unused_pool {
             self.regions.close_pool(pool);
             effects.push(Effect::ArenaClosed { arena: pool });
         } else if is_purged {
-            self.release_free_pages(effects);
+            self.release_free_pages(u64::MAX, effects);
         }
     }
 }

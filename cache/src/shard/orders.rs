@@ -21,7 +21,7 @@ pub(super) struct WorkingSet {
 }
 
 /// Identifies one of a shard's eviction policies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Order {
     /// The shard's policy, shared by all domains without their own.
     Common,

@@ -1,6 +1,6 @@
 //! Block writes: reserve, commit and abort.
 
-use super::{Demotion, Shard};
+use super::{Backing, Demotion, Shard};
 use crate::arena::Parts;
 use crate::effect::{Effect, PutRefusal};
 use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, TTL_ADMITTED, Ticket};
@@ -102,15 +102,7 @@ impl Shard {
         let extents = self
             .allocate(arena, pages, self.preferred_part)
             .ok_or(PutRefusal::NoRoom)?;
-        self.usage.bytes += need.bytes;
-        self.usage.tokens += need.tokens;
-        if let Some(region) = self.regions.get_mut(arena) {
-            region.tokens += need.tokens;
-        }
-        self.usage.blocks += need.blocks;
-        if block.retain.pin == Pin::Hard {
-            self.usage.pin_bytes += need.bytes;
-        }
+        self.charge(arena, &need, block.retain.pin);
         let until = self.until(block.term);
         let reservation = Reservation {
             block,
@@ -121,6 +113,19 @@ impl Shard {
             until,
         };
         Ok((self.reservations.open(reservation), extents))
+    }
+
+    /// Adds a block whose pages were just allocated to the usage.
+    pub(super) fn charge(&mut self, arena: u16, need: &Need, pin: Pin) {
+        self.usage.bytes += need.bytes;
+        self.usage.tokens += need.tokens;
+        if let Some(region) = self.regions.get_mut(arena) {
+            region.tokens += need.tokens;
+        }
+        self.usage.blocks += need.blocks;
+        if pin == Pin::Hard {
+            self.usage.pin_bytes += need.bytes;
+        }
     }
 
     /// Describes a block to its policy before it is stored.
@@ -155,7 +160,7 @@ impl Shard {
     }
 
     /// Returns the resources that a block needs. Fails if it is malformed, too large for an empty shard, or over the hard pin quota.
-    fn need(&self, block: &ReserveBlock) -> Result<Need, PutRefusal> {
+    pub(super) fn need(&self, block: &ReserveBlock) -> Result<Need, PutRefusal> {
         let header = &block.header;
         if !header.is_consistent() {
             return Err(PutRefusal::Malformed);
@@ -192,14 +197,14 @@ impl Shard {
             .unwrap_or(u32::MAX)
     }
 
-    /// Evicts until a region has `pages` free pages. Only needed if the region is smaller than the budget, which it normally is not.
+    /// Evicts until a region has `pages` free pages. Only needed if its parts are smaller than the budget.
     fn make_region_space(
         &mut self,
         arena: u16,
         pages: u32,
         excluded: Option<BlockId>,
     ) -> Result<(), Denied> {
-        while self.regions.pool(arena).free_pages() < pages {
+        while !self.regions.pool(arena).has_pages(pages) {
             if self.evict_block(excluded).is_none() {
                 return Err(PutRefusal::NoRoom.into());
             }
@@ -208,7 +213,11 @@ impl Shard {
     }
 
     /// Returns the table index of an arena that takes blocks. Opens the arena, and closes an idle one when there are too many.
-    fn region_for(&mut self, id: ArenaId, effects: &mut Vec<Effect>) -> Result<u16, Denied> {
+    pub(super) fn region_for(
+        &mut self,
+        id: ArenaId,
+        effects: &mut Vec<Effect>,
+    ) -> Result<u16, Denied> {
         if let Some(slot) = self.regions.slot(id) {
             let region = self.regions.get_mut(slot).ok_or(Denied::NotAdmitted)?;
             if region.is_purging {
@@ -230,10 +239,14 @@ impl Shard {
         if self.regions.len() >= usize::from(self.config.arenas_max) {
             return Err(PutRefusal::NoRoom.into());
         }
-        let arena = Parts::new(self.arena_parts, self.region_pages(), self.page_group());
+        let arena = self.empty_pool();
         self.regions
             .open(id, arena)
             .ok_or(Denied::Refused(PutRefusal::NoRoom))
+    }
+
+    pub(super) fn empty_pool(&self) -> Parts {
+        Parts::new(self.arena_parts, self.region_pages(), self.page_group())
     }
 
     /// Gives the arenas that are opened from now on this many parts of [`super::ShardConfig::arena_bytes`] each. Their pages are
@@ -252,7 +265,11 @@ impl Shard {
 
     /// Says whether a device has pinned memory of the shared pool. If so, pages are discarded only to meet the budget, or on request.
     pub const fn set_memory_pinned(&mut self, is_pinned: bool) {
-        self.is_memory_pinned = is_pinned && self.regions.shared_pool.is_some();
+        self.backing = match self.backing {
+            Backing::Fixed => Backing::Fixed,
+            _ if is_pinned && self.regions.shared_pool.is_some() => Backing::Pinned,
+            _ => Backing::Sparse,
+        };
     }
 
     /// Sets the part of its arena in which the next reservations should lie.
@@ -317,7 +334,7 @@ impl Shard {
         }
     }
 
-    fn store(&mut self, reservation: &Reservation) {
+    pub(super) fn store(&mut self, reservation: &Reservation) -> BlockId {
         let Reservation {
             block,
             arena,
@@ -373,6 +390,7 @@ impl Shard {
         if let Some(region) = self.regions.get_mut(*arena) {
             region.blocks += 1;
         }
+        id
     }
 
     /// Handles a store of a block that is already present. Counts as a use, may soft-pin the block, and links it to a parent that

@@ -24,6 +24,7 @@ mod paging;
 mod quota;
 mod random;
 mod recast;
+mod restart;
 mod status;
 
 pub(super) const PAGE_BYTES: u32 = 256;

@@ -391,6 +391,14 @@ impl ClusterHandle {
                 ),
             },
         ];
+        if let Some(folder) = self.cache().memory_folder() {
+            checks.push(Check {
+                name: "memory",
+                ok: true,
+                entries_only: false,
+                detail: folder.describe(),
+            });
+        }
         let log = self.inner.reconciler.host.log();
         if log.is_some_and(|log| log.is_over_budget.load(Ordering::Relaxed)) {
             checks.push(Check {

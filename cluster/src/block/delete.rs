@@ -1,4 +1,4 @@
-//! Durable deletion of blocks, so that no disk restores them.
+//! Durable deletion of blocks, so that no disk or memory folder restores them.
 //!
 //! The directory can lag behind a member's disk, so with a disk tier the request goes to every member. For those that are down, the
 //! deletion is committed to the metadata, and they apply it when they return. A member whose disk is loading, slow or failing commits it
@@ -117,6 +117,7 @@ pub(super) async fn remove_here(
     addresses: &[BlockAddress],
     deadline: Deadline,
 ) -> Result<Vec<bool>, RequestError> {
+    cache.memory_restored(deadline).await?;
     let Some(disk) = cache.disk() else {
         let (found, owned) = find_here(cache, domain, addresses, deadline).await?;
         cache.remove(domain, &owned, deadline).await?;

@@ -596,6 +596,10 @@ impl BlockWatcher for BlockReports {
         }
     }
 
+    fn restored(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec) {
+        self.add(shard, key, slot, codec, true);
+    }
+
     fn is_listed(&self, key: &BlockKey) -> bool {
         self.listed.is_wanted(key)
     }

@@ -1,4 +1,4 @@
-//! Loads the disk tier, and applies the deletions that the metadata lists for this node.
+//! Restores the memory folder, loads the disk tier, and applies the deletions that the metadata lists for this node.
 //!
 //! Blocks are first made unreadable, which needs no disk. A second task removes them from the files and confirms that, so a disk that
 //! hangs or fails holds up only the confirmation.
@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use ultrakv_actors::{Deadline, Deletion, RequestError};
 use ultrakv_cache::BlockKey;
-use ultrakv_cluster_protocol::metadata::{Command, MissedDeletions, View};
+use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, View};
 
 use super::disk::STEP_TIMEOUT;
 use super::{Reconciler, ReconcilerShared};
@@ -44,7 +44,7 @@ struct Progress {
 pub(super) struct CatchUp(Arc<Mutex<Progress>>);
 
 /// The keys of the deleted blocks; `None` if there were too many to list.
-fn keys_of(missed: &MissedDeletions) -> Option<Vec<BlockKey>> {
+pub(super) fn keys_of(missed: &MissedDeletions) -> Option<Vec<BlockKey>> {
     Some(missed.blocks()?.iter().map(|block| block.key).collect())
 }
 
@@ -60,6 +60,7 @@ impl Reconciler {
                 .keys()
                 .all(|name| view.services().find(name).is_some());
         let is_due = view.missed_deletions(shared.me).is_some()
+            || shared.awaits_memory()
             || shared.cache.disk().is_some_and(|disk| !disk.is_loaded());
         if is_current
             && is_due
@@ -71,7 +72,26 @@ impl Reconciler {
 }
 
 impl ReconcilerShared {
+    fn awaits_memory(&self) -> bool {
+        self.cache
+            .memory_folder()
+            .is_some_and(|it| !it.is_restored())
+    }
+
     async fn catch_up(self: Arc<Self>, progress: &mut Progress) {
+        // The memory comes first, because a disk can take minutes.
+        if self.awaits_memory() {
+            let view = self.consensus.view();
+            // Once the node is up, deletions are sent to it and wait for the restore. Before, the list may still grow.
+            if view
+                .members()
+                .get(self.me)
+                .is_none_or(|me| matches!(me.state, MemberState::Joining | MemberState::Down))
+            {
+                return;
+            }
+            self.restore_memory(&view).await;
+        }
         let view = self.consensus.view();
         let Some(missed) = view.missed_deletions(self.me) else {
             self.update_disk(Some(Vec::new())).await;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -15,7 +16,7 @@ use ultrakv_cache::BlockKey;
 use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};
 
-use super::ReconcilerShared;
+use super::{FoundMemory, ReconcilerShared};
 
 /// The timeout of one operation on the disk tier. A later reconciliation pass retries a failed one.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,10 +24,10 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file in a member's data folder that holds the id that ties the folder to its disk tier.
-const TOKEN_FILE: &str = "disk-token";
+pub(super) const TOKEN_FILE: &str = "disk-token";
 
 /// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`] and [`ErasedUsers`] follow as
-/// further values, which earlier releases ignore.
+/// further values, which earlier releases ignore. After a stop with a memory folder, the id of that run comes last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
     /// The random id that ties the disk tier to a member's data folder; `None` on a standalone node.
@@ -51,6 +52,8 @@ pub(crate) struct FoundDisk {
     token: Option<String>,
     /// Whether this process's last attempt to save left a state file; `None` before the first.
     is_saved: Mutex<Option<bool>>,
+    /// Whether the state file is the witness of a memory folder from now on.
+    is_witness: AtomicBool,
 }
 
 fn saved_state(disk: &Disk) -> DiskState {
@@ -81,18 +84,28 @@ pub(crate) fn saved_tags(disk: &Disk) -> Vec<(Sharing, DomainTag)> {
 
 impl FoundDisk {
     /// Reads the saved state, and keeps the id in a member's data folder only if its disk tier has the same id. Does blocking I/O.
-    pub(crate) fn read(cache: &CacheHandle, data: Option<&Path>, boot: BootId) -> io::Result<Self> {
-        let saved = cache.disk().map(saved_state).unwrap_or_default();
+    pub(crate) fn read(
+        cache: &CacheHandle,
+        data: Option<&Path>,
+        boot: BootId,
+        memory: &FoundMemory,
+    ) -> io::Result<Self> {
         let Some(path) = data.map(|data| data.join(TOKEN_FILE)) else {
-            let erased = cache
-                .disk()
-                .and_then(|disk| saved_erased(&disk.saved_state()?));
+            let on_disk = cache.disk().and_then(Disk::saved_state);
+            let is_saved = Mutex::new(on_disk.is_none().then_some(false));
+            let state = on_disk.or_else(|| memory.disk_state()).unwrap_or_default();
             return Ok(Self {
-                saved,
-                erased: erased.unwrap_or_default(),
+                saved: rmp_serde::from_slice(&state).unwrap_or_default(),
+                erased: saved_erased(&state).unwrap_or_default(),
+                is_saved,
                 ..Self::default()
             });
         };
+        // No disk tier has this token, so it can stay for as long as the memory folder is sealed.
+        if memory.has_token() && cache.disk().is_none() {
+            return Ok(Self::default());
+        }
+        let saved = cache.disk().map(saved_state).unwrap_or_default();
         let mut token = fs::read_to_string(&path).ok();
         if token != saved.token || token.is_none() && cache.disk().is_some() {
             fs::write(&path, token.insert(boot.to_string()))?;
@@ -103,6 +116,11 @@ impl FoundDisk {
             token,
             ..Self::default()
         })
+    }
+
+    /// Whether the node has not run without this disk tier.
+    pub(super) fn is_own(&self) -> bool {
+        self.saved.token == self.token
     }
 }
 
@@ -131,15 +149,11 @@ impl ReconcilerShared {
         erased
     }
 
-    /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
-    pub(super) async fn save_disk_state(&self, deadline: Deadline) -> bool {
-        let Some(disk) = self.cache.disk() else {
-            return true;
-        };
-        let _in_order = self.saving.lock().await;
-        let (view, token) = (self.consensus.view(), self.disk.token.clone());
+    /// The current contents of the state file.
+    pub(super) fn disk_state(&self) -> Vec<u8> {
+        let view = self.consensus.view();
         let mut state = DiskState {
-            token,
+            token: self.disk.token.clone(),
             ..DiskState::default()
         };
         for (_, sharing, keyring) in view.services().iter().filter(|_| self.transports.is_none()) {
@@ -166,6 +180,32 @@ impl ReconcilerShared {
         if let Some(erased) = erased {
             state.extend(rmp_serde::to_vec(&erased).unwrap_or_default());
         }
+        // A reader that expects one of the values above takes this for its absence.
+        if self.disk.is_witness.load(Ordering::SeqCst) {
+            state.extend(rmp_serde::to_vec(&self.boot.to_string()).unwrap_or_default());
+        }
+        state
+    }
+
+    /// As [`Self::save_disk_state`], with the id of this run.
+    pub(super) async fn save_final_disk_state(&self, deadline: Deadline) -> bool {
+        self.disk.is_witness.store(true, Ordering::SeqCst);
+        // The new token must not vouch for the blocks of a disk that is yet to be emptied.
+        let may_save = self.disk.is_own() || self.cache.disk().is_some_and(Disk::is_loaded);
+        let save = tokio::time::timeout(
+            self.clock.remaining(deadline),
+            self.save_disk_state(deadline),
+        );
+        may_save && save.await == Ok(true)
+    }
+
+    /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
+    pub(super) async fn save_disk_state(&self, deadline: Deadline) -> bool {
+        let Some(disk) = self.cache.disk() else {
+            return true;
+        };
+        let _in_order = self.saving.lock().await;
+        let state = self.disk_state();
         let is_safe = disk.save_state(state, deadline).await;
         let disk = disk.clone();
         let read_back = move || is_safe && disk.saved_state().is_some();
@@ -208,7 +248,7 @@ impl ReconcilerShared {
         if disk.is_loaded() {
             return deleted.is_some() || disk.clear(self.clock.deadline(STEP_TIMEOUT)).await;
         }
-        let deleted = deleted.filter(|_| self.disk.saved.token == self.disk.token);
+        let deleted = deleted.filter(|_| self.disk.is_own());
         disk.load(deleted).await && self.save_disk_state(Deadline::NEVER).await
     }
 }

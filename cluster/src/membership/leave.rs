@@ -12,6 +12,8 @@ use super::{Reconciler, ReconcilerShared};
 
 /// A disk that fails must not keep its node from leaving.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout grows by a second for so many bytes of memory, which may have to be overwritten.
+const ERASED_BYTES_PER_SECOND: u64 = 1 << 30;
 
 #[derive(Default)]
 pub(super) struct Leaving {
@@ -32,9 +34,11 @@ impl Reconciler {
         }
         let (_, erasing) = self.leaving.drain.get_or_insert_with(|| {
             let shared = Arc::clone(&self.shared);
+            let within =
+                TIMEOUT + Duration::from_secs(shared.cache.bytes_max() / ERASED_BYTES_PER_SECOND);
             let erase =
                 async move { shared.erase_blocks().await && shared.host.compact_log().await };
-            let task = tokio::spawn(tokio::time::timeout(TIMEOUT, erase));
+            let task = tokio::spawn(tokio::time::timeout(within, erase));
             (
                 job,
                 task.map(|it| matches!(it, Ok(Ok(true)))).boxed().shared(),
@@ -65,6 +69,9 @@ impl Reconciler {
             return;
         }
         self.leaving.has_left = true;
+        if let Some(folder) = self.shared.cache.memory_folder() {
+            folder.release();
+        }
         let shared = Arc::clone(&self.shared);
         tokio::spawn(async move { shared.erase_blocks().await });
     }

@@ -56,7 +56,7 @@ pub struct MemberPlan {
     pub(crate) blocks: BlockOptions,
     pub(crate) directory_bytes_max: u64,
     pub(crate) forget_after_ms: u64,
-    /// Whether members keep blocks on disk.
+    /// Whether members keep blocks across restarts.
     pub(crate) is_persistent: bool,
     /// Whether clients on the member's machine reach it through a Unix socket.
     pub(crate) has_local_socket: bool,
@@ -189,7 +189,7 @@ fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
         directory_bytes_max: settings.directory_bytes_max,
         forget_after_ms: u64::try_from(persistence.forget_members_after.as_millis())
             .unwrap_or(u64::MAX),
-        is_persistent: persistence.enabled,
+        is_persistent: persistence.enabled || persistence.memory_path.is_some(),
         has_local_socket: false,
     })
 }

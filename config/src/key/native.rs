@@ -282,6 +282,12 @@ pub(super) const KEYS: &[Key] = &[
         "Find the reason for each missed token, and the hit rate at other capacities."
     ),
     setting!(
+        "cache.memory_path",
+        Kind::Path,
+        persistence.memory_path,
+        "Folder on tmpfs or hugetlbfs, one for each node. It holds the blocks in memory, which then outlast a clean restart."
+    ),
+    setting!(
         "cache.remote_read_ahead",
         Kind::Flag,
         persistence.remote_read_ahead,
@@ -487,7 +493,7 @@ pub(super) const KEYS: &[Key] = &[
         "limits.shutdown_timeout",
         TIME,
         limits.shutdown_timeout,
-        "At shutdown, time limit for requests in progress and then for writing memory to the disk tier."
+        "At shutdown, time limit for requests in progress, and for writing memory to the disk tier beside them."
     ),
     setting!(
         "limits.drain_timeout",

@@ -35,6 +35,8 @@ pub struct PersistenceSettings {
     pub remote_read_ahead: bool,
     /// `cache.clear_keeps_work`, likewise.
     pub clear_keeps_work: bool,
+    /// `cache.memory_path`, likewise.
+    pub memory_path: Option<PathBuf>,
 }
 
 impl Default for PersistenceSettings {
@@ -53,6 +55,7 @@ impl Default for PersistenceSettings {
             prompts: super::PromptSettings::default(),
             remote_read_ahead: false,
             clear_keeps_work: false,
+            memory_path: None,
         }
     }
 }

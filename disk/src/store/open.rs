@@ -115,7 +115,8 @@ impl Store {
                 | File::Id
                 | File::Folders
                 | File::Retained
-                | File::Mounts => {}
+                | File::Mounts
+                | File::MemoryIndex => {}
             }
         }
         let lengths = found

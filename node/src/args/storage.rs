@@ -13,6 +13,8 @@ pub(crate) enum StorageCommand {
     Discard(StorageArguments),
     /// Make this member the only one of a new cluster, after most members are gone for good.
     ForceNewCluster(StorageArguments),
+    /// Free the memory that a stopped node has left in cache.memory_path. Its blocks there are lost.
+    FreeMemory(StorageArguments),
 }
 
 /// Options of every `ultrakv storage` command.

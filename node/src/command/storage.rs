@@ -1,15 +1,18 @@
 //! `ultrakv storage`: repairs the folders of a stopped node.
 
-use ultrakv_actors::Clock;
+use ultrakv_actors::{Clock, MemoryFolder};
 use ultrakv_cluster::ClusterPlan;
 use ultrakv_cluster::storage::{self, Folders, Salvaged, StorageError};
 
-use crate::args::StorageCommand::{self, Discard, ForceNewCluster, Salvage};
-use crate::exit::Failure;
-use crate::{output, settings};
+use crate::args::StorageCommand::{self, Discard, ForceNewCluster, FreeMemory, Salvage};
+use crate::exit::{Failure, Status};
+use crate::{boot, format, output, settings};
 
 pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
-    let (Salvage(arguments) | Discard(arguments) | ForceNewCluster(arguments)) = command;
+    let (Salvage(arguments)
+    | Discard(arguments)
+    | ForceNewCluster(arguments)
+    | FreeMemory(arguments)) = command;
     let settings = settings::load(&arguments.settings)?.settings;
     let plan = ClusterPlan::from_settings(&settings, env!("CARGO_PKG_VERSION"));
     let (folders, clock) = (Folders::from_settings(&settings), Clock::machine());
@@ -27,6 +30,20 @@ pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
             output::result(arguments.output, &done, || {
                 output::data(&format!("the node will start without its entries{kept}"))
             })
+        }
+        FreeMemory(_) => {
+            let Some(path) = &settings.persistence.memory_path else {
+                let failure = Failure::new(Status::Usage, "the settings have no cache.memory_path");
+                return Err(failure
+                    .code("memory_path_unset")
+                    .hint("give the node's settings, or --set cache.memory_path=FOLDER"));
+            };
+            let bytes = MemoryFolder::free(path).map_err(|error| boot::memory_failure(&error))?;
+            output::result(
+                arguments.output,
+                &serde_json::json!({ "freed_bytes": bytes }),
+                || output::data(&format!("freed {}", format::bytes(bytes))),
+            )
         }
         ForceNewCluster(_) => {
             let done = storage::force_new_cluster(&plan, &clock).await;

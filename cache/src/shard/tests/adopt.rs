@@ -23,7 +23,7 @@ fn evict_one() -> Event {
 }
 
 /// Evicts until nothing is evictable, and returns the blocks in eviction order.
-fn order(fixture: &mut Fixture, numbers: std::ops::RangeInclusive<usize>) -> Vec<usize> {
+pub(super) fn order(fixture: &mut Fixture, numbers: std::ops::RangeInclusive<usize>) -> Vec<usize> {
     let mut left: Vec<usize> = numbers.collect();
     let mut evicted = Vec::new();
     while let [Effect::Evicted { blocks: 1, .. }, ..] = fixture.event(evict_one())[..] {

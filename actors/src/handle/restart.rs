@@ -1,0 +1,200 @@
+//! Saves the blocks in a memory folder at a stop, and restores them at the next start.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use async_recursion::async_recursion as boxed;
+use tokio::time::timeout;
+use ultrakv_cache::{ArenaId, BlockAddress, ContractId, Pin};
+use ultrakv_disk::Deletion;
+use ultrakv_disk::memory_index::{IndexError, IndexReader};
+
+use super::CacheHandle;
+use crate::clock::Deadline;
+use crate::memory_folder::{NodeState, Phase};
+use crate::shard::{BlockLease, ShardMsg, is_intact};
+use crate::{DomainTag, Encoding, MemoryFolder, RequestError};
+
+#[derive(Debug, thiserror::Error)]
+enum RestoreError {
+    #[error(transparent)]
+    Index(#[from] IndexError),
+    #[error(transparent)]
+    Shard(#[from] RequestError),
+}
+
+impl CacheHandle {
+    /// The folder that holds the blocks in memory, if the node has one.
+    #[must_use]
+    pub fn memory_folder(&self) -> Option<&MemoryFolder> {
+        self.inner.folder.as_ref()
+    }
+
+    /// Waits until no blocks of the last run are left to restore. A deletion must do that first.
+    ///
+    /// # Errors
+    /// At the deadline.
+    pub async fn memory_restored(&self, deadline: Deadline) -> Result<(), RequestError> {
+        let Some(folder) = self.memory_folder().filter(|it| !it.is_restored()) else {
+            return Ok(());
+        };
+        let left = self.block_shard().clock.remaining(deadline);
+        Box::pin(timeout(left, folder.restored()))
+            .await
+            .map_err(|_| RequestError::Deadline)
+    }
+
+    /// Restores the last run's blocks of these domains, except the deleted ones. It must not be cancelled.
+    #[boxed]
+    pub async fn restore_memory(
+        &self,
+        arenas: &BTreeMap<DomainTag, ArenaId>,
+        deletions: &[Deletion],
+    ) {
+        let Some(folder) = self.memory_folder() else {
+            return;
+        };
+        let Some(opened) = folder.begin_restore() else {
+            return;
+        };
+        let watch = self.block_shard().clock.stopwatch();
+        let restored = match opened {
+            Ok((state, index)) => self.restore_blocks(state, index, arenas, deletions).await,
+            Err(error) => Err(error.into()),
+        };
+        let outcome = match restored {
+            Ok(blocks) => {
+                tracing::info!(
+                    blocks,
+                    seconds = watch.elapsed().as_secs_f64(),
+                    "the memory is restored"
+                );
+                format!("restored {blocks} blocks")
+            }
+            Err(error) => {
+                tracing::warn!(%error, "not all blocks in memory are restored");
+                format!("not all blocks are restored: {error}")
+            }
+        };
+        folder.end_restore(Phase::InUse(outcome));
+    }
+
+    /// Starts without the last run's blocks, and clears their pages in the background.
+    pub fn discard_memory(&self, reason: &str) {
+        let Some(folder) = self.memory_folder() else {
+            return;
+        };
+        if folder.begin_restore().is_some() {
+            tracing::warn!(reason, "the memory starts empty");
+            folder.end_restore(Phase::empty(reason));
+            let cache = self.clone();
+            tokio::spawn(async move { cache.scrub_memory().await });
+        }
+    }
+
+    async fn restore_blocks(
+        &self,
+        state: NodeState,
+        mut index: IndexReader,
+        arenas: &BTreeMap<DomainTag, ArenaId>,
+        deletions: &[Deletion],
+    ) -> Result<u64, RestoreError> {
+        // A prompt that expired meanwhile would keep the pins of its later blocks.
+        let _changing = self.inner.retention.changing.lock().await;
+        self.inner.retention.restore(&state.retained);
+        let mut contract_ids = vec![ContractId::NONE];
+        for packed in state.contracts {
+            contract_ids.push(
+                self.coder()
+                    .contract_id(Encoding::unpack(packed).unwrap_or_default()),
+            );
+        }
+        let shard = self.block_shard();
+        let permit = shard.gate.order()?;
+        let mut restored = 0;
+        // The index is in memory, so reading a frame does not wait.
+        while let Some(mut blocks) = index.next_blocks(arenas, deletions, self.unix_ms())? {
+            for block in &mut blocks {
+                let contract_id = contract_ids.get(usize::from(block.contract_id.number()));
+                block.contract_id = *contract_id.ok_or(IndexError::Damaged)?;
+                let key = &block.listed.key;
+                // The cluster applies its own pins again, unless they have ended.
+                if block.listed.pin == Pin::Hard
+                    && !(self.is_retained(key) && self.is_retained_by_pin(key))
+                {
+                    block.listed.pin = Pin::None;
+                }
+            }
+            restored = shard
+                .call(&permit, blocks, Deadline::NEVER, ShardMsg::Restore)
+                .await?;
+        }
+        Ok(restored)
+    }
+
+    /// Verifies the leases at these positions. A damaged block becomes a miss, and leaves memory.
+    #[boxed]
+    pub(super) async fn verify_restored(
+        &self,
+        addresses: &[BlockAddress],
+        leases: &mut [Option<BlockLease>],
+        positions: &[usize],
+        deadline: Deadline,
+    ) {
+        let mut results = Vec::new();
+        for &at in positions {
+            if let Some((address, slot)) = addresses.get(at).zip(leases.get_mut(at))
+                && let Some(lease) = slot
+            {
+                let is_intact = is_intact(&address.key, &lease.header, &lease.extents).await;
+                if !is_intact {
+                    metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
+                    tracing::error!(key = ?address.key, "a restored block fails its checksum, and is removed");
+                    *slot = None;
+                }
+                results.push((address.key, is_intact));
+            }
+        }
+        // If this fails, the next reader verifies them again.
+        let _busy = self
+            .call_block_shard(results, deadline, ShardMsg::Verified)
+            .await;
+    }
+
+    /// Seals the memory folder of a node that has stopped, with the blocks of these domains. The next start gets `state` back.
+    ///
+    /// # Errors
+    /// If the shard has failed or still runs at the deadline, or the index cannot be written.
+    pub async fn save_memory(
+        &self,
+        domains: BTreeMap<ArenaId, DomainTag>,
+        state: Vec<u8>,
+        deadline: Deadline,
+    ) -> io::Result<()> {
+        let Some(folder) = self.memory_folder().filter(|it| it.is_in_use()).cloned() else {
+            return Ok(());
+        };
+        let shard = self.block_shard();
+        let clock = shard.clock.clone();
+        let watch = clock.stopwatch();
+        let _stopped = timeout(clock.remaining(deadline), shard.memory.lock()).await?;
+        let state = NodeState {
+            contracts: self
+                .coder()
+                .contracts()
+                .iter()
+                .map(Encoding::pack)
+                .collect(),
+            retained: self.inner.retention.encode().unwrap_or_default(),
+            owner: state,
+        };
+        let blocks =
+            tokio::task::spawn_blocking(move || folder.save(state, &domains, &clock)).await??;
+        tracing::info!(
+            blocks,
+            seconds = watch.elapsed().as_secs_f64(),
+            "the memory is saved for the next start"
+        );
+        Ok(())
+    }
+}

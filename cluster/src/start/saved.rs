@@ -1,0 +1,48 @@
+//! Reads what a node's last run has left in its folders.
+
+use std::path::Path;
+
+use ultrakv_actors::Node;
+use ultrakv_cluster_raft::Consensus;
+
+use super::plan::ClusterPlan;
+use super::{ClusterStartError, NodeNetwork};
+use crate::entry::EntryLog;
+use crate::membership::{FoundDisk, FoundMemory};
+use crate::storage::{self, Folders};
+
+pub(super) fn find_saved(
+    plan: &ClusterPlan,
+    folders: &Folders,
+    node: &Node,
+) -> Result<(FoundDisk, FoundMemory), ClusterStartError> {
+    let member_data = plan.member.as_ref().map(|member| member.data.as_path());
+    let data = member_data.or(folders.data.as_deref());
+    let unusable = |source| ClusterStartError::Data {
+        path: data.map(Path::to_owned).unwrap_or_default(),
+        source,
+    };
+    let memory = FoundMemory::read(&node.cache(), data, plan.member.is_some()).map_err(unusable)?;
+    let disk =
+        FoundDisk::read(&node.cache(), member_data, node.boot_id(), &memory).map_err(unusable)?;
+    Ok((disk, memory))
+}
+
+/// Loads the entry log of a node that has a disk tier, or refuses the start.
+pub(super) async fn open_entry_log(
+    plan: &ClusterPlan,
+    folders: Folders,
+    node: &Node,
+    consensus: &Consensus,
+    network: &NodeNetwork,
+) -> Result<Option<EntryLog>, ClusterStartError> {
+    let (plan, node, consensus) = (plan.clone(), node.clone(), consensus.clone());
+    let transports = network.transports.clone();
+    let load = move || storage::load(&plan, &folders, &node, &consensus, transports.as_deref());
+    let loaded = tokio::task::spawn_blocking(load).await;
+    let loaded = loaded.map_err(|_| ClusterStartError::Panicked)?;
+    loaded.map_err(|error| ClusterStartError::Data {
+        path: Path::new("<persistence.path>").join("entries"),
+        source: std::io::Error::other(error),
+    })
+}
