@@ -1,4 +1,4 @@
-// A preloaded library that makes a process's monotonic clock follow a simulation. See node_clock.py.
+// A preloaded library that makes a process's clocks follow a simulation. See node_clock.py.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -44,6 +44,8 @@ static int64_t lead(struct timespec real) {
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int result = read_real(clock, time);
     if (clock == CLOCK_MONOTONIC || clock == CLOCK_BOOTTIME) *time = shifted(*time, lead(*time));
+    struct timespec monotonic;
+    if (clock == CLOCK_REALTIME && read_real(CLOCK_MONOTONIC, &monotonic) == 0) *time = shifted(*time, lead(monotonic));
     return result;
 }
 

@@ -84,7 +84,7 @@ def run_turn(engine, conversation, local_blocks=0, **fields):
     return loaded
 
 
-def run_agents(engine, count, turns, **fields):
+def run_agents(engine, count, turns, after_turn=lambda: None, **fields):
     """A third of the agents are at work at any time. The engine's own cache has the system prompt and the latest conversations."""
     draw = random.Random(71)
     agents = [Conversation().extended(SYSTEM_BLOCKS)] * count
@@ -103,6 +103,7 @@ def run_agents(engine, count, turns, **fields):
         loaded += run_turn(engine, agents[number], local_blocks, **fields)
         tokens += len(agents[number].tokens) + 1
         recent.append(number)
+        after_turn()
         if len(agents[number].keys) == SYSTEM_BLOCKS + TURN_BLOCKS * turns:
             unfinished.remove(number)
     assert loaded, "the node served no token"
