@@ -14,7 +14,8 @@ from typing import NamedTuple
 import msgspec
 from aiohttp import web
 from harness import simulated_engines
-from ultrakv.vllm import _queue, _staging
+from ultrakv.keys import Keys
+from ultrakv.vllm import _lookups, _names, _queue, _staging
 from vllm.distributed.kv_events import AllBlocksCleared, BlockStored, KVEventBatch
 
 from . import config, traffic
@@ -42,6 +43,26 @@ class Outcome(NamedTuple):
     loaded: int
 
 
+class Holdings(NamedTuple):
+    """The hashes of an engine's pages that its GPU has, and of those that UltraKV has."""
+
+    on_gpu: set[bytes]
+    on_nodes: set[bytes]
+
+
+def _holdings(core, prompts):
+    pool = core.vllm.scheduler.kv_cache_manager.block_pool
+    scheduler = core.vllm.scheduler.connector._scheduler
+    division = scheduler._catalog.own
+    holdings = Holdings(set(), set())
+    for hashes in filter(None, prompts):
+        holdings.on_gpu.update(itertools.takewhile(lambda it: pool.get_cached_block(it, [0]), hashes))
+        lookup = scheduler._lookups.start(_lookups.Query(Keys(hashes), 0, _names.Scope(), division), is_awaited=True)
+        lookup.is_done(HANG_SECONDS)
+        holdings.on_nodes.update(hashes[: lookup.cached(division)])
+    return holdings
+
+
 def _serve(pipe, setup, vllm_config):
     # Copies take no time here, so a transfer need not be cut into requests that overlap them.
     _staging._CHUNK_BYTES = config.CONTEXT_TOKENS * setup.model.token_bytes
@@ -53,19 +74,21 @@ def _serve(pipe, setup, vllm_config):
     origin = core.now()
     answers = []
     batches = []
+    prompts = []
     core.vllm.scheduler.kv_event_publisher = SimpleNamespace(publish=lambda batch: batches.append(_encode(batch.events)))
     pipe.send("ready")
-    while True:
-        now, arrivals = pipe.recv()
+    for now, arrivals in iter(pipe.recv, None):
         core.advance_to(origin + now)
         for number, request in arrivals:
             core.add(traffic.tokens(request), tag=number, on_end=answers.append)
+            prompts.append(next(reversed(core.vllm.scheduler.requests.values())).block_hashes)
         if not core.step():
             # Other requests are decoding, so whatever waits for a lookup or a load waits for their step.
             core.advance_to(origin + now + STEP_SECONDS)
         pipe.send(Step(core.now() - origin, core.has_work(), answers, batches))
         answers.clear()
         batches.clear()
+    pipe.send(_holdings(core, prompts))
 
 
 def _encode(events):
@@ -87,6 +110,11 @@ class SteppedEngine:
         self._child.pipe.send((now, self.arrivals))
         self.arrivals = []
         assert self._child.pipe.poll(HANG_SECONDS), "an engine hangs"
+        return self._child.pipe.recv()
+
+    def final_holdings(self):
+        """Ends an engine that has UltraKV's connector."""
+        self._child.pipe.send(None)
         return self._child.pipe.recv()
 
     def close(self):
