@@ -7,6 +7,7 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -33,8 +34,10 @@ _CHUNK_SEGMENTS_MAX = 1024
 _IPC_SLICE_BYTES = 256 << 20
 _IPC_SLICE_BYTES_MAX = 4 << 30
 _IPC_QUICK_SECONDS = 0.05
-# After CUDA IPC has failed, transfers are staged for this long.
-_IPC_RETRY_SECONDS = 30.0
+# After CUDA IPC has failed, transfers are staged for half as long as it has been failing, within
+# these bounds. So the pause is short after a node's restart.
+_IPC_RETRY_SECONDS_MIN = 1.0
+_IPC_RETRY_SECONDS_MAX = 30.0
 _STORE_THREADS = 16
 
 
@@ -46,6 +49,7 @@ class _Ipc:
     ) -> None:
         self._gpu: GpuPages | None = None
         self._retry_at = 0.0
+        self._failing_since = math.inf
         self._unreported = unreported
         try:
             self._gpu = pages.export(client)
@@ -65,7 +69,7 @@ class _Ipc:
         if self._gpu is None or not self.is_usable():
             return None
         try:
-            return transfer(self._gpu)
+            count = transfer(self._gpu)
         except UltraKVError as error:
             if error.code not in (
                 "gpu_ipc_unavailable",
@@ -76,9 +80,14 @@ class _Ipc:
                 raise
             self._failed(error)
             return None
+        self._failing_since = math.inf
+        return count
 
     def _failed(self, error: UltraKVError) -> None:
-        self._retry_at = monotonic() + _IPC_RETRY_SECONDS
+        now = monotonic()
+        self._failing_since = min(self._failing_since, now)
+        pause = max((now - self._failing_since) / 2, _IPC_RETRY_SECONDS_MIN)
+        self._retry_at = now + min(pause, _IPC_RETRY_SECONDS_MAX)
         if self._unreported.acquire(blocking=False):
             logger.warning("UltraKV copies GPU pages through pinned host memory: %s", error)
 
