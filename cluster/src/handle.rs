@@ -581,8 +581,8 @@ impl ClusterHandle {
         reconciler.host.close_log().await;
     }
 
-    /// Stops the node's actors after [`Self::shut_down`], and seals its memory folder. It waits up to `within` for the actors, and for
-    /// a disk. Returns whether all succeeded.
+    /// Stops the node's actors after [`Self::shut_down`], and seals its memory folder. It waits up to `within` for the actors.
+    /// Returns whether all succeeded.
     pub async fn stop_node(&self, within: Duration) -> bool {
         self.inner
             .reconciler

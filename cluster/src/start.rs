@@ -167,7 +167,7 @@ pub(crate) async fn start(
     let host = entry_host(&plan, node, &network, &proposals, &tenures);
     let log = open_entry_log(&plan, folders.clone(), node, &consensus, &network).await?;
     log.into_iter().for_each(|log| host.set_log(log));
-    let (disk, memory) = find_saved(&plan, &folders, node)?;
+    let (disk, memory) = find_saved(&plan, &folders, node, &consensus)?;
     if !host.admit() {
         return Err(ClusterStartError::Occupied);
     }

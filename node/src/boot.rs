@@ -117,12 +117,16 @@ async fn start_actors(
         let watcher = Arc::clone(reports);
         plan.watcher = Some(watcher);
     }
-    let folder = settings
-        .persistence
-        .memory_path
-        .as_ref()
-        .map(|path| MemoryFolder::open(path, &plan, &gpus));
-    let folder = folder.transpose().map_err(|error| memory_failure(&error))?;
+    let path = settings.persistence.memory_path.clone();
+    let open = tokio::task::spawn_blocking(move || {
+        let limit = memory::limit(Path::new("/")).map(|(bytes, _)| bytes);
+        let folder = path.map(|path| MemoryFolder::open(&path, &plan, &gpus, limit));
+        (plan, gpus, folder.transpose())
+    });
+    let (plan, gpus, folder) = open
+        .await
+        .map_err(|error| Failure::caused("opening cache.memory_path", &error))?;
+    let folder = folder.map_err(|error| memory_failure(&error))?;
     let node = Node::start_in(plan, disk, gpus, folder)
         .await
         .map_err(|error| Failure::caused("starting the actors", &error))?;

@@ -13,9 +13,7 @@ const KEY: &str = "cache.bytes_max";
 
 /// A warning if the budget and the model's weights exceed the memory limit. `root` is where `proc` and `sys` are.
 pub(crate) fn warning(root: &Path, loaded: &Loaded, weight_bytes: u64) -> Option<Warning> {
-    let machine = machine_bytes(root).map(|bytes| (bytes, "the machine's memory"));
-    let cgroup = cgroup_bytes(root).map(|bytes| (bytes, "the cgroup's memory limit"));
-    let (limit, source) = machine.into_iter().chain(cgroup).min()?;
+    let (limit, source) = limit(root)?;
     let budget = loaded.settings.cache.bytes_max;
     if budget.saturating_add(weight_bytes) < limit {
         return None;
@@ -30,6 +28,13 @@ pub(crate) fn warning(root: &Path, loaded: &Loaded, weight_bytes: u64) -> Option
         ),
         hint: Some(format!("lower {KEY}, or give the node more memory")),
     })
+}
+
+/// The bytes that this process can have, and what sets that limit.
+pub(crate) fn limit(root: &Path) -> Option<(u64, &'static str)> {
+    let machine = machine_bytes(root).map(|bytes| (bytes, "the machine's memory"));
+    let cgroup = cgroup_bytes(root).map(|bytes| (bytes, "the cgroup's memory limit"));
+    machine.into_iter().chain(cgroup).min()
 }
 
 fn machine_bytes(root: &Path) -> Option<u64> {

@@ -9,8 +9,8 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::oneshot;
-use ultrakv_actors::{CacheHandle, Deadline};
+use tokio::sync::{oneshot, watch};
+use ultrakv_actors::{CacheHandle, Clock, Deadline, RequestError};
 use ultrakv_cluster::{ClusterHandle, SteppedAside};
 
 use crate::boot::Running;
@@ -122,27 +122,21 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
     let stopwatch = clock.stopwatch();
     gateway.announce_stop();
     let notice = tokio::time::sleep(grace.notice);
-    let (closing, closed) = oneshot::channel();
+    let (closing, deadlines) = watch::channel(clock.deadline(grace.notice + grace.finish));
     let close = async {
         hand_over(&cluster, clock.deadline(grace.hand_over)).await;
         // Load balancers keep sending requests here until they have polled `/readyz` again.
         notice.await;
         let deadline = clock.deadline(grace.finish);
+        closing.send_replace(deadline);
         let finished = gateway.shutdown(deadline).await;
         cluster.shut_down(clock.deadline(ACTORS_WITHIN)).await;
         drop(closing);
-        (finished, deadline)
+        finished
     };
-    let flush = flush_until(
-        node.cache(),
-        closed,
-        clock.deadline(grace.notice + grace.finish),
-    );
-    let ((finished, deadline), ()) = tokio::join!(close, flush);
-    if !deadline.passed(clock.now())
-        && let Err(error) = node.cache().persist(deadline).await
-    {
-        tracing::warn!(%error, "the last writes to the disk tier did not finish");
+    let (finished, flushed) = tokio::join!(close, flush(node.cache(), deadlines, &clock));
+    if let Err(error) = flushed {
+        tracing::warn!(%error, "not every block in memory was written to disk; raise limits.shutdown_timeout, or set cache.memory_path");
     }
     let clean = cluster.stop_node(ACTORS_WITHIN).await;
     let seconds = stopwatch.elapsed().as_secs_f64();
@@ -190,15 +184,35 @@ async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
     }
 }
 
-/// Writes memory to the disk tier, and then its new blocks, until the listeners are closed or the time is up.
-async fn flush_until(cache: CacheHandle, mut closed: oneshot::Receiver<()>, deadline: Deadline) {
-    while cache.persist(deadline).await.is_ok() {
-        if tokio::time::timeout(FLUSH_INTERVAL, &mut closed)
-            .await
-            .is_ok()
-        {
-            return;
+/// Writes memory to the disk tier, and again as blocks arrive. The deadline moves after the hand-over, and its sender is dropped
+/// when the listeners are closed. Returns the outcome of the last pass.
+async fn flush(
+    cache: CacheHandle,
+    mut deadlines: watch::Receiver<Deadline>,
+    clock: &Clock,
+) -> Result<(), RequestError> {
+    if cache.disk().is_none() {
+        return Ok(());
+    }
+    let mut outcome = Err(RequestError::Deadline);
+    let mut stored_before = None;
+    loop {
+        let is_closed = deadlines.has_changed().is_err();
+        let deadline = *deadlines.borrow_and_update();
+        let shards = cache.stats(deadline).await;
+        let stored = shards
+            .ok()
+            .map(|shards| shards.iter().map(|it| it.stats.stored).sum::<u64>());
+        // A pass holds the shard while it ranks all blocks.
+        let is_due = is_closed || outcome.is_err() || stored != stored_before;
+        if is_due && !deadline.passed(clock.now()) {
+            outcome = cache.persist(deadline).await;
+            stored_before = stored;
         }
+        if is_closed {
+            return outcome;
+        }
+        let _unchanged = tokio::time::timeout(FLUSH_INTERVAL, deadlines.changed()).await;
     }
 }
 

@@ -8,7 +8,7 @@ from collections import Counter
 from unittest import mock
 
 import gpulib
-from harness import testbed
+from harness import persistence, restarts, testbed
 from harness.testbed import KIB, MIB
 
 GPUS = {"ULTRAKV_TEST_GPUS": "8", "ULTRAKV_TEST_GPU_BYTES": str(80 << 30)}
@@ -19,10 +19,10 @@ class Cache:
     """Each node stands for `gib` GiB. One byte stands for `scale`, a power of two.
 
     `settings` go into the section `cache`, and `sections` are further ones. `environment` has more variables for the nodes.
-    Engines without UltraKV's connector need no nodes.
+    Engines without UltraKV's connector need no nodes. Each member of a cluster gets a folder in `memory_folder`.
     """
 
-    def __init__(self, nodes=1, gib=64, scale=128, sections=None, environment=None, **settings):
+    def __init__(self, nodes=1, gib=64, scale=128, sections=None, environment=None, memory_folder=None, **settings):
         self.scale = scale
         self.small_bytes = SMALL_PIECE_BYTES // scale
         # Pages that the model has not written would shrink to nothing.
@@ -38,8 +38,13 @@ class Cache:
                     self.nodes = [stack.enter_context(testbed.start_node(binary, sections)) for _ in range(nodes)]
                 else:
                     remote = {"binary": {"local": False}, "cache": section | {"device": "cpu"}}
-                    cluster = testbed.start_cluster(binary, nodes, sections, overrides=dict.fromkeys(range(1, nodes), remote))
-                    self.nodes = stack.enter_context(cluster).nodes
+                    overrides = {0: sections} | dict.fromkeys(range(1, nodes), remote)
+                    if memory_folder:
+                        for number, own in overrides.items():
+                            overrides[number] = own | {"cache": own["cache"] | {"memory_path": f"{memory_folder}/{number}"}}
+                    cluster = testbed.start_cluster(binary, nodes, sections, overrides=overrides)
+                    self._cluster = stack.enter_context(cluster)
+                    self.nodes = cluster.nodes
             self._stack = stack.pop_all()
 
     def __enter__(self):
@@ -50,6 +55,14 @@ class Cache:
 
     def _on_test_gpus(self):
         return mock.patch.dict(os.environ, GPUS, ULTRAKV_TEST_GPU_CONTROL=str(self.control))
+
+    def restart(self, node):
+        """Stops a member cleanly, starts it at the same address, and waits until it has its slots again."""
+        restarts.keep_address(node)
+        persistence.stop(node)
+        with self._on_test_gpus():
+            node.start()
+        self._cluster.settle()
 
     def limit_bus(self, gigabits, stretch=1):
         """Sets the speed of each GPU's bus in true Gbit/s, for engines with this stretch. 0 lifts the limit."""

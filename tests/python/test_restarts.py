@@ -87,7 +87,9 @@ def test_failed_starts_a_larger_budget_and_a_new_disk_lose_nothing(stopped, tmp_
     assert refused_start(stopped, "cache.bytes_max=900GiB") == "memory_path_too_small"
     assert refused_start(stopped, "cache.memory_path=/proc/ultrakv") == "memory_path_unsupported"
     with pytest.raises(SystemExit, match="opening the listeners"):
-        start_with(stopped, "audit.file=/proc/ultrakv/audit")
+        start_with(stopped, "audit.file=/proc/ultrakv/audit", "persistence.enabled=true")
+    stopped.start()
+    stop(stopped)
     for _ in range(2):
         start_with(stopped, "cache.bytes_max=16MiB", "cache.policy=lru", "persistence.enabled=true")
         assert whole(stopped, TEN) == 10
@@ -105,6 +107,10 @@ def run_without_the_folder(node, folder):
     testbed.kill(node)
 
 
+def become_another_node(node, folder):
+    node.command[node.command.index("--data") + 1] = f"{folder}-data"
+
+
 def put_an_old_copy_back(node, folder):
     copy = shutil.copytree(folder, folder.with_name("copy"))
     crash(node, folder)
@@ -116,6 +122,7 @@ def put_an_old_copy_back(node, folder):
     [
         (crash, "did not stop cleanly"),
         (run_without_the_folder, "not from this node's last run"),
+        (become_another_node, "not from this node's last run"),
         (put_an_old_copy_back, "not from this node's last run"),
         (lambda _, folder: restarts.flip_bit(folder / "memory-index", 8 * 9000), "index is damaged"),
         (lambda _, folder: os.truncate(folder / "memory-0", 4096), "cut short"),
@@ -138,6 +145,37 @@ def test_a_damaged_block_is_a_miss_and_can_be_stored_again(stopped, folder):
     assert loadable(stopped, [3, 4]) == [8, 3]
     store(stopped, [4])
     assert whole(stopped, TEN) == 10
+
+
+def test_a_new_disk_tier_gets_the_kept_prompts(stopped):
+    stopped.start()
+    with restarts.namespace(stopped) as cache:
+        cache.keep(restarts.keys(3), 3600)
+    stop(stopped)
+    start_with(stopped, "persistence.enabled=true")
+    wait_until(lambda: persistence.report(stopped)["blocks"] == restarts.BLOCKS, "the kept blocks to be written")
+
+
+def test_the_disk_tier_shows_a_run_without_the_folder(binary, folder, tmp_path):
+    with testbed.start_node(binary, restarts.settings(folder) | disk(tmp_path)) as node:
+        store(node, TEN, "ann")
+        prompts.erase(node, "bob")
+        stop(node)
+        start_with(node, f"cache.memory_path={folder}-other")
+        prompts.erase(node, "ann")
+        persistence.restart(node)
+        assert not any(loadable(node, TEN, "ann"))
+
+
+def test_no_erased_bytes_stay_in_the_last_pages_of_later_blocks(binary, folder, connect):
+    with testbed.start_node(binary, restarts.settings(folder), arguments=["--set=cache.policy=lru"]) as node:
+        cache = connect(node).namespace("m")
+        for user, block in ("ann", b"ann-secret" * 3000), ("bob", bytes(29_000)):
+            for _ in range(30):
+                assert cache.for_user(user).store(testbed.chain(8), [block] * 8) == 8
+        assert prompts.files_with("ann-secret", folder)
+        prompts.erase(node, "ann")
+        assert not prompts.files_with("ann-secret", folder)
 
 
 def test_one_command_frees_the_memory(stopped, folder):

@@ -273,6 +273,17 @@ impl Claim {
         super::check_range(position, 1, position - skip)
     }
 
+    /// Zeroes the rest of the page in which a payload of `len` bytes ends. No erasure would reach an earlier block's bytes there.
+    pub(crate) fn clear_padding(&mut self, len: u64) -> Result<(), TierError> {
+        if len.is_multiple_of(self.region.page_bytes.into()) {
+            return Ok(());
+        }
+        self.write_with(len, usize::MAX, &mut |padding| {
+            padding.fill(0);
+            padding.len()
+        })
+    }
+
     /// Calls `visit` with the memory, offset and length of every extent's part of the first `len` bytes.
     fn each_piece(
         &self,

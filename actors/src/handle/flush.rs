@@ -23,7 +23,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 struct Backlog {
     /// The chains that are not begun.
     chains: VecDeque<Vec<RankedBlock>>,
-    /// The rest of one begun chain for each folder. A chain stays in one folder, so it takes that many to keep all disks busy.
+    /// The rest of one begun chain for each folder. A chain stays in one folder, so one alone would leave the other disks idle.
     begun: Vec<VecDeque<RankedBlock>>,
     blocks: u64,
     bytes: u64,
@@ -68,11 +68,11 @@ impl CacheHandle {
         let mut backlog = self.backlog(disk, deadline).await?;
         if let Err(error) = self.write_backlog(disk, &mut backlog, deadline).await {
             tracing::warn!(
-                %error,
                 blocks_left = backlog.blocks + disk.report().queued_blocks,
-                prompts_left = backlog.chains.len(),
+                prompts_left =
+                    backlog.chains.len() + backlog.begun.iter().filter(|it| !it.is_empty()).count(),
                 bytes_left = backlog.bytes,
-                "not every block in memory was written to disk; raise limits.shutdown_timeout, or set cache.memory_path"
+                "blocks in memory were not written to disk"
             );
             return Err(error);
         }

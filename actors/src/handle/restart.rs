@@ -5,11 +5,12 @@ use std::io;
 
 use async_recursion::async_recursion as boxed;
 use tokio::time::timeout;
-use ultrakv_cache::{ArenaId, BlockAddress, ContractId, Pin};
+use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, ContractId, Pin};
 use ultrakv_disk::Deletion;
 use ultrakv_disk::memory_index::{IndexError, IndexReader};
 
 use super::CacheHandle;
+use super::retain::STEP_BLOCKS;
 use crate::clock::Deadline;
 use crate::memory_folder::{NodeState, Phase};
 use crate::shard::{BlockLease, ShardMsg, is_intact};
@@ -76,20 +77,54 @@ impl CacheHandle {
                 format!("not all blocks are restored: {error}")
             }
         };
-        folder.end_restore(Phase::InUse(outcome));
+        self.end_restore(folder, Phase::InUse(outcome)).await;
     }
 
-    /// Starts without the last run's blocks, and clears their pages in the background.
-    pub fn discard_memory(&self, reason: &str) {
+    /// Starts without the last run's blocks.
+    pub async fn discard_memory(&self, reason: &str) {
         let Some(folder) = self.memory_folder() else {
             return;
         };
         if folder.begin_restore().is_some() {
             tracing::warn!(reason, "the memory starts empty");
-            folder.end_restore(Phase::empty(reason));
-            let cache = self.clone();
-            tokio::spawn(async move { cache.scrub_memory().await });
+            self.end_restore(folder, Phase::empty(reason)).await;
         }
+    }
+
+    /// Opens the folder to writers, and clears the pages of the blocks that were left out in the background.
+    async fn end_restore(&self, folder: &MemoryFolder, next: Phase) {
+        folder.end_restore(next).await;
+        let cache = self.clone();
+        tokio::spawn(async move { cache.scrub_memory().await });
+    }
+
+    /// Writes retained blocks to a disk tier that the last run did not have.
+    async fn move_to_disk(self, keys: Vec<BlockKey>) -> Result<(), RequestError> {
+        let Some(disk) = self.disk() else {
+            return Ok(());
+        };
+        disk.loaded(Deadline::NEVER).await?;
+        let shard = self.block_shard();
+        let permit = shard.gate.order()?;
+        for keys in keys.chunks(STEP_BLOCKS) {
+            shard
+                .call(
+                    &permit,
+                    keys.to_vec(),
+                    Deadline::NEVER,
+                    ShardMsg::PersistKeys,
+                )
+                .await?;
+            shard
+                .call(
+                    &permit,
+                    (keys.to_vec(), Pin::None),
+                    Deadline::NEVER,
+                    ShardMsg::Pin,
+                )
+                .await?;
+        }
+        Ok(())
     }
 
     async fn restore_blocks(
@@ -112,22 +147,26 @@ impl CacheHandle {
         let shard = self.block_shard();
         let permit = shard.gate.order()?;
         let mut restored = 0;
+        let mut for_disk = Vec::new();
         // The index is in memory, so reading a frame does not wait.
         while let Some(mut blocks) = index.next_blocks(arenas, deletions, self.unix_ms())? {
             for block in &mut blocks {
                 let contract_id = contract_ids.get(usize::from(block.contract_id.number()));
                 block.contract_id = *contract_id.ok_or(IndexError::Damaged)?;
                 let key = &block.listed.key;
-                // The cluster applies its own pins again, unless they have ended.
-                if block.listed.pin == Pin::Hard
-                    && !(self.is_retained(key) && self.is_retained_by_pin(key))
-                {
-                    block.listed.pin = Pin::None;
+                match block.listed.pin {
+                    // The cluster applies its own pins again, unless they have ended.
+                    Pin::Hard if !self.is_retained(key) => block.listed.pin = Pin::None,
+                    Pin::Hard if !self.is_retained_by_pin(key) => for_disk.push(*key),
+                    Pin::Hard | Pin::Soft | Pin::None => {}
                 }
             }
             restored = shard
                 .call(&permit, blocks, Deadline::NEVER, ShardMsg::Restore)
                 .await?;
+        }
+        if !for_disk.is_empty() {
+            tokio::spawn(self.clone().move_to_disk(for_disk));
         }
         Ok(restored)
     }

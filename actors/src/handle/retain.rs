@@ -14,7 +14,7 @@ use crate::shard::ShardMsg;
 use crate::{Domain, DomainTag, RequestError};
 
 /// The most blocks in one step of the shard.
-const STEP_BLOCKS: usize = 1_024;
+pub(super) const STEP_BLOCKS: usize = 1_024;
 /// A node retains one block for so many bytes of its memory budget. Each takes about 120 bytes outside the budget.
 const BUDGET_BYTES_PER_BLOCK: u64 = 8 << 10;
 /// The number of blocks that even a small node may retain.

@@ -68,10 +68,13 @@ impl LentPages {
 impl BlockWriter {
     pub(crate) fn new(
         shard: Arc<ShardPort>,
-        reservation: Reservation,
+        mut reservation: Reservation,
         permit: Permit,
         put: &BlockPut,
     ) -> Self {
+        if let Err(error) = reservation.pages().clear_padding(put.header.payload_bytes) {
+            shard.tier_failed("failed to clear a page", &error);
+        }
         Self {
             shard,
             reservation,

@@ -19,9 +19,11 @@ const PRIVATE_MODE: u32 = 0o600;
 /// A locked folder on tmpfs or hugetlbfs.
 #[derive(Debug)]
 pub(super) struct Files {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// The page size of the file system.
     pub(super) page_bytes: u64,
+    /// Whether the files count against the process's memory limit. Huge pages have their own.
+    pub(super) is_tmpfs: bool,
     _lock: Folder,
 }
 
@@ -30,15 +32,15 @@ impl Files {
         let path = std::path::absolute(path)?;
         let existing = path.ancestors().find(|it| it.exists()).unwrap_or(&path);
         let system = rustix::fs::statfs(existing).map_err(io::Error::from)?;
+        let kind = i128::from(system.f_type);
+        let is_tmpfs = kind == i128::from(libc::TMPFS_MAGIC);
         // Any other file system would write prompts to a disk.
-        if ![libc::TMPFS_MAGIC, libc::HUGETLBFS_MAGIC]
-            .map(i128::from)
-            .contains(&system.f_type.into())
-        {
+        if !is_tmpfs && kind != i128::from(libc::HUGETLBFS_MAGIC) {
             return Err(MemoryFolderError::NotMemory);
         }
         Ok(Self {
             page_bytes: system.f_bsize.try_into().map_err(io::Error::other)?,
+            is_tmpfs,
             _lock: Folder::open(&path)?,
             path,
         })

@@ -12,6 +12,7 @@ mod files;
 mod open;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -61,11 +62,9 @@ impl MemoryFolderError {
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
-            Self::NotMemory => {
-                "mount a tmpfs there, or set cache.memory_path to a folder in /dev/shm"
-            }
+            Self::NotMemory => "mount a tmpfs there, or correct cache.memory_path",
             Self::TooSmall { .. } => {
-                "enlarge the mount or its pool of huge pages, or lower cache.bytes_max"
+                "enlarge the mount, the memory limit or the pool of huge pages, or lower cache.bytes_max"
             }
             Self::Io(_) => {
                 "stop the node that uses the folder, make it writable for this user, or correct cache.memory_path"
@@ -159,6 +158,12 @@ struct Inner {
 }
 
 impl MemoryFolder {
+    /// The folder's absolute path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.inner.files.path
+    }
+
     /// The state that the last run gave to [`crate::CacheHandle::save_memory`], until its blocks are restored.
     #[must_use]
     pub fn saved_state(&self) -> Option<Vec<u8>> {
@@ -266,10 +271,12 @@ impl MemoryFolder {
         self.advance(&Phase::Sealed, Phase::Restoring).then(open)
     }
 
-    pub(crate) fn end_restore(&self, next: Phase) {
+    pub(crate) async fn end_restore(&self, next: Phase) {
         // The old index names blocks that may be erased.
+        let inner = Arc::clone(&self.inner);
+        let clear_index = move || inner.files.reserve_index(inner.index_bytes);
         if self.phase() == Phase::Restoring
-            && let Err(error) = self.inner.files.reserve_index(self.inner.index_bytes)
+            && let Ok(Err(error)) = tokio::task::spawn_blocking(clear_index).await
         {
             tracing::warn!(%error, "no space is reserved for the index in cache.memory_path");
         }

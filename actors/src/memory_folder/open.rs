@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use ultrakv_disk::memory_index::{IndexError, IndexReader};
+use ultrakv_disk::memory_index::{FILE_NAME, IndexError, IndexReader};
 
 use super::files::Files;
 use super::{Inner, MemoryFolder, MemoryFolderError, Phase, Summary};
@@ -119,19 +119,30 @@ impl Layout {
 }
 
 impl MemoryFolder {
-    /// Locks the folder, and allocates the plan's budget in it. That blocks for a while if the files are new.
+    /// Locks the folder, and allocates the plan's budget in it. That blocks for a while if the files are new. `memory_limit` is the
+    /// number of bytes at which the kernel would kill the process.
     ///
     /// # Errors
     /// If the folder cannot hold the node's memory. Blocks that could have been restored stay in it.
-    pub fn open(path: &Path, plan: &NodePlan, gpus: &Gpus) -> Result<Self, MemoryFolderError> {
+    pub fn open(
+        path: &Path,
+        plan: &NodePlan,
+        gpus: &Gpus,
+        memory_limit: Option<u64>,
+    ) -> Result<Self, MemoryFolderError> {
         let files = Files::lock(path)?;
         let layout = Layout::new(&files, plan, gpus);
         let too_small = MemoryFolderError::TooSmall {
             needed_bytes: layout.total_bytes,
         };
-        if files
-            .capacity_bytes()?
-            .is_some_and(|bytes| bytes < layout.total_bytes)
+        let limits = [
+            files.capacity_bytes()?,
+            memory_limit.filter(|_| files.is_tmpfs),
+        ];
+        if limits
+            .into_iter()
+            .flatten()
+            .any(|bytes| bytes < layout.total_bytes)
         {
             return Err(too_small);
         }
@@ -177,6 +188,12 @@ impl MemoryFolder {
         Ok(Self {
             inner: Arc::new(inner),
         })
+    }
+
+    /// Whether a node has left blocks in this folder, and none has begun to restore them.
+    #[must_use]
+    pub fn is_sealed(path: &Path) -> bool {
+        path.join(FILE_NAME).exists()
     }
 
     /// Removes a stopped node's files from its folder, and returns the bytes that they had.

@@ -7,7 +7,7 @@ use crate::{Gpus, MemoryFolder, RequestError};
 
 async fn start(path: &Path) -> Rig {
     let plan = plan(32 * BLOCK_BYTES, 1);
-    let folder = MemoryFolder::open(path, &plan, &Gpus::default()).unwrap();
+    let folder = MemoryFolder::open(path, &plan, &Gpus::default(), None).unwrap();
     Rig::of(
         Node::start_in(plan, None, Gpus::default(), Some(folder))
             .await

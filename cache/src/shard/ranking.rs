@@ -1,5 +1,6 @@
-//! Orders a shard's blocks as whole chains, by what their policies think of their leaves.
+//! Orders a shard's blocks as whole chains, by the scores of their leaves.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::orders::Order;
@@ -7,7 +8,7 @@ use super::{Shard, count};
 use crate::event::Pin;
 use crate::forest::BlockId;
 use crate::key::BlockKey;
-use crate::policy::{as_f64, path};
+use crate::policy::{BlockUses, as_f64, path};
 use crate::slab::Slab;
 
 /// A block of [`Shard::chains_by_value`].
@@ -28,7 +29,18 @@ struct Leaf {
     pin_rank: u8,
     /// The policy's score, and later the share of that policy's leaves that are evicted no later.
     score: f64,
-    age: u32,
+    uses: BlockUses,
+}
+
+/// Reorders leaves that are sorted by score. Learned scores are rough, and lean towards long chains, of which few would fill a short
+/// flush. So those within a factor of two count as equal, and their uses decide.
+fn rank_similar_by_uses(mut leaves: &mut [Leaf]) {
+    while let Some((best, others)) = leaves.split_last() {
+        let first_similar = others.partition_point(|leaf| leaf.score < best.score / 2.0);
+        let (worse, similar) = leaves.split_at_mut(first_similar);
+        similar.sort_by_key(|leaf| (leaf.uses.hits, Reverse(leaf.uses.age)));
+        leaves = worse;
+    }
 }
 
 impl Shard {
@@ -42,7 +54,7 @@ impl Shard {
                 checksum: header.checksum,
             }
         };
-        let mut leaves = self.leaves_by_score(&self.blocks_where(|_| true));
+        let mut leaves = self.ranked_leaves(&self.blocks_where(|_| true), rank_similar_by_uses);
         leaves.reverse();
         let visible = |chain: Vec<BlockId>| {
             chain
@@ -75,8 +87,14 @@ impl Shard {
         })
     }
 
-    /// Returns the leaves among `blocks`, in eviction order. Scores of different policies do not compare, so their leaves alternate.
+    /// Returns the leaves among `blocks`, in eviction order.
     pub(super) fn leaves_by_score(&self, blocks: &[BlockId]) -> Vec<BlockId> {
+        self.ranked_leaves(blocks, |_| {})
+    }
+
+    /// Sorts each policy's leaves by score, and passes them to `reorder`. Scores of different policies do not compare, so their leaves
+    /// alternate in the result.
+    fn ranked_leaves(&self, blocks: &[BlockId], reorder: fn(&mut [Leaf])) -> Vec<BlockId> {
         let mut by_policy = BTreeMap::<Order, Vec<Leaf>>::new();
         for &id in blocks.iter().filter(|id| self.forest.is_leaf(**id)) {
             by_policy
@@ -86,7 +104,12 @@ impl Shard {
         }
         let mut all = Vec::new();
         for mut leaves in by_policy.into_values() {
-            leaves.sort_by(|a, b| a.score.total_cmp(&b.score).then(b.age.cmp(&a.age)));
+            leaves.sort_by(|a, b| {
+                a.score
+                    .total_cmp(&b.score)
+                    .then(b.uses.age.cmp(&a.uses.age))
+            });
+            reorder(&mut leaves);
             let total = as_f64(count(leaves.len()));
             for (leaf, place) in leaves.iter_mut().zip(1..) {
                 leaf.score = as_f64(place) / total;
@@ -112,7 +135,7 @@ impl Shard {
             id,
             pin_rank,
             score: policy.explain(&self.forest, id).score,
-            age: policy.uses(id).age,
+            uses: policy.uses(id),
         }
     }
 }

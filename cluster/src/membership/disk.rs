@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{CacheHandle, Deadline, Disk};
+use ultrakv_actors::{CacheHandle, Deadline, Disk, MemoryFolder};
 use ultrakv_cache::BlockKey;
 use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};
@@ -24,10 +23,10 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file in a member's data folder that holds the id that ties the folder to its disk tier.
-pub(super) const TOKEN_FILE: &str = "disk-token";
+const TOKEN_FILE: &str = "disk-token";
 
 /// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`] and [`ErasedUsers`] follow as
-/// further values, which earlier releases ignore. After a stop with a memory folder, the id of that run comes last.
+/// further values, which earlier releases ignore. The path of its memory folder, if any, comes last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
     /// The random id that ties the disk tier to a member's data folder; `None` on a standalone node.
@@ -52,13 +51,26 @@ pub(crate) struct FoundDisk {
     token: Option<String>,
     /// Whether this process's last attempt to save left a state file; `None` before the first.
     is_saved: Mutex<Option<bool>>,
-    /// Whether the state file is the witness of a memory folder from now on.
-    is_witness: AtomicBool,
 }
 
 fn saved_state(disk: &Disk) -> DiskState {
     let saved = disk.saved_state().map(|it| rmp_serde::from_slice(&it));
     saved.and_then(Result::ok).unwrap_or_default()
+}
+
+/// The end of the state file of a standalone node with this memory folder.
+pub(super) fn mark_of(folder: &MemoryFolder) -> Vec<u8> {
+    rmp_serde::to_vec(&folder.path().to_string_lossy()).unwrap_or_default()
+}
+
+/// Whether two state files have the same domains.
+pub(super) fn has_same_secrets(one: &[u8], other: &[u8]) -> bool {
+    let domains = |state| {
+        rmp_serde::from_slice::<DiskState>(state)
+            .unwrap_or_default()
+            .domains
+    };
+    domains(one) == domains(other)
 }
 
 /// The share groups in a state file.
@@ -83,6 +95,11 @@ pub(crate) fn saved_tags(disk: &Disk) -> Vec<(Sharing, DomainTag)> {
 }
 
 impl FoundDisk {
+    /// Whether this run has saved the state file.
+    pub(super) fn is_saved(&self) -> bool {
+        *self.is_saved.lock() == Some(true)
+    }
+
     /// Reads the saved state, and keeps the id in a member's data folder only if its disk tier has the same id. Does blocking I/O.
     pub(crate) fn read(
         cache: &CacheHandle,
@@ -101,10 +118,6 @@ impl FoundDisk {
                 ..Self::default()
             });
         };
-        // No disk tier has this token, so it can stay for as long as the memory folder is sealed.
-        if memory.has_token() && cache.disk().is_none() {
-            return Ok(Self::default());
-        }
         let saved = cache.disk().map(saved_state).unwrap_or_default();
         let mut token = fs::read_to_string(&path).ok();
         if token != saved.token || token.is_none() && cache.disk().is_some() {
@@ -116,11 +129,6 @@ impl FoundDisk {
             token,
             ..Self::default()
         })
-    }
-
-    /// Whether the node has not run without this disk tier.
-    pub(super) fn is_own(&self) -> bool {
-        self.saved.token == self.token
     }
 }
 
@@ -181,22 +189,14 @@ impl ReconcilerShared {
             state.extend(rmp_serde::to_vec(&erased).unwrap_or_default());
         }
         // A reader that expects one of the values above takes this for its absence.
-        if self.disk.is_witness.load(Ordering::SeqCst) {
-            state.extend(rmp_serde::to_vec(&self.boot.to_string()).unwrap_or_default());
+        if let Some(folder) = self
+            .cache
+            .memory_folder()
+            .filter(|_| self.transports.is_none())
+        {
+            state.extend(mark_of(folder));
         }
         state
-    }
-
-    /// As [`Self::save_disk_state`], with the id of this run.
-    pub(super) async fn save_final_disk_state(&self, deadline: Deadline) -> bool {
-        self.disk.is_witness.store(true, Ordering::SeqCst);
-        // The new token must not vouch for the blocks of a disk that is yet to be emptied.
-        let may_save = self.disk.is_own() || self.cache.disk().is_some_and(Disk::is_loaded);
-        let save = tokio::time::timeout(
-            self.clock.remaining(deadline),
-            self.save_disk_state(deadline),
-        );
-        may_save && save.await == Ok(true)
     }
 
     /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
@@ -205,8 +205,7 @@ impl ReconcilerShared {
             return true;
         };
         let _in_order = self.saving.lock().await;
-        let state = self.disk_state();
-        let is_safe = disk.save_state(state, deadline).await;
+        let is_safe = disk.save_state(self.disk_state(), deadline).await;
         let disk = disk.clone();
         let read_back = move || is_safe && disk.saved_state().is_some();
         let read_back = tokio::task::spawn_blocking(read_back);
@@ -248,7 +247,7 @@ impl ReconcilerShared {
         if disk.is_loaded() {
             return deleted.is_some() || disk.clear(self.clock.deadline(STEP_TIMEOUT)).await;
         }
-        let deleted = deleted.filter(|_| self.disk.is_own());
+        let deleted = deleted.filter(|_| self.disk.saved.token == self.disk.token);
         disk.load(deleted).await && self.save_disk_state(Deadline::NEVER).await
     }
 }

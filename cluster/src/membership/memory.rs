@@ -1,8 +1,9 @@
 //! Keeps this node's memory folder consistent with the metadata: as with a disk, its blocks return only once the node knows which
 //! domains exist and which deletions it missed.
 //!
-//! A run without the folder confirms deletions that never reach it. So a stop writes the id of its run both into the folder and into a
-//! *witness*, a file that every other run overwrites. The blocks return only if the two agree.
+//! A run without the folder confirms deletions that never reach it, so the blocks return only if there was no such run. Three things
+//! show one: the token in the data folder, a member's record, and the end of a standalone node's state file. Earlier releases know
+//! nothing of the token, but change the other two. None needs a write at the stop, which a failing disk would prevent.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,34 +11,50 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{CacheHandle, Deadline, Deletion, Node};
+use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, Disk, Node};
 use ultrakv_cluster_protocol::metadata::View;
 
 use super::ReconcilerShared;
 use super::catch_up::keys_of;
-use super::disk::{STEP_TIMEOUT, TOKEN_FILE};
+use super::disk::{STEP_TIMEOUT, has_same_secrets, mark_of};
 
-/// The witness in a standalone node's data folder. A member has the disk tier's token there, which earlier releases overwrite too.
-const STANDALONE_TOKEN_FILE: &str = "memory-token";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Witness {
-    /// The end of the disk tier's state file.
-    Disk,
-    /// The token in the data folder.
-    Token,
-    /// The node has neither.
-    None,
-}
+/// A file in the data folder with ids of runs: the last that used the memory folder, and later ones that left it sealed.
+const TOKEN_FILE: &str = "memory-token";
 
 /// What this crate saves in a memory folder, as MessagePack.
 #[derive(Debug, Serialize, Deserialize)]
 struct MemoryState {
     run: String,
-    witness: Witness,
     is_member: bool,
-    /// What a disk tier's state file would have, such as a standalone node's secrets.
+    has_data: bool,
+    /// Whether the disk tier's state file names the folder.
+    is_disk_marked: bool,
+    /// What that file has or would have, such as a standalone node's secrets.
     disk_state: Vec<u8>,
+}
+
+impl MemoryState {
+    fn is_last_run(
+        &self,
+        token: Option<&str>,
+        member_run: Option<&str>,
+        cache: &CacheHandle,
+    ) -> bool {
+        let matches_token = token.map_or(!self.has_data, |token| token.starts_with(&self.run));
+        if !matches_token || self.is_member != member_run.is_some() {
+            return false;
+        }
+        if let Some(member_run) = member_run {
+            return token.is_some_and(|token| token.contains(member_run));
+        }
+        let Some(state) = cache.disk().and_then(Disk::saved_state) else {
+            return self.has_data || !self.is_disk_marked;
+        };
+        let names_folder = cache
+            .memory_folder()
+            .is_some_and(|it| state.ends_with(&mark_of(it)));
+        has_same_secrets(&state, &self.disk_state) && (names_folder || !self.is_disk_marked)
+    }
 }
 
 /// The memory folder's state as found at startup.
@@ -49,70 +66,65 @@ pub(crate) struct FoundMemory {
 }
 
 impl FoundMemory {
-    /// Compares the folder with its witness. Does blocking I/O.
+    /// Checks whose the folder is, and records this run in the token. `member_run` is a member's last run in its metadata. It blocks.
     pub(crate) fn read(
         cache: &CacheHandle,
         data: Option<&Path>,
-        is_member: bool,
+        member_run: Option<BootId>,
+        run: BootId,
     ) -> io::Result<Self> {
-        let token_path = data.map(|data| {
-            data.join(if is_member {
-                TOKEN_FILE
-            } else {
-                STANDALONE_TOKEN_FILE
-            })
-        });
-        let token = token_path.as_ref().and_then(|path| fs::read(path).ok());
-        let is_witnessed = |saved: &MemoryState| match saved.witness {
-            Witness::Disk => cache
-                .disk()
-                .and_then(|disk| disk.saved_state())
-                .is_some_and(|it| it.ends_with(saved.run.as_bytes())),
-            Witness::Token => token.as_deref() == Some(saved.run.as_bytes()),
-            Witness::None => true,
-        };
+        let token_path = data.map(|data| data.join(TOKEN_FILE));
+        let token = token_path
+            .as_ref()
+            .map(|path| fs::read_to_string(path).unwrap_or_default());
+        let member_run = member_run.map(|it| it.to_string());
         let saved = cache
             .memory_folder()
             .and_then(|folder| rmp_serde::from_slice::<MemoryState>(&folder.saved_state()?).ok());
-        let saved = saved.filter(|saved| saved.is_member == is_member && is_witnessed(saved));
-        if let Some(path) = token_path
-            .as_ref()
-            .filter(|_| token.is_some() && saved.is_none() && !is_member)
-        {
-            fs::remove_file(path)?;
+        let saved =
+            saved.filter(|saved| saved.is_last_run(token.as_deref(), member_run.as_deref(), cache));
+        if let Some(path) = &token_path {
+            if saved.is_none() && path.exists() {
+                fs::remove_file(path)?;
+            }
+            match (&saved, member_run) {
+                (Some(saved), Some(member_run)) => {
+                    write_token(path, &format!("{} {member_run} {run}", saved.run))
+                }
+                (None, _) if cache.memory_folder().is_some() => write_token(path, &run.to_string()),
+                _ => {}
+            }
         }
         Ok(Self { saved, token_path })
     }
 
-    /// The disk tier's state as a last run without a disk tier left it.
+    /// The last run's state, for a standalone node whose disk tier has none.
     pub(super) fn disk_state(&self) -> Option<Vec<u8>> {
-        let saved = self
-            .saved
-            .as_ref()
-            .filter(|saved| saved.witness != Witness::Disk)?;
-        Some(saved.disk_state.clone())
+        Some(self.saved.as_ref()?.disk_state.clone())
     }
+}
 
-    pub(super) fn has_token(&self) -> bool {
-        self.saved
-            .as_ref()
-            .is_some_and(|saved| saved.witness == Witness::Token)
+/// The token needs no sync, since the memory does not outlast the machine either.
+fn write_token(path: &Path, runs: &str) {
+    let created = path.parent().map_or(Ok(()), fs::create_dir_all);
+    if let Err(error) = created.and_then(|()| fs::write(path, runs)) {
+        tracing::error!(%error, "node.data cannot be written, so the memory will not outlast this run");
     }
 }
 
 impl ReconcilerShared {
     /// Restores the memory folder's blocks, without those whose deletion this node has missed.
     pub(super) async fn restore_memory(&self, view: &View) {
-        let saved = self.memory.saved.as_ref();
-        if saved.is_none_or(|saved| saved.witness == Witness::Disk && !self.disk.is_own()) {
+        if self.memory.saved.is_none() {
             return self
                 .cache
-                .discard_memory("the folder is not from this node's last run");
-        }
-        // From here on, a copy of the folder is outdated. A disk tier has replaced the token already.
-        if self.memory.has_token() && self.cache.disk().is_none() {
-            self.write_token(String::new(), self.clock.deadline(STEP_TIMEOUT))
+                .discard_memory("the folder is not from this node's last run")
                 .await;
+        }
+        if let Some(path) = self.memory.token_path.clone() {
+            let run = self.boot.to_string();
+            let write = tokio::task::spawn_blocking(move || write_token(&path, &run));
+            let _slow = tokio::time::timeout(STEP_TIMEOUT, write).await;
         }
         let domains = self.domains.load().tags().into_iter();
         let mut arenas = BTreeMap::from_iter(domains.map(|(arena, tag)| (tag, arena)));
@@ -121,7 +133,8 @@ impl ReconcilerShared {
             let Some(keys) = keys_of(missed) else {
                 return self
                     .cache
-                    .discard_memory("the node missed deletions that the cluster does not list");
+                    .discard_memory("the node missed deletions that the cluster does not list")
+                    .await;
             };
             deletions.push(Deletion::of(&keys));
             deletions.extend(self.erased.begin(view, missed, self.clock.unix().0));
@@ -135,7 +148,7 @@ impl ReconcilerShared {
     /// As [`crate::ClusterHandle::stop_node`].
     pub(crate) async fn stop_node(&self, node: &Node, within: Duration) -> bool {
         let deadline = || self.clock.deadline(within);
-        let state = self.write_witness(deadline()).await;
+        let state = self.memory_state().await;
         let domains = self.domains.load().tags();
         let is_clean = node.stop(deadline()).await;
         if let Some(state) = state
@@ -147,55 +160,20 @@ impl ReconcilerShared {
         is_clean
     }
 
-    /// Returns the state that goes with the witness; `None` if there is no memory to save.
-    async fn write_witness(&self, deadline: Deadline) -> Option<Vec<u8>> {
-        // A folder that is still sealed stays as it is, and so does its witness.
-        let folder = self
-            .cache
+    /// The state for the next start; `None` if there is no folder, or it is still sealed.
+    async fn memory_state(&self) -> Option<Vec<u8>> {
+        self.cache
             .memory_folder()
             .filter(|it| it.saved_state().is_none())?;
-        self.cache
-            .memory_restored(Deadline::NEVER)
-            .await
-            .ok()
-            .filter(|()| folder.is_in_use())?;
-        let run = self.boot.to_string();
-        let (witness, is_written) = if self.cache.disk().is_some() {
-            (Witness::Disk, self.save_final_disk_state(deadline).await)
-        } else if self.memory.token_path.is_some() {
-            (
-                Witness::Token,
-                self.write_token(run.clone(), deadline).await,
-            )
-        } else {
-            (Witness::None, true)
-        };
-        if !is_written {
-            tracing::error!(
-                "the stop cannot be recorded in persistence.path or node.data; the next start may be empty"
-            );
-        }
+        // A restore that has begun waits for nothing but the shard.
+        self.cache.memory_restored(Deadline::NEVER).await.ok()?;
         let state = MemoryState {
-            run,
-            witness,
+            run: self.boot.to_string(),
             is_member: self.transports.is_some(),
+            has_data: self.memory.token_path.is_some(),
+            is_disk_marked: self.disk.is_saved(),
             disk_state: self.disk_state(),
         };
         rmp_serde::to_vec(&state).ok()
-    }
-
-    /// Returns whether it succeeded. The file needs no sync, since the memory does not outlast the machine either.
-    async fn write_token(&self, token: String, deadline: Deadline) -> bool {
-        let Some(path) = self.memory.token_path.clone() else {
-            return false;
-        };
-        let write = tokio::task::spawn_blocking(move || {
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            fs::write(path, token)
-        });
-        matches!(
-            tokio::time::timeout(self.clock.remaining(deadline), write).await,
-            Ok(Ok(Ok(())))
-        )
     }
 }

@@ -15,6 +15,7 @@ pub(super) fn find_saved(
     plan: &ClusterPlan,
     folders: &Folders,
     node: &Node,
+    consensus: &Consensus,
 ) -> Result<(FoundDisk, FoundMemory), ClusterStartError> {
     let member_data = plan.member.as_ref().map(|member| member.data.as_path());
     let data = member_data.or(folders.data.as_deref());
@@ -22,7 +23,15 @@ pub(super) fn find_saved(
         path: data.map(Path::to_owned).unwrap_or_default(),
         source,
     };
-    let memory = FoundMemory::read(&node.cache(), data, plan.member.is_some()).map_err(unusable)?;
+    // A new member has no earlier run.
+    let last_run = consensus
+        .view()
+        .members()
+        .get(consensus.node())
+        .map_or(node.boot_id(), |me| me.boot);
+    let member_run = plan.member.is_some().then_some(last_run);
+    let memory =
+        FoundMemory::read(&node.cache(), data, member_run, node.boot_id()).map_err(unusable)?;
     let disk =
         FoundDisk::read(&node.cache(), member_data, node.boot_id(), &memory).map_err(unusable)?;
     Ok((disk, memory))

@@ -1,7 +1,7 @@
 //! `ultrakv start`: runs a node until it is stopped.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use ultrakv_actors::StopReason;
+use ultrakv_actors::{MemoryFolder, StopReason};
 use ultrakv_config::Loaded;
 
 use crate::announce::Announcement;
@@ -54,9 +54,22 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
         finish: loaded.settings.limits.shutdown_timeout,
     };
     let is_numa_aware = loaded.settings.hardware().numa;
+    let sealed_folder = loaded
+        .settings
+        .persistence
+        .memory_path
+        .clone()
+        .filter(|it| MemoryFolder::is_sealed(it));
+    let mut boot = Box::pin(boot::boot(loaded, metrics));
     let running = tokio::select! {
-        running = boot::boot(loaded, metrics) => running?,
+        running = &mut boot => running?,
         name = interrupts.next() => {
+            // Once the restore has begun, only an orderly stop keeps the blocks.
+            if sealed_folder.is_some_and(|it| !MemoryFolder::is_sealed(&it))
+                && let Ok(running) = tokio::time::timeout(grace.finish, boot).await
+            {
+                return shutdown::close(running?, grace, &mut interrupts).await;
+            }
             tracing::info!(signal = name, "stopped before the node was ready");
             return Ok(());
         }
