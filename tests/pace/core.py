@@ -33,6 +33,8 @@ class Answer:
     # Of the prompt's tokens: those that were not computed, and those among them that a connector loaded.
     cached: int = 0
     loaded: int = 0
+    # The outcome of keeping the prompt, as of the last token.
+    retention: str | None = None
 
 
 class Unanswered(NamedTuple):
@@ -63,12 +65,14 @@ class Core:
     def advance_to(self, moment):
         self._clock.advance_to(moment * self._clock.stretch)
 
-    def add(self, prompt, output_tokens=1, *, loads=True, saves=True, tag=None, on_end=None):
+    def add(self, prompt, output_tokens=1, *, loads=True, saves=True, keep_seconds=None, tag=None, on_end=None):
         """Adds a request. Later steps fill in the `Answer` that it returns, and pass it to `on_end` after the last token."""
         sampling = SamplingParams(max_tokens=output_tokens, ignore_eos=True, skip_reading_prefix_cache=not loads)
         request = Request(next(self._request_ids), prompt, sampling, None, block_hasher=self.vllm.request_block_hasher)
         if not saves:
             request.kv_transfer_params = {"ultrakv_save": False}
+        elif keep_seconds:
+            request.kv_transfer_params = {"ultrakv_keep": keep_seconds}
         answer = Answer(tag)
         self.unanswered[request.request_id] = Unanswered(answer, self.now(), self._executor.finished_steps, on_end)
         self._meter.add(prompts=1, prompt_tokens=len(prompt))
@@ -96,6 +100,7 @@ class Core:
             answer.cached = output.prefill_stats.num_cached_tokens
             answer.loaded = output.prefill_stats.num_external_cached_tokens
         if output.finished:
+            answer.retention = (output.kv_transfer_params or {}).get("ultrakv_retention")
             del self.unanswered[output.request_id]
             if on_end:
                 on_end(answer)

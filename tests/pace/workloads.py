@@ -6,6 +6,7 @@ from .models import OUTPUT_TOKEN
 
 # What a busy engine prefills for other requests in each step.
 BUSY_TOKENS = 2048
+TURN_PAUSE_SECONDS = 0.5
 
 
 def tokens(seed, count):
@@ -30,6 +31,18 @@ def one_by_one(core, prompts, **options):
         core.add(prompt, **options)
         loaded.append(core.counts()["hit_tokens"] - before)
     return loaded
+
+
+def growing_conversation(core, opening_tokens, turns, message_tokens=100, **options):
+    """Each turn arrives at an idle engine, and ends with its first token. Returns the answers."""
+    history = tokens(f"opening {opening_tokens} {options}", opening_tokens)
+    answers = []
+    for turn in range(turns):
+        history = history + tokens(f"turn {turn}", message_tokens)
+        answers.append(core.add(history, **options))
+        core.drain()
+        core.advance_to(core.now() + TURN_PAUSE_SECONDS)
+    return answers
 
 
 def first_token(core, prompt, is_busy):
