@@ -2,6 +2,7 @@
 
 import functools
 import json
+import pathlib
 import time
 
 import pytest
@@ -9,6 +10,7 @@ from harness import backups, common, persistence, prompts, testbed
 from harness.prompts import BLOCK_BYTES, cached, chat, command, flood, prose
 from harness.testbed import MIB, chain, wait_until
 from ultrakv import UltraKVError
+from ultrakv._connection import Connection
 
 
 @pytest.mark.parametrize("has_disk", [False, True])
@@ -191,3 +193,13 @@ def test_a_refused_turn_renews_the_state_of_the_turn_before(binary, own_node, co
     wait_until(has_outlived_its_first_expiry, "the first promise to end")
     # A third block would have taken the place of an expired state.
     assert {row["tokens"] for row in prompts.kept(own_node)} == {32}
+
+
+def test_prompt_options_of_version_2_are_understood(own_node, connect, monkeypatch):
+    golden = pathlib.Path(__file__).with_name("prompt-options-v2.txt").read_bytes().splitlines()
+    cache = connect(own_node).namespace("m", tokens=16)
+    monkeypatch.setattr(Connection, "_prompt_options", lambda *_: b"," + golden[0])
+    cache.match(chain(3), count_as="m")
+    assert wait_until(lambda: prompts.missed(own_node).total(), "the miss") == 2 * 16 + 5
+    monkeypatch.setattr(Connection, "_prompt_options", lambda *_: b"," + golden[1])
+    assert cache.keep_prefix(chain(3), 60).blocks == 3
