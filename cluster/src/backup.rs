@@ -69,11 +69,11 @@ impl ClusterHandle {
         Ok(view)
     }
 
-    /// As [`Self::current_view`], if every member can take part.
+    /// As [`Self::current_view`], if every full member can take part.
     async fn backup_view(&self) -> Result<View, BackupError> {
         let view = self.current_view().await?;
         let members = view.members();
-        let down = members.present().find(|(node, _)| !members.is_alive(*node));
+        let down = members.full().find(|(node, _)| !members.is_alive(*node));
         if let Some((node, member)) = down {
             return Err(BackupError::Unavailable(format!(
                 "member {node} is {}",

@@ -350,7 +350,7 @@ impl ClusterHandle {
         self.inner.entries.with_ack(ack)
     }
 
-    /// [`EntryAck::Disk`] if every member has an entry log that works or has given up its entries, and otherwise [`EntryAck::All`].
+    /// [`EntryAck::Disk`] if every full member has a working entry log or has given up its entries, and otherwise [`EntryAck::All`].
     #[must_use]
     pub fn strongest_entry_ack(&self) -> EntryAck {
         let view = self.inner.reconciler.consensus.view();
@@ -363,9 +363,13 @@ impl ClusterHandle {
                 .is_some_and(|log| !log.is_failing || has_given_up(node))
         };
         // A member reports its log before its shards.
-        let mut members = view.members().present();
+        let mut members = view.members().full();
         let are_all_logging = members.all(|(node, it)| has_log(node) || it.shards.is_empty());
-        if has_log(self.node_id()) && are_all_logging {
+        let has_any_log = match self.inner.plan.is_blocks_only() {
+            true => view.members().full().any(|(node, _)| has_log(node)),
+            false => has_log(self.node_id()),
+        };
+        if has_any_log && are_all_logging {
             EntryAck::Disk
         } else {
             EntryAck::All
@@ -559,6 +563,7 @@ impl ClusterHandle {
         let mut fatal = self.inner.reconciler.consensus.fatal();
         let reason = tokio::select! {
             reason = fatal.wait_for(Option::is_some) => reason.ok().and_then(|reason| reason.clone()),
+            reason = self.discard_when_replaced() => Some(reason),
             () = self.inner.reconciler.forgotten() => {
                 Some("the cluster removed this node while it was down; after a restart it joins again".to_owned())
             }

@@ -16,6 +16,7 @@ mod memory;
 mod pins;
 pub(crate) mod proposals;
 mod purge;
+mod replaced;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};

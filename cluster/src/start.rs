@@ -17,7 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use ultrakv_actors::{ChildSpec, EntropyError, Node, StartError};
+use ultrakv_actors::{CacheHandle, ChildSpec, EntropyError, Node, StartError};
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
 use ultrakv_cluster_protocol::metadata::{
@@ -293,6 +293,13 @@ async fn start_control_plane(
     };
     let consensus = Consensus::start(consensus_plan(plan, node, &network));
     let consensus = control.run(consensus).await.ok_or_else(panicked)??;
+    if plan
+        .member
+        .as_ref()
+        .is_some_and(|member| member.shrinks_on_stop)
+    {
+        consensus.allow_shrinking();
+    }
     // Each handler is set exactly once during startup, so `set` cannot fail.
     let _ = handlers.consensus.set(consensus.clone());
     let incarnation = Incarnation {
@@ -548,10 +555,6 @@ fn join_info(
     consensus: &Consensus,
 ) -> MemberJoin {
     let cache = node.cache();
-    let shards = u16::try_from(cache.shards()).unwrap_or(u16::MAX);
-    let is_even = (0..SLOT_COUNT).all(|slot| {
-        slot_shard(slot, shards).map(usize::from) == Some(cache.box_shard(EntryBox(slot)))
-    });
     MemberJoin {
         node: network.me,
         disk: consensus.id().disk,
@@ -564,8 +567,7 @@ fn join_info(
         },
         addresses: network.addresses.clone(),
         capacity: MemberCapacity {
-            // Others cannot tell which of several weighted shards hosts a slot. A shard that never registers keeps them from guessing.
-            shards: shards.saturating_add(u16::from(!is_even)),
+            shards: entry_shards(plan, &cache),
             bytes_max: cache.bytes_max(),
             tokens_max: cache.tokens_max(),
         },
@@ -575,6 +577,19 @@ fn join_info(
             .map_or_else(String::new, |member| member.zone.clone()),
         at_unix_ms: node.clock().unix().0,
     }
+}
+
+/// The number of shards that this node offers for entries.
+fn entry_shards(plan: &ClusterPlan, cache: &CacheHandle) -> u16 {
+    if plan.is_blocks_only() {
+        return 0;
+    }
+    let shards = u16::try_from(cache.shards()).unwrap_or(u16::MAX);
+    let is_even = (0..SLOT_COUNT).all(|slot| {
+        slot_shard(slot, shards).map(usize::from) == Some(cache.box_shard(EntryBox(slot)))
+    });
+    // Others cannot tell which of several weighted shards hosts a slot. A shard that never registers keeps them from guessing.
+    shards.saturating_add(u16::from(!is_even))
 }
 
 fn block_parts(

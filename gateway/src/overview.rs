@@ -48,7 +48,7 @@ pub struct NodeOverview {
     pub label: String,
     /// The node's state: `joining`, `up`, `draining` or `down`.
     pub state: String,
-    /// The node's Raft role: `leader`, `voter` or `learner`; empty before it is a member.
+    /// The node's role: `leader`, `voter`, `learner`, or `blocks` for a block member; empty before it is a member.
     pub role: String,
     /// The number of slots that the node owns.
     pub slots_owned: u32,

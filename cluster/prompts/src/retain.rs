@@ -252,9 +252,17 @@ impl Prompts {
             );
         };
         // A draining member passes its prompts on, and so its part of the quota.
-        let members = view.members().present();
-        let draining = members.filter(|(_, it)| it.state == MemberState::Draining);
-        part(quota, view.quota_parts().saturating_sub(draining.count()))
+        let is_blocks_only = view.members().is_blocks_only(self.node.me);
+        let sharing = view
+            .members()
+            .present()
+            .filter(|(_, it)| it.capacity.is_blocks_only() == is_blocks_only);
+        let draining = sharing.filter(|(_, it)| it.state == MemberState::Draining);
+        part(
+            quota,
+            view.quota_parts_at(self.node.me)
+                .saturating_sub(draining.count()),
+        )
     }
 
     #[expect(clippy::as_conversions, reason = "a gauge is a float")]

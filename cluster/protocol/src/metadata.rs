@@ -45,9 +45,10 @@ pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Versions 4 to 9 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
-/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`], and `SICK_MEMBERS_SINCE`.
-pub const COMMANDS_VERSION: u16 = 9;
+/// ([`Command::since`]). Versions 4 to 10 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
+/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`], `SICK_MEMBERS_SINCE` and
+/// `BLOCK_MEMBERS_SINCE`.
+pub const COMMANDS_VERSION: u16 = 10;
 
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
 pub const BRANCHES_SINCE: u16 = 6;
@@ -66,6 +67,9 @@ pub const KEPT_WORK_SINCE: u16 = 9;
 
 /// The version from which salts name their service, erased users are remembered, and prompts are retained as far as they fit.
 pub const TENANTS_SINCE: u16 = 9;
+
+/// The version from which a member can hold only blocks.
+const BLOCK_MEMBERS_SINCE: u16 = 10;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -14,6 +14,7 @@
 //! A plan in progress can be stopped ([`halted`]): the current placement then becomes the next plan.
 
 mod balance;
+mod blocks;
 mod draft;
 mod halt;
 mod owners;
@@ -26,6 +27,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use blocks::block_targets;
 use draft::Draft;
 pub use halt::{halted, is_fully_replicated};
 pub use stage::stages;
@@ -112,7 +114,7 @@ impl PlanError {
 
 /// The planner's input, derived from the members' states alone. A joining or down member keeps its slots.
 pub fn plan_nodes(members: &Members) -> Vec<PlanNode> {
-    let nodes = members.present().map(|(node, record)| PlanNode {
+    let nodes = members.full().map(|(node, record)| PlanNode {
         node,
         capacity_bytes: record.capacity.bytes_max,
         zone: record.zone.clone(),

@@ -7,7 +7,7 @@
 //! - A member that is up, unless its join was cancelled, it was drained and there was no rebalance since, or it is due to leave.
 //! - A member that has slots in the plan and is away (down, restarting, or stepping aside for a restart without a drain), but
 //!   only during the grace period for restarts.
-//! - Never a member that is being drained.
+//! - Never a block member, or one that is being drained.
 //!
 //! Slots are rebalanced automatically whenever this set changes. Cancelling a rebalance suspends that until another job is
 //! requested, another member joins, or copies would be missing.
@@ -157,14 +157,18 @@ impl Rebalancer {
     }
 
     fn update_plan(&mut self, view: &View, now: Now, commands: &mut Vec<Command>) {
+        let must_empty_stopping = self.must_empty_stopping(view);
         let nodes: Vec<PlanNode> = view
             .members()
-            .present()
+            .full()
             .map(|(node, record)| PlanNode {
                 node,
                 capacity_bytes: record.capacity.bytes_max,
                 zone: record.zone.clone(),
-                share: self.share(view, (node, record), now),
+                share: match record.state {
+                    MemberState::Draining if must_empty_stopping => Share::Nothing,
+                    _ => self.share(view, (node, record), now),
+                },
             })
             .collect();
         let halt = jobs::halt(view);

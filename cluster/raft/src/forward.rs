@@ -62,6 +62,8 @@ enum ForwardRequest {
         boot: BootId,
         index: u64,
     },
+    /// Return the id of the receiver's cluster. Any node may receive this.
+    Cluster,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -83,6 +85,7 @@ enum Reply {
     JoinStatus(JoinStatus),
     Failed(ControlError),
     WasRemoved(bool),
+    Cluster(Option<ClusterId>),
 }
 
 /// The result of a join.
@@ -278,14 +281,15 @@ impl Consensus {
         about: MemberJoin,
         deadline: Deadline,
     ) -> Result<Joined, ControlError> {
-        let mut attempt = 0_usize;
+        let others = Vec::from_iter(via.iter().copied().filter(|seed| *seed != self.node()));
+        let mut seeds = others.into_iter().cycle();
+        let mut previous = None;
         loop {
-            let to = self.leader().or_else(|| {
-                let others: Vec<_> = via.iter().filter(|seed| **seed != self.node()).collect();
-                let seed = others.get(attempt.checked_rem(others.len())?);
-                seed.map(|seed| **seed)
-            });
-            attempt = attempt.wrapping_add(1);
+            // The leader that a restarted node remembers may be gone, and the present one does not know its new address.
+            let leader = self.leader();
+            let untried_leader = leader.filter(|_| leader != previous);
+            let to = untried_leader.or_else(|| seeds.next()).or(leader);
+            previous = to;
             let known = self.view().cluster();
             let joined = match to {
                 Some(to) if to == self.node() => self.admit(about.clone(), known, deadline).await,
@@ -373,6 +377,17 @@ impl Consensus {
         {
             Ok((Reply::JoinStatus(status), _)) => Ok(status),
             other => Err(failure(other)),
+        }
+    }
+
+    /// Queries the id of a node's cluster; `None` if it is in none, or does not respond.
+    pub async fn cluster_of(&self, node: NodeId, deadline: Deadline) -> Option<ClusterId> {
+        match self
+            .forward(node, ForwardRequest::Cluster, Bytes::new(), deadline)
+            .await
+        {
+            Ok((Reply::Cluster(cluster), _)) => cluster,
+            _ => None,
         }
     }
 
@@ -564,6 +579,7 @@ impl Consensus {
                 let is_removed = self.has_removed(Incarnation { node: peer, boot }, cluster, index);
                 (Reply::WasRemoved(is_removed), Bytes::new())
             }
+            ForwardRequest::Cluster => (Reply::Cluster(self.view().cluster()), Bytes::new()),
             ForwardRequest::JoinStatus => (
                 Reply::JoinStatus(self.own_membership_status()),
                 Bytes::new(),

@@ -141,6 +141,8 @@ pub(super) struct Inner {
     /// A semaphore that lets only one snapshot be received at a time.
     pub(super) receiving: Semaphore,
     pub(super) reconcile_voters: Notify,
+    /// See [`Consensus::allow_shrinking`].
+    pub(super) may_shrink: AtomicBool,
     pub(super) fatal: watch::Sender<Option<String>>,
     /// The term in which this process, as leader, applied an entry of its own; 0 for none.
     settled_term: AtomicU64,
@@ -274,6 +276,7 @@ impl Consensus {
             foreign_peer: Mutex::default(),
             receiving: Semaphore::new(1),
             reconcile_voters: Notify::new(),
+            may_shrink: AtomicBool::new(false),
             fatal: watch::Sender::new(None),
             settled_term: AtomicU64::new(0),
             is_pristine,

@@ -131,7 +131,8 @@ impl Inner {
             let view = self.published.view();
             let stagger_step = view
                 .members()
-                .present()
+                .full()
+                .chain(view.members().blocks_only())
                 .zip((0..SNAPSHOT_STAGGER_STEPS).cycle())
                 .find_map(|((node, _), stagger_step)| {
                     (node == self.id.node).then_some(stagger_step)
@@ -244,6 +245,7 @@ impl Consensus {
             me: self.inner.id,
             configs: membership.get_joint_config().clone(),
             known: known.collect(),
+            may_shrink: self.inner.may_shrink.load(Ordering::Relaxed),
             ..LeaderView::default()
         };
         for (node, record) in view.members().present() {
@@ -251,11 +253,19 @@ impl Consensus {
             let id = RaftId { node, disk };
             leader_view.wanted.insert(id);
             leader_view.zones.insert(id, record.zone.clone());
+            if record.capacity.is_blocks_only() {
+                leader_view.blocks_only.insert(id);
+            }
             if record.state == MemberState::Draining {
                 leader_view.leaving.insert(id);
             }
         }
         leader_view
+    }
+
+    /// Lets members that stop give their votes up whenever the majority would end with them, even if only one voter remains.
+    pub fn allow_shrinking(&self) {
+        self.inner.may_shrink.store(true, Ordering::Relaxed);
     }
 
     /// Whether this member, which is draining, has a vote that the leader is yet to hand to the members that stay.
@@ -266,12 +276,18 @@ impl Consensus {
         let changed_at = *metrics.borrow().membership_config.log_id();
         let is_changing =
             status.is_joint || changed_at.is_some_and(|at| at.index > status.applied_index);
-        let is_learner_up = |id: &RaftId| {
+        let can_vote = |id: &RaftId| {
             let record = view.members().get(id.node);
-            record.is_some_and(|record| record.state == MemberState::Up)
+            record.is_some_and(|record| {
+                record.state == MemberState::Up && !record.capacity.is_blocks_only()
+            })
         };
-        let is_dispensable =
-            status.voters.len() > VOTERS_KEPT || status.learners.iter().any(is_learner_up);
+        let staying = status.voters.iter().filter(|id| can_vote(id)).count();
+        let must_shrink =
+            self.inner.may_shrink.load(Ordering::Relaxed) && 2 * staying <= status.voters.len();
+        let is_dispensable = must_shrink
+            || status.voters.len() > VOTERS_KEPT
+            || status.learners.iter().any(can_vote);
         // A leader of an earlier release hands over no vote.
         view.version() >= BRANCHES_SINCE
             && (is_changing || status.has_voter(self.node()) && is_dispensable)

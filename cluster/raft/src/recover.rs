@@ -42,6 +42,11 @@ pub async fn force_new_cluster(
     if view.members().get(node).map(|it| it.disk) != Some(old_disk) {
         return Err(io::Error::other("it belongs to another member"));
     }
+    if view.members().is_blocks_only(node) {
+        return Err(io::Error::other(
+            "it belongs to a member that holds only blocks",
+        ));
+    }
 
     let snapshots = backup.join("snapshots");
     fs::create_dir(backup)?;

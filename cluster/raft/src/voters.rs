@@ -1,7 +1,7 @@
 //! Chooses the Raft voters: a pure function from the leader's view to the next single membership change.
 //!
 //! # How many
-//! The number of voters is the largest odd number, up to five, that the cluster has members for: 1 with one or two members, 3
+//! The number of voters is the largest odd number, up to five, that the cluster has full members for: 1 with one or two, 3
 //! with three or four, otherwise 5. An even number tolerates no more failures than the odd number below it, and has more ways to
 //! fail. With two members, only one votes and the other is a learner: with two voters, losing either member would stop all
 //! changes.
@@ -11,7 +11,8 @@
 //! # Which
 //! Voters are spread over the zones, so that with three zones none has a majority. A member that is stopping or being drained
 //! hands its vote to a learner. If there is none, it gives the vote up as long as three voters remain: with fewer, a cluster that
-//! was stopped node by node could only be started again by particular nodes.
+//! was stopped node by node could only be started again by particular nodes. A cluster that may shrink accepts that, where the
+//! majority would otherwise end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +47,10 @@ pub(super) struct LeaderView {
     /// The members that are stopping or being drained.
     pub(super) leaving: BTreeSet<RaftId>,
     pub(super) zones: BTreeMap<RaftId, String>,
+    /// The wanted members that never vote.
+    pub(super) blocks_only: BTreeSet<RaftId>,
+    /// Whether fewer than [`VOTERS_KEPT`] voters may remain when members stop.
+    pub(super) may_shrink: bool,
 }
 
 impl LeaderView {
@@ -119,11 +124,12 @@ fn better_voters(view: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSe
         .filter(|member| member.is_caught_up && !member.is_dead)
         .map(|member| member.id)
         .filter(|id| view.wanted.contains(id) && !voters.contains(id) && !view.leaving.contains(id))
+        .filter(|id| !view.blocks_only.contains(id))
         .collect();
     // A voter that left or lost its disk never returns, and only makes a quorum harder to reach.
     let mut next: BTreeSet<RaftId> = voters.intersection(&view.wanted).copied().collect();
     let departed = voters.len() - next.len();
-    let target = odd_voter_count(view.wanted.len());
+    let target = odd_voter_count(view.wanted.difference(&view.blocks_only).count());
     view.promote(departed, &mut ready, &mut next);
     // Replace one dead voter at a time with a caught-up learner, or drop it if enough voters remain.
     if departed == 0
@@ -151,7 +157,8 @@ fn better_voters(view: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSe
     if next == *voters {
         next = without_leaving(view, voters, ready.clone())
             .or_else(|| more_spread(view, voters, ready))
-            .filter(|next| view.has_majority(next))?;
+            .filter(|next| view.has_majority(next))
+            .or_else(|| shrunk(view, voters))?;
     }
     (!next.is_empty()).then_some(next)
 }
@@ -170,6 +177,22 @@ fn without_leaving(
         }
     }
     (next != *voters).then_some(next)
+}
+
+/// Returns the voters that stay and respond, if they would have no majority once the leaving ones have stopped.
+fn shrunk(view: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSet<RaftId>> {
+    if !view.may_shrink || !view.has_majority(voters) {
+        return None;
+    }
+    let ready = view
+        .known
+        .iter()
+        .filter(|member| member.is_caught_up)
+        .map(|member| member.id);
+    let staying: BTreeSet<RaftId> = ready
+        .filter(|id| voters.contains(id) && !view.leaving.contains(id))
+        .collect();
+    (2 * staying.len() <= voters.len()).then_some(staying)
 }
 
 /// Returns the voters with one of them replaced by a learner from a zone that has at least two voters fewer, if there is one.

@@ -318,6 +318,9 @@ impl ClusterHandle {
         let is_mine =
             |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(reconciler.me);
         let is_assigned = || {
+            if self.inner.plan.is_blocks_only() {
+                return self.is_up();
+            }
             let view = reconciler.consensus.view();
             let counts = view.slots().counts().get(&reconciler.me);
             counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0)
@@ -484,8 +487,9 @@ impl ClusterHandle {
 
     fn has_other(&self, node: NodeId, is_eligible: impl Fn(MemberState) -> bool) -> bool {
         let view = self.inner.reconciler.consensus.view();
-        let mut others = view.members().present();
-        others.any(|(other, record)| other != node && is_eligible(record.state))
+        view.members()
+            .successors(node)
+            .any(|record| is_eligible(record.state))
     }
 
     async fn create_job(

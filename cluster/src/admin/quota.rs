@@ -5,7 +5,7 @@
 //!
 //! A quota covers the whole cluster. Each node gets an equal part, and placement spreads a service's chains over these parts.
 //! The total does not exceed the quota, but a service with few chains may not reach it. If a node's
-//! part is smaller than a block, no block is kept.
+//! part is smaller than a block, no block is kept. Block members divide the quota a second time, among themselves.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +86,7 @@ impl ReconcilerShared {
     /// Applies the current quotas to this node's shards.
     pub(crate) fn apply_quotas(&self, view: &View) {
         let domains = self.domains.load();
-        let nodes = u64::try_from(view.quota_parts()).unwrap_or(u64::MAX);
+        let nodes = u64::try_from(view.quota_parts_at(self.me)).unwrap_or(u64::MAX);
         let shares = shares(&domains, &self.quotas, view);
         let policy_of =
             |service: &String| match view.services().strategy(service).and_then(Strategy::named) {
@@ -135,7 +135,7 @@ impl ClusterHandle {
     #[must_use]
     pub fn quota_parts(&self) -> u64 {
         let view = self.inner.reconciler.consensus.view();
-        u64::try_from(view.quota_parts()).unwrap_or(u64::MAX)
+        u64::try_from(view.quota_parts_at(self.node_id())).unwrap_or(u64::MAX)
     }
 
     /// What it would mean for a service to keep `bytes` more. This node stands for all, since entries are spread evenly.

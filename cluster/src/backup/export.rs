@@ -111,7 +111,11 @@ impl ClusterHandle {
     ) -> Result<(u64, Chunks), BackupError> {
         let view = self.backup_view().await?;
         let mut export = self.begin_export(&view, spool, service, guarded)?;
-        let members: Vec<NodeId> = view.members().present().map(|(node, _)| node).collect();
+        let alive = view
+            .members()
+            .present()
+            .filter(|(_, it)| it.state.is_alive());
+        let members: Vec<NodeId> = alive.map(|(node, _)| node).collect();
         export.list_blocks(members).await?;
         let bytes = export.catalog.lock().bytes;
         Ok((

@@ -38,14 +38,17 @@ impl ClusterHandle {
     ) -> Result<usize, RequestError> {
         let consensus = &self.inner.reconciler.consensus;
         let (mut up, mut down): (Vec<NodeId>, Vec<NodeId>) = Default::default();
-        if self
-            .inner
-            .plan
-            .member
-            .as_ref()
-            .is_some_and(|member| member.is_persistent)
+        let view = consensus.view();
+        // Full members have the same settings, but those say nothing about the other role.
+        let has_both_roles = view.members().blocks_only().next().is_some();
+        if has_both_roles
+            || self
+                .inner
+                .plan
+                .member
+                .as_ref()
+                .is_some_and(|member| member.is_persistent)
         {
-            let view = consensus.view();
             for (node, member) in view
                 .members()
                 .present()

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use ultrakv_cluster_protocol::metadata::{
-    COMMANDS_VERSION, ClusterId, Command, Found, JobKind, MemberState, Outcome, Secret, ServiceSet,
-    Sharing, View,
+    COMMANDS_VERSION, ClusterId, Command, FieldName, Found, JobKind, MemberState, Outcome, Refusal,
+    Secret, ServiceSet, Sharing, View,
 };
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
@@ -17,6 +17,9 @@ use crate::network::addresses::resolve;
 
 /// The timeout of one attempt to enter the cluster.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+const ROLE_REFUSED: &str = "cluster.blocks_only is refused until every member is upgraded, and for a full member until it has left \
+                            with `ultrakv node drain --leave`";
 
 /// How a node with an empty store enters its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,6 +139,12 @@ impl ReconcilerShared {
     }
 
     async fn join(&self, seeds: &[String]) -> Result<(), String> {
+        let via = self.dial_seeds(seeds).await?;
+        self.request_admission(&via).await
+    }
+
+    /// Returns the nodes that respond at these addresses, or why none does.
+    pub(super) async fn dial_seeds(&self, seeds: &[String]) -> Result<Vec<NodeId>, String> {
         let transports = self
             .transports
             .as_ref()
@@ -162,12 +171,12 @@ impl ReconcilerShared {
             }
             return Err(reasons.join("; "));
         }
-        self.request_admission(&via).await
+        Ok(via)
     }
 
     /// Rejoins through the members in the existing store, and falls back to the seeds in case all of them have moved.
     async fn rejoin(&self, view: &View, origin: &Origin) -> Result<(), String> {
-        let members = view.members().present().map(|(node, _)| node);
+        let members = view.members().full().map(|(node, _)| node);
         let via: Vec<NodeId> = members.filter(|node| *node != self.me).collect();
         let rejoined = self.request_admission(&via).await;
         match (rejoined, origin) {
@@ -199,6 +208,9 @@ impl ReconcilerShared {
                 let applied = self.consensus.wait_applied(joined.index, deadline).await;
                 applied.map_err(|error| error.to_string())
             }
+            Outcome::Refused(Refusal::Field {
+                field: FieldName::Shard,
+            }) if self.join_info.capacity.is_blocks_only() => Err(ROLE_REFUSED.to_owned()),
             Outcome::Refused(refusal) => Err(format!(
                 "{}: {refusal} ({})",
                 refusal.code(),

@@ -10,7 +10,8 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{ArenaId, BlockAddress};
-use ultrakv_cluster_protocol::metadata::{MemberState, View};
+use ultrakv_cluster_protocol::metadata::MemberState;
+use ultrakv_cluster_protocol::placement::block_targets;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
 
@@ -20,12 +21,6 @@ use crate::network::dispatch::Transports;
 
 /// A peer from which nothing was received for this long is in doubt. A live connection receives something every second.
 const SILENCE_MS_MAX: u64 = 1_500;
-
-/// Returns the target nodes of a slot's blocks. Unlike for entries, an unavailable node keeps its position.
-fn targets(view: &View, slot: u16) -> Vec<NodeId> {
-    let record = view.slots().get(slot);
-    record.map_or_else(Vec::new, |record| record.targets.to_vec())
-}
 
 /// The node's view of the cluster. Clones share it.
 #[derive(Clone)]
@@ -54,7 +49,7 @@ impl ClusterView {
 
 impl BlockLayout for ClusterView {
     fn targets(&self, slot: u16) -> Vec<NodeId> {
-        targets(&self.consensus.view(), slot)
+        block_targets(&self.consensus.view(), slot)
     }
 
     fn standing(&self, node: NodeId) -> NodeAvailability {
@@ -122,7 +117,7 @@ mod tests {
     use ultrakv_actors::BootId;
     use ultrakv_cluster_protocol::metadata::{
         Addresses, ClusterId, Command, Found, MemberCapacity, MemberJoin, SlotsStage, State,
-        VersionRange,
+        VersionRange, View,
     };
     use ultrakv_wire::Incarnation;
 
@@ -191,14 +186,17 @@ mod tests {
             let record = view.slots().get(SLOT).unwrap();
             record.target(view.members()).ready.to_vec()
         };
-        assert_eq!(targets(&view, SLOT), plan.to_vec());
+        assert_eq!(block_targets(&view, SLOT), plan.to_vec());
         assert_eq!(ready(&view), plan.to_vec());
         let view = apply(Command::node_down(
             incarnation(2),
             view.members().get(plan[0]).unwrap().changed_index,
         ));
-        assert_eq!(targets(&view, SLOT), plan.to_vec());
+        assert_eq!(block_targets(&view, SLOT), plan.to_vec());
         assert_eq!(ready(&view), vec![plan[1]]);
-        assert!(targets(&view, SLOT + 1).is_empty(), "it is in no plan");
+        assert!(
+            block_targets(&view, SLOT + 1).is_empty(),
+            "it is in no plan"
+        );
     }
 }

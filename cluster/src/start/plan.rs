@@ -56,6 +56,8 @@ pub struct MemberPlan {
     pub(crate) blocks: BlockOptions,
     pub(crate) directory_bytes_max: u64,
     pub(crate) forget_after_ms: u64,
+    pub(crate) is_blocks_only: bool,
+    pub(crate) shrinks_on_stop: bool,
     /// Whether members keep blocks across restarts.
     pub(crate) is_persistent: bool,
     /// Whether clients on the member's machine reach it through a Unix socket.
@@ -82,6 +84,12 @@ impl ClusterPlan {
             member: data.and_then(|data| member(settings, data)),
             reports: None,
         }
+    }
+
+    pub(crate) fn is_blocks_only(&self) -> bool {
+        self.member
+            .as_ref()
+            .is_some_and(|member| member.is_blocks_only)
     }
 
     /// Advertises the HTTP listener, so that clients can come straight to this member: as `binary.advertise`, else as the
@@ -189,6 +197,8 @@ fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
         directory_bytes_max: settings.directory_bytes_max,
         forget_after_ms: u64::try_from(persistence.forget_members_after.as_millis())
             .unwrap_or(u64::MAX),
+        is_blocks_only: persistence.blocks_only,
+        shrinks_on_stop: persistence.shrink_on_stop,
         is_persistent: persistence.enabled || persistence.memory_path.is_some(),
         has_local_socket: false,
     })

@@ -27,7 +27,10 @@ pub(super) fn child(plan: &ClusterPlan, node: &Node, shared: &Arc<ReconcilerShar
         .as_ref()
         .map_or_else(RebalancerRules::default, |member| member.rebalancer);
     let member = plan.member.as_ref();
-    let upkeep = member.map(|it| Upkeep::new(it.forget_after_ms, it.directory_bytes_max));
+    let upkeep = member.map(|it| {
+        Upkeep::new(it.forget_after_ms, it.directory_bytes_max)
+            .shrinking_on_stop(it.shrinks_on_stop)
+    });
     let (node, shared) = (node.clone(), Arc::clone(shared));
     worker("rebalance", "RebalanceActor", move || {
         rebalancer(rules, upkeep, node.clone(), Arc::clone(&shared))

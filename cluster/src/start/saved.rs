@@ -45,7 +45,9 @@ pub(super) async fn open_entry_log(
     consensus: &Consensus,
     network: &NodeNetwork,
 ) -> Result<Option<EntryLog>, ClusterStartError> {
-    let (plan, node, consensus) = (plan.clone(), node.clone(), consensus.clone());
+    let plan = plan.clone();
+    let node = node.clone();
+    let consensus = consensus.clone();
     let transports = network.transports.clone();
     let load = move || storage::load(&plan, &folders, &node, &consensus, transports.as_deref());
     let loaded = tokio::task::spawn_blocking(load).await;

@@ -136,6 +136,17 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
             hint,
         );
     }
+    if settings.persistence.blocks_only && settings.cluster.found {
+        let reason = "cannot be used with cluster.found: the first member of a cluster must vote";
+        let hint = "found the cluster on a full member, and list the full members in cluster.join";
+        refuse(
+            loaded,
+            problems,
+            ["cluster.blocks_only"; 2],
+            reason.to_owned(),
+            hint,
+        );
+    }
     if settings.node.data.is_none() {
         let reason = "needs node.data, which is not set: a member's Raft log and votes must survive a restart";
         let hint =

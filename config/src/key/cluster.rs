@@ -65,6 +65,18 @@ pub(super) const KEYS: &[Key] = &[
         "Create a cluster if neither node.data nor the seeds in cluster.join have one. Set on one node only."
     ),
     setting!(
+        "cluster.blocks_only",
+        Kind::Flag,
+        persistence.blocks_only,
+        "Hold only blocks: the member never votes or holds entries, and is removed after five minutes down."
+    ),
+    setting!(
+        "cluster.shrink_on_stop",
+        Kind::Flag,
+        persistence.shrink_on_stop,
+        "Members that stop pass on the votes and slots that the others would miss, even if only one stays. Equal on all nodes."
+    ),
+    setting!(
         "cluster.zone",
         Kind::Name,
         cluster.zone,

@@ -37,6 +37,10 @@ pub struct PersistenceSettings {
     pub clear_keeps_work: bool,
     /// `cache.memory_path`, likewise.
     pub memory_path: Option<PathBuf>,
+    /// `cluster.blocks_only`, likewise.
+    pub blocks_only: bool,
+    /// `cluster.shrink_on_stop`, likewise.
+    pub shrink_on_stop: bool,
 }
 
 impl Default for PersistenceSettings {
@@ -56,6 +60,8 @@ impl Default for PersistenceSettings {
             remote_read_ahead: false,
             clear_keeps_work: false,
             memory_path: None,
+            blocks_only: false,
+            shrink_on_stop: false,
         }
     }
 }

@@ -32,6 +32,9 @@ const SAMPLE_TIME: Duration = Duration::from_millis(2_500);
 /// The timeout for fetching another node's statistics.
 const GATHER_TIME: Duration = Duration::from_secs(3);
 
+/// The role that is shown for a block member.
+const BLOCKS_ROLE: &str = "blocks";
+
 /// The timeout for counting the services' tasks.
 const COUNT_TIME: Duration = Duration::from_millis(500);
 
@@ -133,7 +136,10 @@ fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOv
             node_id: id.to_string(),
             label: label(&member.name, id),
             state: format!("{:?}", member.state).to_lowercase(),
-            role: format!("{:?}", member.role).to_lowercase(),
+            role: match member.capacity.is_blocks_only() {
+                true => BLOCKS_ROLE.to_owned(),
+                false => format!("{:?}", member.role).to_lowercase(),
+            },
             slots_owned: slots.map_or(0, |slots| slots.owned),
             slots_followed: slots.map_or(0, |slots| slots.followers),
             stats: None,

@@ -129,15 +129,14 @@ impl View {
         self.has_failing_log(node) && self.may_give_up_entries(node)
     }
 
-    /// Whether a majority of the members is up and healthy without this one. No more copies are then given up than the cluster may
+    /// Whether a majority of the full members is up and healthy without this one. No more copies are then given up than the cluster may
     /// lose to members that are down.
     #[must_use]
     pub fn may_give_up_entries(&self, node: NodeId) -> bool {
-        let healthy = self.members().present().filter(|(other, record)| {
+        let healthy = self.members().full().filter(|(other, record)| {
             *other != node && record.state == MemberState::Up && !self.has_failing_log(*other)
         });
-        self.version() >= SICK_MEMBERS_SINCE
-            && 2 * healthy.count() > self.members().present().count()
+        self.version() >= SICK_MEMBERS_SINCE && 2 * healthy.count() > self.members().full().count()
     }
 
     fn has_failing_log(&self, node: NodeId) -> bool {

@@ -8,7 +8,7 @@ use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::command::{MemberJoin, MemberStart};
 use super::outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
-use super::{is_name, is_text};
+use super::{BLOCK_MEMBERS_SINCE, is_name, is_text};
 
 /// Maximum member records, including those of members that have left.
 pub const MEMBERS_MAX: usize = 1_024;
@@ -46,12 +46,25 @@ impl VersionRange {
 /// A member's capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberCapacity {
-    /// The number of the member's shards.
+    /// The number of the member's shards that take entries; 0 for a block member.
     pub shards: u16,
     /// The member's cache budget in bytes, over all shards.
     pub bytes_max: u64,
     /// The member's cache budget in tokens, over all shards; `None` if only bytes are limited.
     pub tokens_max: Option<u64>,
+}
+
+impl MemberCapacity {
+    /// Whether this is a *block member*, which has no vote and no slots. The others are *full members*.
+    #[must_use]
+    pub const fn is_blocks_only(&self) -> bool {
+        self.shards == 0
+    }
+
+    /// Whether the member may register this shard. A block member registers its shards too, for the directory.
+    const fn allows_shard(&self, shard: u16) -> bool {
+        shard < self.shards || self.is_blocks_only() && shard < SHARDS_MAX
+    }
 }
 
 /// The lifecycle state of a member.
@@ -150,6 +163,39 @@ impl Members {
             .filter(|(_, record)| record.state != MemberState::Left)
     }
 
+    /// The present members that may vote and hold entries.
+    pub fn full(&self) -> impl Iterator<Item = (NodeId, &MemberRecord)> {
+        self.present()
+            .filter(|(_, record)| !record.capacity.is_blocks_only())
+    }
+
+    /// The present members that hold only blocks.
+    pub fn blocks_only(&self) -> impl Iterator<Item = (NodeId, &MemberRecord)> {
+        self.present()
+            .filter(|(_, record)| record.capacity.is_blocks_only())
+    }
+
+    /// Whether a node is or was a block member.
+    #[must_use]
+    pub fn is_blocks_only(&self, node: NodeId) -> bool {
+        self.get(node)
+            .is_some_and(|record| record.capacity.is_blocks_only())
+    }
+
+    /// The other present members that can hold all that `node` does.
+    pub fn successors(&self, node: NodeId) -> impl Iterator<Item = &MemberRecord> {
+        let has_only_blocks = self.is_blocks_only(node);
+        let others = self.present().filter(move |(other, _)| *other != node);
+        others
+            .map(|(_, record)| record)
+            .filter(move |record| has_only_blocks || !record.capacity.is_blocks_only())
+    }
+
+    /// Whether a node may have been a member. A full table drops the records of those that left.
+    pub(super) fn may_have_had(&self, node: NodeId, version: u16) -> bool {
+        self.0.contains_key(&node) || version >= BLOCK_MEMBERS_SINCE && self.0.len() == MEMBERS_MAX
+    }
+
     /// Whether this is a member's current incarnation.
     #[must_use]
     pub fn is_present(&self, incarnation: Incarnation) -> bool {
@@ -191,7 +237,7 @@ impl Members {
                 && record
                     .shards
                     .keys()
-                    .all(|shard| *shard < record.capacity.shards)
+                    .all(|shard| record.capacity.allows_shard(*shard))
                 && record.shards.values().collect::<BTreeSet<_>>().len() == record.shards.len()
                 && (record.state != MemberState::Left || record.shards.is_empty())
                 && record.versions.min <= record.versions.max
@@ -279,6 +325,12 @@ impl Members {
         if record.boot != start.replaces {
             return Err(Outcome::Stale(Present::Member(Box::new(record.clone()))));
         }
+        // Its entries and its vote would be stranded.
+        if about.capacity.is_blocks_only() && !record.capacity.is_blocks_only() {
+            return Err(Outcome::Refused(Refusal::Field {
+                field: FieldName::Shard,
+            }));
+        }
         let ended = Incarnation {
             node: about.node,
             boot: record.boot,
@@ -311,7 +363,7 @@ impl Members {
         let record = self.current_record_mut(incarnation)?;
         // An incarnation shared by two shards would end twice.
         let is_taken = |(other, theirs): (&u16, &BootId)| *other != shard && *theirs == boot;
-        if shard >= record.capacity.shards || record.shards.iter().any(is_taken) {
+        if !record.capacity.allows_shard(shard) || record.shards.iter().any(is_taken) {
             return Err(Refusal::Field {
                 field: FieldName::Shard,
             });
@@ -396,7 +448,7 @@ impl Members {
         }) {
             return Outcome::Applied(Done::Already);
         }
-        let is_last = self.present().count() == 1;
+        let is_last = self.successors(incarnation.node).next().is_none();
         let record = match self.current_record_mut(incarnation) {
             Ok(record) => record,
             Err(refusal) => return Outcome::Refused(refusal),
@@ -442,7 +494,8 @@ fn validate_texts(
 /// Validates a node's description of itself.
 fn validate_join(about: &MemberJoin, version: u16) -> Result<(), Refusal> {
     validate_texts(&about.name, &about.binary, &about.addresses, &about.zone)?;
-    if about.capacity.shards == 0 || about.capacity.shards > SHARDS_MAX {
+    let is_too_early = about.capacity.is_blocks_only() && version < BLOCK_MEMBERS_SINCE;
+    if is_too_early || about.capacity.shards > SHARDS_MAX {
         return Err(Refusal::Field {
             field: FieldName::Shard,
         });

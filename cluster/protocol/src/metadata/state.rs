@@ -140,14 +140,27 @@ impl View {
         self.jobs().emptied(node, record.started_unix_ms, has_part)
     }
 
-    /// The members that share a quota: all but those that are down and have lost their place in the plan.
+    /// The full members that share a quota: all but those that are down and have lost their place in the plan.
     pub fn quota_parts(&self) -> usize {
         let is_planned = |node| {
             let counts = self.slots().counts().get(&node);
             counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0)
         };
-        let members = self.members().present();
+        let members = self.members().full();
         let sharing = members.filter(|(node, it)| it.state.is_alive() || is_planned(*node));
+        sharing.count().max(1)
+    }
+
+    /// The members with which `node` shares a quota. Block members share it among themselves, so that their number does not change the
+    /// space for entries.
+    pub fn quota_parts_at(&self, node: NodeId) -> usize {
+        if !self.members().is_blocks_only(node) {
+            return self.quota_parts();
+        }
+        let sharing = self
+            .members()
+            .blocks_only()
+            .filter(|(_, it)| it.state.is_alive());
         sharing.count().max(1)
     }
 
@@ -384,7 +397,7 @@ impl State {
     fn member_join(&mut self, index: u64, join: &MemberJoin) -> Outcome {
         let core = &mut self.view.core;
         let (version, since) = (core.version, core.jobs.latest_unix_ms());
-        let was_member = core.members.get(join.node).is_some();
+        let was_member = core.members.may_have_had(join.node, version);
         let outcome = Arc::make_mut(&mut core.members).join(join, version, index, since);
         // Nobody recorded deletions for it while it was no member.
         if was_member && version >= BRANCHES_SINCE && outcome == Outcome::Applied(Done::Set) {

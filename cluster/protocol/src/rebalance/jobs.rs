@@ -88,7 +88,7 @@ impl Rebalancer {
             return;
         }
         let counts = view.slots().counts();
-        for (node, record) in view.members().present() {
+        for (node, record) in view.members().full() {
             let has_slots = counts
                 .get(&node)
                 .is_some_and(|count| count.target_owned + count.target_following > 0);
@@ -318,8 +318,8 @@ fn drain(
     let done = total.saturating_sub(held);
     let is_only = view
         .members()
-        .present()
-        .all(|(other, record)| other == node || record.state != MemberState::Up);
+        .successors(node)
+        .all(|record| record.state != MemberState::Up);
     match record.state {
         MemberState::Left => JobStatus::finished(JobState::Done, "the node left", job),
         _ if is_only => {

@@ -209,13 +209,7 @@ impl Shared {
                 continue;
             }
             if peers.is_empty() {
-                peers.extend(
-                    self.consensus
-                        .view()
-                        .members()
-                        .present()
-                        .map(|(node, _)| node),
-                );
+                peers.extend(self.consensus.view().members().full().map(|(node, _)| node));
                 peers.retain(|node| *node != me.node);
             }
             let deadline = self.consensus.clock().deadline(REMOVAL_CHECK_EVERY);

@@ -206,3 +206,27 @@ proptest! {
         prop_assert!(voters.len() <= odd_voter_count(leader_view.wanted.len()));
     }
 }
+
+#[test]
+fn block_members_never_vote() {
+    let mut view = leader_view(131, 1);
+    view.blocks_only = ids(4..=131);
+    assert_eq!(settled(&mut view), ids(1..=3));
+    view.leaving = ids([2]);
+    view.known[2].is_dead = true;
+    assert_eq!(settled(&mut view), ids(1..=3));
+}
+
+#[test]
+fn the_voters_shrink_only_where_the_majority_would_end() {
+    let after = |voters, leaving| {
+        let mut view = leader_view(voters, voters);
+        view.may_shrink = true;
+        view.leaving = ids(1..=leaving);
+        settled(&mut view)
+    };
+    assert_eq!(after(3, 1), ids(1..=3));
+    assert_eq!(after(3, 2), ids([3]));
+    assert_eq!(after(5, 4), ids([5]));
+    assert_eq!(after(3, 3), ids(1..=3));
+}

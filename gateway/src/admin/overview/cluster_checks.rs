@@ -122,7 +122,16 @@ fn quorum(status: &ClusterStatus) -> Vec<Finding> {
 }
 
 fn member(node: &NodeOverview, stalled: &[String]) -> Option<Finding> {
-    let finding = if node.state == "down" {
+    let finding = if node.state == "down" && node.role == super::BLOCKS_ROLE {
+        let advice =
+            "start it again if it should run; it holds only blocks, and is removed within minutes";
+        Finding::notice(
+            "quorum",
+            "block_member_down",
+            "the node is down".to_owned(),
+            advice,
+        )
+    } else if node.state == "down" {
         let advice = "start it again, or remove it with `ultrakv node forget`";
         Finding::problem("quorum", "node_down", "the node is down".to_owned(), advice)
     } else if stalled.contains(&node.node_id) {

@@ -152,10 +152,14 @@ pub(super) fn members(status: &Value) -> Vec<Vec<String>> {
         let budget = member
             .pointer("/capacity/bytes_max")
             .and_then(Value::as_u64);
+        let role = match text("/capacity/shards").as_str() {
+            "0" => "blocks".to_owned(),
+            _ => text("/role"),
+        };
         vec![
             text("/name"),
             text("/node_id"),
-            text("/role"),
+            role,
             text("/state"),
             text("/version"),
             text("/capacity/shards"),

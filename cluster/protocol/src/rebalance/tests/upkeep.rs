@@ -154,3 +154,100 @@ fn a_minority_with_failing_logs_gives_up_its_entries_and_is_replaced_later() {
     rig.wait(0);
     assert_eq!(third(&rig), [true, true]);
 }
+
+impl Rig {
+    fn join_block_members(&mut self, numbers: std::ops::Range<u128>) {
+        for number in numbers {
+            self.assert_applied(Command::MemberJoin(block_member(number, number)));
+            self.come_up(number, number);
+        }
+    }
+
+    fn block_targets(&self) -> Vec<Vec<NodeId>> {
+        let view = self.state.view();
+        (0..4_096)
+            .map(|slot| placement::block_targets(&view, slot))
+            .collect()
+    }
+}
+
+fn block_member(number: u128, boot: u128) -> MemberJoin {
+    let mut join = join_request(number, boot);
+    join.versions.max = COMMANDS_VERSION;
+    join.capacity.shards = 0;
+    join.capacity.bytes_max = 3 << 30;
+    join.zone = format!("zone-{}", number % 3);
+    join
+}
+
+#[test]
+fn block_members_come_and_go_without_a_plan_or_a_job() {
+    let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+    rig.rebalancer = Rebalancer::new(RebalancerRules::default())
+        .with_upkeep(Some(Upkeep::new(u64::MAX, 1 << 10)));
+    rig.join_block_members(10..138);
+    assert_eq!(rig.step(), 0);
+    let view = rig.state.view();
+    assert_eq!(
+        [1, 10].map(|number| view.quota_parts_at(node(number))),
+        [3, 128]
+    );
+    (10..138).for_each(|number| rig.mark_down(number, number));
+    assert!(rig.state.view().may_give_up_entries(node(1)));
+    assert!(
+        rig.block_targets()
+            .iter()
+            .all(|targets| targets.contains(&node(1)))
+    );
+    rig.wait(299_000);
+    assert!(rig.is_member(10));
+    rig.wait(1_000);
+    assert_eq!(rig.state.view().members().present().count(), 3);
+    assert_eq!(rig.state.view().slots().plan(), view.slots().plan());
+}
+
+#[test]
+fn blocks_go_by_capacity_and_zone_and_move_only_to_a_new_member() {
+    let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+    rig.join_block_members(10..16);
+    let before = rig.block_targets();
+    rig.join_block_members(16..17);
+    let mut first_counts = BTreeMap::<u128, u32>::new();
+    for (before, after) in before.iter().zip(rig.block_targets()) {
+        assert!([before[0], node(16)].contains(&after[0]));
+        let [first, second] = [after[0], after[1]].map(NodeId::to_u128);
+        assert!(first < 10 || first % 3 != second % 3);
+        // The three full members together are as large as one block member.
+        *first_counts.entry(first.max(3)).or_default() += 1;
+    }
+    assert_eq!(first_counts.len(), 8);
+    assert!(
+        first_counts
+            .values()
+            .all(|count| (440..590).contains(count)),
+        "{first_counts:?}"
+    );
+}
+
+#[test]
+fn the_role_is_refused_before_its_version_and_to_a_full_member() {
+    let mut old = Rig::with_third_at(9);
+    assert!(
+        !old.apply(&Command::MemberJoin(block_member(10, 10)))
+            .is_applied()
+    );
+    let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+    let restart = MemberStart {
+        about: block_member(3, 4),
+        replaces: BootId::from_u128(3),
+    };
+    assert!(!rig.apply(&Command::MemberStart(restart)).is_applied());
+}
+
+#[test]
+fn a_block_member_of_version_10_joins_from_its_golden_command() {
+    let golden = include_bytes!("../../../golden/block-member-v10");
+    let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+    rig.assert_applied(rmp_serde::from_slice(golden).unwrap());
+    assert!(rig.state.view().members().is_blocks_only(node(10)));
+}
