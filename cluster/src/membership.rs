@@ -63,7 +63,7 @@ const PASS_PAUSE: Duration = Duration::from_millis(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Slot states passed to the entry host at a time, which is a millisecond or two of work. The task yields in between.
 const SLOT_BATCH_MAX: usize = 2_048;
-/// The interval at which host names are resolved again, for members whose IP address changed unannounced.
+/// The interval at which host names are resolved again, for members whose IP address may have changed.
 const RESOLVE_EVERY_MS: u64 = 5_000;
 
 /// State that survives restarts of the reconciler.
@@ -254,9 +254,11 @@ impl Reconciler {
             let others = peers().filter(|(node, _)| *node != shared.me);
             let (mut control, mut bulk) = (BTreeMap::new(), BTreeMap::new());
             for (node, record) in others {
-                control.insert(node, record.addresses.control.clone());
-                bulk.insert(node, record.addresses.bulk.clone());
+                control.insert(node, (record.addresses.control.clone(), record.boot));
+                bulk.insert(node, (record.addresses.bulk.clone(), record.boot));
             }
+            shared.control.set(control);
+            shared.bulk.set(bulk);
             // Stop communicating with removed nodes, including over open connections.
             for peer in transports.quic.peers() {
                 if is_removed(peer.node) {
@@ -274,10 +276,9 @@ impl Reconciler {
                 // Slow name resolution must not delay slot updates; the next pass tries again.
                 return;
             }
-            let address_books = (shared.control.clone(), shared.bulk.clone());
+            let shared = Arc::clone(shared);
             self.resolving = Some(tokio::spawn(async move {
-                address_books.0.update(control).await;
-                address_books.1.update(bulk).await;
+                tokio::join!(shared.control.resolve_due(), shared.bulk.resolve_due());
             }));
         }
         self.resolved_ms = Some(now_ms);

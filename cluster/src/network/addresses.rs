@@ -1,24 +1,50 @@
 //! Resolves the members' advertised addresses to socket addresses.
 //!
-//! Names are resolved repeatedly, because a restarted container keeps its name but not its address.
+//! A restarted container keeps its name but not its address. So a name is resolved again after its member has restarted or a dial has
+//! failed, and never while the member is healthy.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use parking_lot::RwLock;
 use ultrakv_cluster_transport::AddressBook;
-use ultrakv_wire::NodeId;
+use ultrakv_wire::{BootId, NodeId};
 
 /// The timeout for resolving one host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Debug, Default)]
+/// How often a restarted member's name is resolved. At the reconciler's interval, that outlasts the old address in DNS caches.
+const LOOKUPS_AFTER_RESTART: u8 = 8;
+
+/// The `host:port` that an incarnation of a member advertises.
+pub(crate) type Advertised = (String, BootId);
+
+#[derive(Debug)]
 struct Listed {
-    /// The `host:port` that the member advertises.
-    advertised: String,
+    advertised: Advertised,
     resolved: Vec<SocketAddr>,
+    lookups_due: u8,
+}
+
+impl Listed {
+    fn new(advertised: Advertised, previous: Option<Self>) -> Self {
+        let mut listed = Self {
+            advertised,
+            resolved: Vec::new(),
+            lookups_due: 1,
+        };
+        if let Ok(address) = listed.advertised.0.parse() {
+            listed.resolved = vec![address];
+        } else if let Some(previous) = previous.filter(|it| it.advertised.0 == listed.advertised.0)
+        {
+            listed.resolved = previous.resolved;
+            listed.lookups_due = LOOKUPS_AFTER_RESTART;
+        }
+        listed
+    }
 }
 
 /// The peers' addresses for one transport. Clones share them.
@@ -28,26 +54,40 @@ pub(crate) struct PeerAddresses {
 }
 
 impl PeerAddresses {
-    /// Replaces all addresses with these advertised ones, and resolves them. A name that cannot be resolved keeps its previous result.
-    pub(crate) async fn update(&self, advertised: BTreeMap<NodeId, String>) {
-        let mut listed = BTreeMap::new();
-        for (node, advertised) in advertised {
-            let known = self.listed.read().get(&node).cloned().unwrap_or_default();
-            let resolved = resolve(&advertised).await;
-            let resolved = if resolved.is_empty() && known.advertised == advertised {
-                known.resolved
-            } else {
-                resolved
+    /// Replaces all addresses with these advertised ones. New names need [`Self::resolve_due`].
+    pub(crate) fn set(&self, peers: BTreeMap<NodeId, Advertised>) {
+        let mut all = self.listed.write();
+        let mut previous = std::mem::take(&mut *all);
+        for (node, advertised) in peers {
+            let listed = match previous.remove(&node) {
+                Some(listed) if listed.advertised == advertised => listed,
+                other => Listed::new(advertised, other),
             };
-            listed.insert(
-                node,
-                Listed {
-                    advertised,
-                    resolved,
-                },
-            );
+            all.insert(node, listed);
         }
-        *self.listed.write() = listed;
+    }
+
+    /// Resolves the names that may have a new address. A name that cannot be resolved keeps its previous result, and stays due.
+    pub(crate) async fn resolve_due(&self) {
+        let lookups = self.due().into_iter().map(|(node, advertised)| async move {
+            let resolved = resolve(&advertised.0).await;
+            let mut all = self.listed.write();
+            if let Some(listed) = all.get_mut(&node)
+                && listed.advertised == advertised
+                && !resolved.is_empty()
+            {
+                listed.resolved = resolved;
+                listed.lookups_due = listed.lookups_due.saturating_sub(1);
+            }
+        });
+        join_all(lookups).await;
+    }
+
+    fn due(&self) -> Vec<(NodeId, Advertised)> {
+        let all = self.listed.read();
+        let due = all.iter().filter(|(_, listed)| listed.lookups_due > 0);
+        due.map(|(node, listed)| (*node, listed.advertised.clone()))
+            .collect()
     }
 }
 
@@ -58,6 +98,12 @@ impl AddressBook for PeerAddresses {
             .get(&node)
             .map(|listed| listed.resolved.clone())
             .unwrap_or_default()
+    }
+
+    fn report_unreachable(&self, node: NodeId) {
+        if let Some(listed) = self.listed.write().get_mut(&node) {
+            listed.lookups_due = listed.lookups_due.max(1);
+        }
     }
 }
 
@@ -85,14 +131,36 @@ mod tests {
         let book = PeerAddresses::default();
         let (one, other) = (NodeId::from_u128(1), NodeId::from_u128(2));
         let advertised = [(one, "127.0.0.1:7"), (other, "localhost:9")];
-        let advertised: BTreeMap<_, _> = advertised.map(|(node, at)| (node, at.to_owned())).into();
-        book.update(advertised.clone()).await;
+        let advertised: BTreeMap<_, _> = advertised
+            .map(|(node, at)| (node, (at.to_owned(), BootId::from_u128(1))))
+            .into();
+        book.set(advertised.clone());
+        book.resolve_due().await;
         assert_eq!(book.addresses(one), ["127.0.0.1:7".parse().unwrap()]);
         assert!(book.addresses(other).iter().all(|at| at.port() == 9));
         assert!(!book.addresses(other).is_empty());
 
-        book.update(advertised.into_iter().take(1).collect()).await;
+        book.set(advertised.into_iter().take(1).collect());
         assert!(book.addresses(other).is_empty());
         assert!(resolve("no port").await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_name_is_due_only_after_a_failed_dial_or_a_restart() {
+        let book = PeerAddresses::default();
+        let node = NodeId::from_u128(1);
+        let advertise =
+            |boot| book.set([(node, ("localhost:9".to_owned(), BootId::from_u128(boot)))].into());
+        advertise(1);
+        book.resolve_due().await;
+        advertise(1);
+        assert_eq!(book.due(), []);
+        book.report_unreachable(node);
+        assert_eq!(book.due().len(), 1);
+        book.resolve_due().await;
+        assert_eq!(book.due(), []);
+        advertise(2);
+        book.resolve_due().await;
+        assert_eq!(book.due().len(), 1);
     }
 }

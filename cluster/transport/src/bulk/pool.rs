@@ -330,6 +330,7 @@ pub(super) async fn dial(shared: &Arc<Shared>, node: NodeId) -> Result<Channel, 
             Err(_) => reason = format!("{address}: no answer in time"),
         }
     }
+    shared.book.report_unreachable(node);
     Err(reason)
 }
 

@@ -349,6 +349,7 @@ async fn dial(
             Err(error) => reason = format!("{address}: {error}"),
         }
     }
+    shared.book.report_unreachable(node);
     Err(reason)
 }
 
