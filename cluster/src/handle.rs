@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,6 +62,8 @@ pub(crate) struct Inner {
     pub(crate) handlers: Arc<Handlers>,
     pub(crate) traffic: TrafficCounters,
     pub(crate) coder: Coder,
+    /// See [`ClusterHandle::has_joined`].
+    pub(crate) has_joined: AtomicBool,
     pub(crate) _control: ControlRuntime,
 }
 

@@ -218,6 +218,7 @@ pub(crate) async fn start(
         handlers,
         traffic: TrafficCounters::default(),
         coder: node.cache().coder().clone(),
+        has_joined: false.into(),
     });
     handle.wait_until_settled(ENTER_TIMEOUT).await;
     Ok(handle)

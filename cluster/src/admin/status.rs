@@ -338,6 +338,36 @@ impl ClusterHandle {
         me.is_some_and(|me| me.boot == reconciler.boot && me.state == MemberState::Up)
     }
 
+    /// Whether this run has been found up, with its memory restored and its slots copied. Until then, no other member should stop.
+    #[must_use]
+    pub fn has_joined(&self) -> bool {
+        let has_joined = &self.inner.has_joined;
+        if !has_joined.load(Ordering::Relaxed) && self.is_up() && self.has_its_data() {
+            has_joined.store(true, Ordering::Relaxed);
+        }
+        has_joined.load(Ordering::Relaxed)
+    }
+
+    fn has_its_data(&self) -> bool {
+        let view = self.inner.reconciler.consensus.view();
+        let counts = view
+            .slots()
+            .counts()
+            .get(&self.node_id())
+            .copied()
+            .unwrap_or_default();
+        let is_owed_slots = || {
+            self.layout()
+                .nodes
+                .iter()
+                .any(|it| it.node_id == self.node_id() && it.quota > 0)
+        };
+        let awaits_plan = counts.target_owned == 0 && is_owed_slots();
+        // A slot without an owner cannot be copied.
+        let awaits_copies = counts.arriving > view.slots().ownerless();
+        !awaits_plan && !awaits_copies && !self.inner.reconciler.awaits_memory()
+    }
+
     /// Runs the checks that decide whether this node can serve.
     #[must_use]
     pub fn readiness(&self) -> Vec<Check> {

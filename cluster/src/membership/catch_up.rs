@@ -72,7 +72,7 @@ impl Reconciler {
 }
 
 impl ReconcilerShared {
-    fn awaits_memory(&self) -> bool {
+    pub(crate) fn awaits_memory(&self) -> bool {
         self.cache
             .memory_folder()
             .is_some_and(|it| !it.is_restored())

@@ -158,7 +158,8 @@ async fn livez() -> Json<ProbeStatus> {
 #[utoipa::path(get, path = "/readyz", tag = "health",
     params(
         ("verbose" = Option<String>, Query, description = "Also lists the checks and the warnings."),
-        ("degraded" = Option<String>, Query, description = "With `ok`, a degraded node, which serves only blocks, also returns 200."),
+        ("degraded" = Option<String>, Query, description = "With `ok`, a degraded node, which serves only blocks, also returns 200. \
+            With `joined`, a ready or degraded node returns 200 once it has joined and copied its slots since its start."),
     ),
     responses(
         (status = 200, description = "The node is ready.", body = Readiness),
@@ -168,14 +169,25 @@ async fn readyz(
     State(state): State<AppState>,
     RawQuery(query): RawQuery,
 ) -> (StatusCode, Json<Readiness>) {
-    let stats = StatsSnapshot::gather(&state.stats).await;
+    let query = query.unwrap_or_default();
+    let has_option = |option| query.split('&').any(|part| part == option);
+    let must_have_joined = has_option("degraded=joined");
+    let mut stats = StatsSnapshot::gather(&state.stats).await;
+    if must_have_joined && !state.cluster.has_joined() {
+        stats.checks.push(ultrakv_cluster::Check {
+            name: "joined",
+            ok: false,
+            entries_only: false,
+            detail: "since its start, the node has not joined and got its slots and its memory"
+                .to_owned(),
+        });
+    }
     let readiness = stats.readiness();
     let ready = readiness == ReadinessStatus::Ready;
     let is_verbose =
         |part: &str| part == "verbose" || part.starts_with("verbose=") && part != "verbose=false";
-    let query = query.unwrap_or_default();
     let verbose = query.split('&').any(is_verbose);
-    let accepts_degraded = query.split('&').any(|part| part == "degraded=ok");
+    let accepts_degraded = must_have_joined || has_option("degraded=ok");
     let serves = ready || accepts_degraded && readiness == ReadinessStatus::Degraded;
     let response = Readiness {
         status: readiness.name(),

@@ -45,6 +45,8 @@ pub struct Credentials {
     /// The node's cluster.
     pub cluster: ClusterName,
     pub(super) authority: CertificateDer<'static>,
+    /// All certificates in `ca.pem`. The first is the node's authority; others are there while that is being replaced.
+    pub(super) trusted: Vec<CertificateDer<'static>>,
     pub(super) cert: CertificateDer<'static>,
     pub(super) key: PrivateKeyDer<'static>,
 }
@@ -83,6 +85,7 @@ impl Credentials {
             node,
             cluster,
             authority,
+            trusted: read_certs(&authority_path)?,
             cert,
             key,
         })
@@ -191,6 +194,15 @@ fn check_validity(path: &Path, cert: &[u8], now: UnixMs) -> Result<(), CertsErro
         });
     }
     Ok(())
+}
+
+fn read_certs(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertsError> {
+    let pem = read(path)?;
+    let certs = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>();
+    certs.map_err(|_| CertsError::NotPem {
+        path: path.to_owned(),
+        what: "certificate",
+    })
 }
 
 fn readable(time: ASN1Time) -> String {

@@ -100,9 +100,11 @@ impl Identity {
 fn build(credentials: &Credentials) -> Result<Identity, String> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
-    roots
-        .add(credentials.authority.clone())
-        .map_err(|error| error.to_string())?;
+    for authority in &credentials.trusted {
+        roots
+            .add(authority.clone())
+            .map_err(|error| error.to_string())?;
+    }
     let roots = Arc::new(roots);
     let verifier = Arc::new(NodeVerifier::new(
         Arc::clone(&roots),
