@@ -20,6 +20,7 @@
 //! The `chaos` feature compiles hooks that kill, stall and panic actors, for other crates' tests.
 
 mod auto_traits;
+pub mod buffer_limit;
 pub mod clock;
 mod coder;
 pub mod device;

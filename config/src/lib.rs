@@ -14,6 +14,7 @@ mod dotenv;
 mod environment;
 mod key;
 mod load;
+pub mod memory;
 mod plain;
 mod plan;
 pub mod ports;
@@ -31,7 +32,7 @@ mod value;
 mod yaml;
 
 pub use environment::{COMMAND_LINE_VARIABLES, is_prefixed};
-pub use load::load;
+pub use load::{load, load_within};
 pub use plan::{Binds, Plan, PlanRequest, PlanRow, PlanWarning, Shape, plan};
 pub use problem::{ConfigError, Origin, Problem, Warning};
 pub use profile::{Field, FieldKind, Fields, Keep, LocalizedText, Method, Mount, Profile, Route};

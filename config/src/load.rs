@@ -16,7 +16,19 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// # Errors
 /// [`ConfigError`] with every problem found. The caller should print it and exit with status 2.
 pub fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
+    load_within(sources, None)
+}
+
+/// As [`load`], for a process with this memory limit, which the default of `cache.bytes_max` follows.
+///
+/// # Errors
+/// As [`load`].
+pub fn load_within(
+    sources: &Sources,
+    memory_limit_bytes: Option<u64>,
+) -> Result<Loaded, ConfigError> {
     let mut collector = Collector {
+        memory_limit_bytes,
         policies: sources.policies.clone(),
         ..Collector::default()
     };

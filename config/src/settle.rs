@@ -55,6 +55,7 @@ pub(crate) fn resolve(mut collector: Collector) -> Result<Loaded, ConfigError> {
     }
     let winning: Vec<&Given> = winners(&collector.given);
     loaded.warnings.extend(winning.into_iter().filter_map(warn));
+    derive_budgets(&mut loaded, collector.memory_limit_bytes);
     derive(&mut loaded);
     crate::address::derive(&mut loaded);
     let advice = crate::check::warnings_for(&loaded);
@@ -308,6 +309,33 @@ fn warning(given: &Given, code: &'static str, message: String, hint: Option<Stri
 /// A `max_tokens` below this bound of the original system causes a warning.
 const TOKENS_USEFUL_MIN: u64 = 512;
 
+/// Derives the default budgets from the memory limit and from what the node stores.
+fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
+    let settings = &mut loaded.settings;
+    let is_set = |path: &str| loaded.origins.contains_key(path);
+    let fitting_bytes = limit_bytes
+        .filter(|_| !is_set("cache.bytes_max"))
+        .map(crate::memory::default_budget_bytes);
+    // The size of the weights is not known yet.
+    let has_weights = is_set("model.folder") || is_set("model.embedding_folder");
+    let fills_limit = settings.hardware().dedicated && !has_weights;
+    let cache = &mut settings.cache;
+    if let Some(bytes) = fitting_bytes.filter(|_| fills_limit) {
+        cache.bytes_max = bytes;
+    }
+    if !is_set("cache.entry_bytes_max") {
+        let stores_user_data = settings.resp.bind.is_some() || settings.service_doors.open;
+        cache.entry_bytes_max = match stores_user_data {
+            true => cache.bytes_max / 2,
+            false => cache.entry_bytes_max.min(cache.bytes_max / 8),
+        };
+    }
+    if let Some(bytes) = fitting_bytes {
+        // The entries that a node has stored must still fit.
+        cache.bytes_max = cache.bytes_max.min(bytes.max(cache.entry_bytes_max));
+    }
+}
+
 /// Derives the defaults that depend on explicitly set values.
 fn derive(loaded: &mut Loaded) {
     let cache = &mut loaded.settings.cache;
@@ -315,14 +343,6 @@ fn derive(loaded: &mut Loaded) {
     if !is_set("cache.watermark_low") && cache.watermark_low >= cache.watermark_high {
         // A gap of ten percentage points makes eviction free blocks in batches.
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
-    }
-    if !is_set("cache.entry_bytes_max") {
-        let stores_user_data =
-            loaded.settings.resp.bind.is_some() || loaded.settings.service_doors.open;
-        cache.entry_bytes_max = match stores_user_data {
-            true => cache.bytes_max / 2,
-            false => cache.entry_bytes_max.min(cache.bytes_max / 8),
-        };
     }
     let settings = &mut loaded.settings;
     // A member needs `node.data` anyway, so there it does not ask for persistence.

@@ -170,6 +170,8 @@ pub(crate) struct Collector {
     pub(crate) policies: Vec<&'static str>,
     /// Services that have a profile.
     pub(crate) profiles: Vec<Profile>,
+    /// The process's memory limit, if it is known.
+    pub(crate) memory_limit_bytes: Option<u64>,
 }
 
 /// Where a value was read: its key, origin and layer.

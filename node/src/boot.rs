@@ -43,6 +43,7 @@ pub(crate) async fn boot(
     mut loaded: Loaded,
     recorded: PrometheusHandle,
 ) -> Result<Running, Failure> {
+    memory::limit_buffers(loaded.settings.cache.bytes_max);
     let held = ultrakv_gateway::hold(&loaded.settings).map_err(|error| gateway_failure(&error))?;
     let cluster_plan = ClusterPlan::from_settings(&loaded.settings, VERSION);
     let cluster_plan = cluster_plan.advertising(&loaded.settings, held.http());
@@ -119,7 +120,7 @@ async fn start_actors(
     }
     let path = settings.persistence.memory_path.clone();
     let open = tokio::task::spawn_blocking(move || {
-        let limit = memory::limit(Path::new("/")).map(|(bytes, _)| bytes);
+        let limit = memory::limit_bytes();
         let folder = path.map(|path| MemoryFolder::open(&path, &plan, &gpus, limit));
         (plan, gpus, folder.transpose())
     });

@@ -5,17 +5,27 @@
 use std::fs;
 use std::path::Path;
 
+use ultrakv_actors::buffer_limit;
+use ultrakv_config::memory::{budget_bytes_max, default_budget_bytes};
 use ultrakv_config::{Loaded, Origin, Warning};
 
 use crate::format;
 
 const KEY: &str = "cache.bytes_max";
+/// Weights below this size, as those of the built-in model, fit in what every budget leaves.
+const SMALL_WEIGHTS_BYTES: u64 = 64 << 20;
 
-/// A warning if the budget and the model's weights exceed the memory limit. `root` is where `proc` and `sys` are.
+/// A warning if the budget, the model's weights and the buffers exceed the memory limit. `root` is where `proc` and `sys` are.
 pub(crate) fn warning(root: &Path, loaded: &Loaded, weight_bytes: u64) -> Option<Warning> {
     let (limit, source) = limit(root)?;
     let budget = loaded.settings.cache.bytes_max;
-    if budget.saturating_add(weight_bytes) < limit {
+    let weights_in_reserve = weight_bytes < SMALL_WEIGHTS_BYTES;
+    let needed = if weights_in_reserve {
+        budget
+    } else {
+        budget.saturating_add(weight_bytes)
+    };
+    if needed <= budget_bytes_max(limit) {
         return None;
     }
     let [budget, weights, limit] = [budget, weight_bytes, limit].map(format::bytes);
@@ -24,14 +34,33 @@ pub(crate) fn warning(root: &Path, loaded: &Loaded, weight_bytes: u64) -> Option
         key: KEY.to_owned(),
         origin: loaded.origins.get(KEY).cloned().unwrap_or(Origin::Default),
         message: format!(
-            "a budget of {budget} and {weights} of model weights do not fit in {source} of {limit}; the kernel may kill the node as the cache fills"
+            "a budget of {budget}, {weights} of model weights and the buffers do not fit in {source} of {limit}; \
+             the kernel may kill the node as the cache fills"
         ),
         hint: Some(format!("lower {KEY}, or give the node more memory")),
     })
 }
 
+/// The bytes that this process can have.
+pub(crate) fn limit_bytes() -> Option<u64> {
+    limit(Path::new("/")).map(|(bytes, _)| bytes)
+}
+
+/// Fits the buffers into the memory that the budget leaves.
+pub(crate) fn limit_buffers(budget_bytes: u64) {
+    let Some(limit_bytes) = limit_bytes() else {
+        return;
+    };
+    // A budget that cannot fit is either never filled, or in huge pages, which the limit does not count.
+    let charged_bytes = match budget_bytes <= budget_bytes_max(limit_bytes) {
+        true => budget_bytes,
+        false => default_budget_bytes(limit_bytes),
+    };
+    buffer_limit::set(limit_bytes - charged_bytes, budget_bytes);
+}
+
 /// The bytes that this process can have, and what sets that limit.
-pub(crate) fn limit(root: &Path) -> Option<(u64, &'static str)> {
+fn limit(root: &Path) -> Option<(u64, &'static str)> {
     let machine = machine_bytes(root).map(|bytes| (bytes, "the machine's memory"));
     let cgroup = cgroup_bytes(root).map(|bytes| (bytes, "the cgroup's memory limit"));
     machine.into_iter().chain(cgroup).min()

@@ -10,7 +10,7 @@ use ultrakv_config::{ConfigError, FlagValue, Loaded, Origin, Sources, Warning};
 
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
-use crate::{model_server, output};
+use crate::{memory, model_server, output};
 
 /// Loads the settings of this process.
 ///
@@ -22,7 +22,7 @@ pub(crate) fn load(arguments: &SettingsArguments) -> Result<Loaded, Failure> {
 
 /// Loads the settings, warns about unused settings files in the working directory, and may name the node after its certificate.
 pub(crate) fn resolve(sources: &Sources) -> Result<Loaded, ConfigError> {
-    let mut loaded = ultrakv_config::load(sources)?;
+    let mut loaded = ultrakv_config::load_within(sources, memory::limit_bytes())?;
     loaded.warnings.extend(unused_files(Path::new(""), sources));
     name_from_certificate(&mut loaded);
     Ok(loaded)

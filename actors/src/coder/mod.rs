@@ -48,8 +48,12 @@ const ENCODE_WAIT: Duration = Duration::from_millis(250);
 const SHRINK_WAIT: Duration = Duration::from_secs(2);
 /// Most threads that encode and decode; with more, memory is the bottleneck.
 const THREADS_MAX: usize = 8;
-/// Limit on the decoded blocks that readers hold at one time, in KiB (1 GiB). A block that does not fit is a miss.
-const DECODED_KIB_MAX: u64 = 1 << 20;
+/// Limit on the decoded blocks that readers hold at one time. A block that does not fit is a miss.
+const DECODED_BYTES_MAX: usize = 1 << 30;
+
+fn decoded_kib_max() -> usize {
+    crate::buffer_limit::block_pool_bytes(DECODED_BYTES_MAX) >> 10
+}
 
 /// Encodes and decodes blocks. Clones share their state.
 #[derive(Clone)]
@@ -101,7 +105,7 @@ impl Coder {
     pub fn new(page_bytes: u32, clock: Clock) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let threads_max = (cores / 2).clamp(1, THREADS_MAX);
-        let memory = usize::try_from(DECODED_KIB_MAX).unwrap_or(Semaphore::MAX_PERMITS);
+
         Self {
             inner: Arc::new(Inner {
                 page_bytes: u64::from(page_bytes),
@@ -109,7 +113,7 @@ impl Coder {
                 thread_permits: Arc::new(Semaphore::new(threads_max)),
                 threads_max,
                 idle: Mutex::default(),
-                memory: Arc::new(Semaphore::new(memory)),
+                memory: Arc::new(Semaphore::new(decoded_kib_max())),
                 hints: Mutex::default(),
                 terms: Mutex::new(vec![Encoding::Late(None).under_pressure()]),
                 pace: Pace::default(),
@@ -332,7 +336,7 @@ impl Inner {
         blocks: &mut [Option<LeasedBlock>],
     ) -> Vec<Job> {
         let mut jobs = Vec::new();
-        let mut left = DECODED_KIB_MAX;
+        let mut left = u64::try_from(decoded_kib_max()).unwrap_or(u64::MAX);
         for (index, (slot, address)) in blocks.iter_mut().zip(addresses).enumerate() {
             let encoding = domain.encoding();
             let is_ready = |block: &LeasedBlock| {

@@ -77,7 +77,9 @@ impl GpuTier {
             shards: shards.collect(),
             numa_nodes,
             problems: gpus.problems,
-            read_bytes: Arc::new(Semaphore::new(READ_BYTES_MAX)),
+            read_bytes: Arc::new(Semaphore::new(crate::buffer_limit::block_pool_bytes(
+                READ_BYTES_MAX,
+            ))),
             recent: Mutex::default(),
         }
     }

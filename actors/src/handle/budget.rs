@@ -10,7 +10,7 @@ use ultrakv_cache::{Budget, Fit, PolicyKind};
 use super::CacheHandle;
 use crate::RequestError;
 use crate::clock::Deadline;
-use crate::plan::{BLOCK_BYTES_MAX, NodePlan, budgets};
+use crate::plan::{NodePlan, block_bytes_max, budgets};
 use crate::shard::ShardMsg;
 
 /// The node's limits, and how they are divided among its shards.
@@ -126,7 +126,7 @@ impl CacheHandle {
     /// The largest block that every API stores.
     #[must_use]
     pub fn block_bytes_max(&self) -> u64 {
-        BLOCK_BYTES_MAX.min(self.bytes_max() / 4)
+        block_bytes_max(self.bytes_max())
     }
 
     /// Returns the byte budget of the shard that holds the blocks, which equals the node's budget.

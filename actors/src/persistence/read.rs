@@ -13,12 +13,13 @@ use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_disk::{Record, Summary};
 
 use super::Disk;
+use crate::buffer_limit::{block_pool_bytes, pool_bytes};
 use crate::clock::Deadline;
 use crate::{Domain, RequestError};
 
 /// Limits on the bytes of disk read buffers held by all readers, and by one call. Blocks beyond a call's limit are misses.
 const BUFFER_BYTES_MAX: usize = 1 << 30;
-const CALL_BYTES_MAX: u32 = 1 << 29;
+const CALL_BYTES_MAX: usize = 1 << 29;
 /// Limit on the bytes that were read ahead and wait for their reader, and the least that one block counts for.
 const AHEAD_BYTES_MAX: usize = 128 << 20;
 const AHEAD_BLOCK_BYTES_MIN: u32 = 32 << 10;
@@ -57,9 +58,11 @@ impl Default for Reads {
     fn default() -> Self {
         Self {
             running: Mutex::default(),
-            buffer_bytes: Arc::new(Semaphore::new(BUFFER_BYTES_MAX)),
+            buffer_bytes: Arc::new(Semaphore::new(block_pool_bytes(BUFFER_BYTES_MAX))),
             ahead: Mutex::default(),
-            ahead_bytes: Arc::new(Semaphore::new(AHEAD_BYTES_MAX)),
+            ahead_bytes: Arc::new(Semaphore::new(
+                AHEAD_BYTES_MAX.min(pool_bytes(BUFFER_BYTES_MAX) / 2),
+            )),
         }
     }
 }
@@ -91,13 +94,14 @@ impl Disk {
         wanted: Vec<(T, BlockKey)>,
         deadline: Deadline,
     ) -> Result<Vec<(T, DiskBlock)>, RequestError> {
+        let call_bytes_max = u32::try_from(block_pool_bytes(CALL_BYTES_MAX)).unwrap_or(u32::MAX);
         let (mut found, mut bytes) = (Vec::new(), 0);
         for (tag, key) in wanted {
             let block = self.store().find(&key, self.now());
             let Some((folder, summary)) = block.filter(|(_, it)| it.is_in(&domain.tag)) else {
                 continue;
             };
-            if bytes > 0 && bytes + summary.length > CALL_BYTES_MAX {
+            if bytes + summary.length > call_bytes_max {
                 break;
             }
             bytes += summary.length;

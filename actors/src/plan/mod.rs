@@ -44,6 +44,11 @@ pub const GROWTH_MAX: u64 = 2;
 /// The largest block that a node stores if its budget is at least four times that.
 pub const BLOCK_BYTES_MAX: u64 = 256 << 20;
 
+/// The largest block that a node with this budget stores.
+pub(crate) fn block_bytes_max(budget_bytes: u64) -> u64 {
+    BLOCK_BYTES_MAX.min(budget_bytes / 4)
+}
+
 /// How many requests and payload bytes may be in flight at one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GateLimits {

@@ -30,8 +30,8 @@ use super::router::BlockParts;
 use super::serve::code_of;
 use super::telemetry;
 
-/// The limit on copies that continue in the background, in KiB: 256 MiB.
-const BACKGROUND_KIB_MAX: usize = 256 << 10;
+/// The limit on copies that continue in the background.
+const BACKGROUND_BYTES_MAX: usize = 256 << 20;
 
 /// The link speed assumed for the timeout of a remote write, about 0.5 Gbit/s.
 const SLOW_LINK_BYTES_PER_MS: u64 = 64 << 10;
@@ -70,7 +70,9 @@ impl Writer {
             options: parts.options,
             peer_limits,
             recent_writes: Arc::default(),
-            background: Arc::new(Semaphore::new(BACKGROUND_KIB_MAX)),
+            background: Arc::new(Semaphore::new(
+                ultrakv_actors::buffer_limit::pool_bytes(BACKGROUND_BYTES_MAX) >> 10,
+            )),
         }
     }
 

@@ -88,7 +88,7 @@ impl Default for BulkLimits {
             calls_per_peer_max: 256,
             // Fits the largest block with its header, and other requests besides.
             call_bytes_per_peer_max: 512 * 1024 * 1024,
-            request_bytes_max: 512 * 1024 * 1024,
+            request_bytes_max: ultrakv_actors::buffer_limit::block_pool_bytes(512 * 1024 * 1024),
             transfer_within: Duration::from_secs(20),
             answer_within: Duration::from_secs(30),
             drain_within: Duration::from_secs(2),

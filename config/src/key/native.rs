@@ -104,6 +104,13 @@ pub(super) const KEYS: &[Key] = &[
         "Node name in logs, metrics and status."
     ),
     setting!(
+        "node.dedicated",
+        Kind::Flag,
+        persistence.hardware.dedicated,
+        "The node has its container's or machine's memory to itself, so cache.bytes_max defaults to all that fits, \
+         unless the node loads a model's folder."
+    ),
+    setting!(
         "node.numa",
         Kind::Flag,
         persistence.hardware.numa,
@@ -168,7 +175,7 @@ pub(super) const KEYS: &[Key] = &[
         1,
         BYTES_MAX,
         cache.bytes_max,
-        "The node's budget for blocks and entries."
+        "The node's budget for blocks and entries. The default is at most half of the memory limit; see also node.dedicated."
     ),
     setting!(
         "cache.tokens_max",

@@ -18,6 +18,8 @@ pub struct HardwareSettings {
     pub rdma_bytes_per_second: Option<u64>,
     /// Whether the node runs on the cores that are nearest to its devices.
     pub numa: bool,
+    /// Whether the node has the memory of its container or machine to itself.
+    pub dedicated: bool,
     /// Whether blocks that a GPU loads from this node's memory are verified after the load, and not during it.
     pub verify_in_background: bool,
 }
@@ -31,6 +33,7 @@ impl Default for HardwareSettings {
             rdma_traffic_class: 0,
             rdma_bytes_per_second: None,
             numa: true,
+            dedicated: false,
             verify_in_background: false,
         }
     }

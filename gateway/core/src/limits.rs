@@ -112,7 +112,10 @@ impl Limits {
         settings: &ultrakv_config::LimitSettings,
     ) -> Self {
         let requests_max = usize::try_from(settings.requests_concurrent_max).unwrap_or(usize::MAX);
-        let memory = settings.body_bytes_max.saturating_mul(BODIES_IN_MEMORY);
+        let pool_bytes =
+            u64::try_from(ultrakv_actors::buffer_limit::pool_bytes(usize::MAX)).unwrap_or(u64::MAX);
+        let bodies = (pool_bytes / settings.body_bytes_max.max(1)).clamp(2, BODIES_IN_MEMORY);
+        let memory = settings.body_bytes_max.saturating_mul(bodies);
         let memory = if listener == ListenerKind::Http {
             memory.max(settings.upload_bytes_max)
         } else {

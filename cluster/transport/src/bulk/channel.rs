@@ -164,6 +164,13 @@ pub(super) async fn acquire_budget(
     let Some(budget) = budget.filter(|_| bytes > UNCOUNTED_BYTES_MAX) else {
         return Ok(None);
     };
+    // A larger member may send this. It would wait in vain, and hold up the requests behind it.
+    if bytes.next_multiple_of(KIBIBYTE) > ultrakv_actors::buffer_limit::block_pool_bytes(usize::MAX)
+    {
+        return Err(ReadError::Lost(
+            "a request is too large for this node's memory".to_owned(),
+        ));
+    }
     let kibibytes = u32::try_from(bytes.div_ceil(KIBIBYTE)).unwrap_or(u32::MAX);
     let taken = Arc::clone(budget).acquire_many_owned(kibibytes).await;
     taken

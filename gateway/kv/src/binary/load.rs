@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut as _, Bytes};
+use ultrakv_actors::buffer_limit::pool_bytes;
 use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
 use ultrakv_cluster::block::{self, CountUse, Destination, ReadBlock, ReadItem, ReadRequest};
 use ultrakv_gateway_core::problem::Problem;
@@ -16,7 +17,9 @@ use crate::blocks::verify_with;
 
 /// The most bytes in a window, the blocks that a `LOAD` leases, decodes and relays at a time. A window is also limited to a 32nd of the
 /// cache's budget, but holds at least one block.
-pub(super) const WINDOW_BYTES_MAX: u64 = 16 << 20;
+const WINDOW_BYTES_MAX: usize = 16 << 20;
+/// Where memory is short, windows shrink until this many fit in a pool of buffers.
+const WINDOWS_PER_POOL: usize = 16;
 /// The buffers of a load up to this size are likely to be in the processor's cache, and to be read from there.
 const CACHED_BYTES_MAX: u64 = 4 << 20;
 
@@ -65,7 +68,7 @@ impl Session {
         let cluster = &shared.state.cluster;
         let wanted = request.read_items();
         let mut read = request.read_of(&wanted);
-        read.window_bytes = WINDOW_BYTES_MAX.min(cluster.cache().bytes_max() / 32);
+        read.window_bytes = window_bytes_max().min(cluster.cache().bytes_max() / 32);
         if request.items.iter().any(|item| item.region == 0) {
             read.destination = Destination::Socket;
         }
@@ -131,6 +134,11 @@ impl Session {
         }
         sent
     }
+}
+
+pub(super) fn window_bytes_max() -> u64 {
+    let bytes = pool_bytes(WINDOWS_PER_POOL * WINDOW_BYTES_MAX) / WINDOWS_PER_POOL;
+    u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
 /// The number of `items` in the first window, the batch of blocks that a `LOAD` handles at a time.

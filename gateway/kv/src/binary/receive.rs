@@ -4,7 +4,7 @@ use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, VERSION};
 
-use super::load::{WINDOW_BYTES_MAX, window_length};
+use super::load::{window_bytes_max, window_length};
 use super::session::Session;
 use crate::upload::{STRIDE_BYTES, Upload};
 
@@ -143,7 +143,7 @@ impl Input for ClientInput<'_> {
         }
         let (items, _) = items.split_at(items.len().min(RUN_BLOCKS_MAX));
         let run_bytes = match self.are_in_memory(items) {
-            true => WINDOW_BYTES_MAX,
+            true => window_bytes_max(),
             false => u64::try_from(STRIDE_BYTES).unwrap_or(u64::MAX),
         };
         window_length(items, run_bytes.min(cache.bytes_max() / 32))

@@ -16,7 +16,7 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::decoded::DecodedCache;
 use super::error::failed;
-use super::memory::{Budget, TOTAL_BYTES_MAX};
+use super::memory::{Budget, total_bytes};
 use super::policy::{self, Policy};
 use super::service::Service;
 use super::{Outcome, owner};
@@ -62,7 +62,7 @@ impl Executor {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             services: (0..SERVICES_MAX).map(|_| OnceLock::new()).collect(),
-            buffer_bytes: Arc::new(Semaphore::new(TOTAL_BYTES_MAX)),
+            buffer_bytes: Arc::new(Semaphore::new(total_bytes())),
             decoded: DecodedCache::new(settings.cache.entry_bytes_max),
             has_listener: AtomicBool::new(false),
         }

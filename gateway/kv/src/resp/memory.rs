@@ -12,23 +12,31 @@ use super::error::failed;
 use super::{Outcome, Reply};
 
 /// The limit for the buffers of all Redis connections together, excluding the `FREE_BYTES` of each.
-pub(super) const TOTAL_BYTES_MAX: usize = 512 << 20;
+const TOTAL_BYTES_MAX: usize = 512 << 20;
 /// The bytes that each buffer may hold regardless of the total, so that small commands always work.
 const FREE_BYTES: usize = 32 << 10;
 /// A buffer above this size cannot grow further. The largest value fits with its command.
 const BUFFER_BYTES_MAX: usize = 65 << 20;
-/// Buffers larger than `LARGE_BYTES` leave `RESERVED_BYTES` of the total to the smaller ones.
+/// Buffers larger than `LARGE_BYTES` leave [`reserved_bytes`] of the total to the smaller ones.
 const LARGE_BYTES: usize = 2 << 20;
-const RESERVED_BYTES: usize = 128 << 20;
-/// How long a connection that holds buffer memory may stall before it is closed, once half of `RESERVED_BYTES` is in use.
+/// How long a connection that holds buffer memory may stall before it is closed, once half of the reserved bytes is in use.
 const SCARCE_STALL: Duration = Duration::from_millis(250);
 /// How long a smaller buffer waits for stalled connections to release memory.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// The limit for all buffers in this process. The largest value fits even where memory is short.
+pub(super) fn total_bytes() -> usize {
+    ultrakv_actors::buffer_limit::pool_bytes(TOTAL_BYTES_MAX).max(2 * BUFFER_BYTES_MAX)
+}
+
+fn reserved_bytes() -> usize {
+    total_bytes() / 4
+}
+
 /// Completes when a connection without progress must give up its memory.
 pub(super) async fn until_scarce(total: &Semaphore) {
     sleep(SCARCE_STALL).await;
-    while total.available_permits() >= RESERVED_BYTES / 2 {
+    while total.available_permits() >= reserved_bytes() / 2 {
         sleep(SCARCE_STALL).await;
     }
 }
@@ -130,7 +138,7 @@ impl Budget {
             ));
         }
         let busy = || failed(Problem::busy("the memory for connections is exhausted"));
-        if is_large && self.total.available_permits() < needed.saturating_add(RESERVED_BYTES) {
+        if is_large && self.total.available_permits() < needed.saturating_add(reserved_bytes()) {
             return Err(busy());
         }
         let needed = u32::try_from(needed).unwrap_or(u32::MAX);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
+use ultrakv_actors::buffer_limit::block_pool_bytes;
 use ultrakv_actors::device::{Buffer, BufferPool};
 use ultrakv_gateway_core::problem::Problem;
 
@@ -40,7 +41,7 @@ impl Pools {
         Self {
             fast_kib: Arc::new(Semaphore::new(permits)),
             fast_kib_max,
-            heap_bytes: Arc::new(Semaphore::new(HEAP_BYTES_MAX)),
+            heap_bytes: Arc::new(Semaphore::new(block_pool_bytes(HEAP_BYTES_MAX))),
             buffers,
         }
     }
@@ -53,7 +54,7 @@ impl Pools {
     }
 
     pub(super) fn is_mostly_free(&self) -> bool {
-        self.heap_bytes.available_permits() > HEAP_BYTES_MAX / 2
+        self.heap_bytes.available_permits() > block_pool_bytes(HEAP_BYTES_MAX) / 2
     }
 
     /// Takes a buffer for a large block, and counts it as [`Self::take_heap`] does.

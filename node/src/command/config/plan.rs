@@ -30,7 +30,8 @@ pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
             flag: flag.to_owned(),
         }));
     }
-    let loaded = ultrakv_config::load(&sources).map_err(|error| settings::refuse(&error))?;
+    let loaded = ultrakv_config::load_within(&sources, crate::memory::limit_bytes())
+        .map_err(|error| settings::refuse(&error))?;
     let Found { shape, from } = shape::find(arguments, &loaded)?;
     let plan = ultrakv_config::plan(&PlanRequest {
         shape,
