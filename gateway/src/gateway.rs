@@ -4,6 +4,7 @@
 //! first, so that health checks work for as long as any request is served.
 
 mod encoder;
+mod local;
 mod resp;
 
 use std::collections::BTreeMap;
@@ -284,7 +285,7 @@ pub fn hold(settings: &Settings) -> Result<ReservedListeners, StartError> {
         services.push((listener, bound));
     }
     Ok(ReservedListeners {
-        local: bind_local(settings, http.address())?,
+        local: local::bind(settings, http.address())?,
         resp: resp::bind_all(settings, &access)?,
         http,
         admin,
@@ -416,6 +417,7 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
     let backups = Backups::new(cluster.clone(), kv.clone(), Arc::clone(&settings));
     schedule::start(backups.clone(), draining.clone());
     let app = AppState {
+        fallbacks: kv.fallbacks(),
         backups,
         database_error,
         processor,
@@ -668,25 +670,6 @@ fn bind(
         connections,
     };
     BoundListener::bind(plan).map_err(|source| StartError::bind(listener, address, source))
-}
-
-/// The Unix socket, unless it is switched off or the main listener would refuse its clients, which count as loopback.
-fn bind_local(settings: &Settings, address: SocketAddr) -> Result<Option<LocalSocket>, StartError> {
-    if !settings.binary.local || !NetworkPolicy::new(&settings.http).allows_loopback() {
-        return Ok(None);
-    }
-    match LocalSocket::bind(settings.binary.socket.as_deref()) {
-        Ok(socket) => Ok(Some(socket)),
-        Err(error) if settings.binary.socket.is_none() => {
-            tracing::warn!(%error, "engines on this machine will use TCP");
-            Ok(None)
-        }
-        Err(error) => Err(StartError::bind(
-            ListenerKind::Http,
-            address,
-            io::Error::other(error),
-        )),
-    }
 }
 
 fn listen(listener: ListenerKind, bound: BoundListener) -> Result<ListeningSocket, StartError> {

@@ -14,6 +14,7 @@ use ultrakv_gateway_core::auth::login::LoginHandler;
 use ultrakv_gateway_core::outbound::Outbound;
 use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::StatsSources;
+use ultrakv_gateway_kv::Fallbacks;
 use ultrakv_model::Engine;
 
 use crate::backup::operation::Backups;
@@ -46,10 +47,11 @@ pub struct AppState {
     pub(crate) database_error: watch::Receiver<Option<String>>,
     pub(crate) login: LoginHandler,
     pub(crate) stats: StatsSources,
+    pub(crate) fallbacks: Arc<Fallbacks>,
 }
 
 ultrakv_actors::impl_send_sync!(AppState: processor, tasks, cluster, engine, outbound, settings, warnings, clock, recorded,
-    access, certificates, backups, database_error, login, stats);
+    access, certificates, backups, database_error, login, stats, fallbacks);
 
 impl FromRef<AppState> for Processor {
     fn from_ref(state: &AppState) -> Self {

@@ -161,6 +161,16 @@ fn describe_binary() {
         "Block bytes loaded and stored by the binary protocol."
     );
     describe_counter!(
+        "ultrakv_binary_transport_bytes_total",
+        Unit::Bytes,
+        "Block bytes of the binary protocol, by transport: tcp, unix or cuda_ipc."
+    );
+    describe_counter!(
+        "ultrakv_binary_fallbacks_total",
+        Unit::Count,
+        "Reports of clients that use TCP because they cannot reach binary.socket; each repeats its report every five seconds."
+    );
+    describe_counter!(
         "ultrakv_binary_keys_total",
         Unit::Count,
         "Keys of chains received by the binary protocol."

@@ -17,7 +17,7 @@ use ultrakv_cluster::{ClusterHandle, EntryAck};
 use ultrakv_config::Settings;
 use utoipa_axum::router::OpenApiRouter;
 
-pub use crate::binary::BinaryProtocol;
+pub use crate::binary::{BinaryProtocol, FallbackReason, Fallbacks};
 use crate::blocks::{HeldLeases, OpenChains};
 use crate::resp::Executor;
 pub use crate::resp::{RespProtocol, redis_entry};
@@ -40,6 +40,7 @@ pub struct KvParts {
     background_verifier: Option<BackgroundVerifier>,
     open_chains: Mutex<OpenChains>,
     local_socket: Option<Arc<str>>,
+    fallbacks: Arc<Fallbacks>,
     redis: Executor,
 }
 
@@ -71,6 +72,7 @@ impl KvState {
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),
             open_chains: Mutex::default(),
+            fallbacks: Arc::default(),
             local_socket: local_socket.map(Arc::from),
             cluster,
             settings,
@@ -78,6 +80,12 @@ impl KvState {
         }));
         Executor::start(&state);
         state
+    }
+
+    /// The reports of clients that fell back to TCP.
+    #[must_use]
+    pub fn fallbacks(&self) -> Arc<Fallbacks> {
+        Arc::clone(&self.fallbacks)
     }
 
     /// The HTTP routes under `/v1/kv`.

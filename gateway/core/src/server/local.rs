@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::os::unix::net;
 use std::path::{Path, PathBuf};
 
@@ -54,6 +54,17 @@ impl LocalSocket {
                 path,
             }),
             Err(source) => Err(LocalSocketError { name, source }),
+        }
+    }
+
+    /// Lets every user connect who can reach the socket's folder.
+    ///
+    /// # Errors
+    /// If the system cannot change the file's mode.
+    pub fn open_to_all_users(&self) -> io::Result<()> {
+        match &self.path {
+            Some(path) => std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)),
+            None => Ok(()),
         }
     }
 

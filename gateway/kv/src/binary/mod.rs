@@ -2,6 +2,7 @@
 //!
 //! `docs/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
 
+mod fallback;
 mod gpu;
 mod handles;
 mod join;
@@ -33,6 +34,7 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub use self::fallback::{FallbackReason, Fallbacks};
 use self::handles::Handles;
 use self::join::Joins;
 use self::region::OpenRegions;

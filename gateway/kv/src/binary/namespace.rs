@@ -63,6 +63,8 @@ pub(super) struct Request {
     /// The service that the user's salt names.
     pub(super) tenant: Option<Tenant>,
     pub(super) may_hide_user: bool,
+    /// How the blocks travel, as the metrics name it.
+    pub(super) transport: &'static str,
     /// A digest of the model and the layout, and the seed of the prefixes' hashes, which differs by domain and user.
     pub(super) space: u64,
     seed: u64,
@@ -105,6 +107,7 @@ impl Request {
             domain,
             tenant,
             may_hide_user: options.may_hide_user(),
+            transport: "tcp",
             resolved: match has_handle {
                 true => shared
                     .handles
@@ -278,6 +281,8 @@ impl Request {
     pub(super) fn count(&self, operation: &'static str, bytes: u64) {
         self.admitted.add_bytes(bytes);
         metrics::counter!("ultrakv_binary_bytes_total", "operation" => operation).increment(bytes);
+        metrics::counter!("ultrakv_binary_transport_bytes_total", "transport" => self.transport)
+            .increment(bytes);
     }
 
     /// Sends the request's `next_use_ms` retention hint, if it has one, to the nodes that hold the chain.

@@ -20,7 +20,7 @@ use super::namespace::Request;
 use super::options::PARTS_MAX;
 use super::region::Regions;
 use super::socket::Socket;
-use super::{NodesResponse, Shared};
+use super::{FallbackReason, NodesResponse, Shared};
 
 /// The body of `HELLO`. Unknown fields are ignored, so that a later client can offer more.
 #[derive(Deserialize)]
@@ -29,6 +29,7 @@ struct Hello {
     version_max: Option<u32>,
     token: Option<String>,
     service: Option<String>,
+    fallback: Option<FallbackReason>,
 }
 
 pub(super) struct Session {
@@ -134,6 +135,7 @@ impl Session {
             let cache = shared.state.cluster.cache();
             request.domain = cache.near_gpu(request.domain, region.uuid());
         }
+        request.transport = self.transport_name();
         request.note_missing_user(&shared.state.cluster, self.client.address);
         let mut span = request.span(kind);
         let outcome = match kind {
@@ -156,6 +158,14 @@ impl Session {
             span.fail(problem.code());
         }
         outcome
+    }
+
+    const fn transport_name(&self) -> &'static str {
+        match self.gpu_region {
+            Some(_) => "cuda_ipc",
+            None if self.socket.is_local() => "unix",
+            None => "tcp",
+        }
     }
 
     /// Handles `REGISTER` and `UNREGISTER`.
@@ -231,6 +241,11 @@ impl Session {
             .unwrap_or(0)
             .clamp(hello.version, VERSION_MAX);
         let state = &self.shared.state;
+        if let Some(reason) = hello.fallback {
+            state
+                .fallbacks
+                .record(reason, self.client.address, state.clock.now());
+        }
         let domain = state.cluster.numbers_domain(&caller.service, None).ok();
         let is_plain = |encoding| matches!(encoding, Encoding::Raw | Encoding::Late(None));
         Ok(to_json(&NodesResponse {

@@ -7,6 +7,7 @@ use ultrakv_actors::{DiskStatus, GpuReport};
 use ultrakv_config::Warning;
 use ultrakv_gateway_core::outbound::Circuit;
 use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
+use ultrakv_gateway_kv::FallbackReason;
 
 use crate::overview::Finding;
 use crate::state::AppState;
@@ -59,6 +60,7 @@ pub(super) async fn findings(
         ));
     }
     rdma(&mut found, state);
+    fallbacks(&mut found, state);
     disk(&mut found, state, stats);
     upstreams(&mut found, state);
     if let Some(check) = stats.checks.iter().find(|it| it.name == "entries") {
@@ -83,6 +85,24 @@ pub(super) async fn findings(
         ));
     }
     found
+}
+
+fn fallbacks(found: &mut Vec<Finding>, state: &AppState) {
+    let client = |reason| state.fallbacks.client(reason, state.clock.now());
+    if let Some(client) = client(FallbackReason::Denied) {
+        let detail = format!(
+            "the engine at {client} uses TCP, because it may not use its machine's Unix socket"
+        );
+        let advice = "let its user enter the folder of binary.socket, which must not be writable by everyone; set auth.token_file";
+        found.push(Finding::problem("caching", "socket_denied", detail, advice));
+    }
+    if let Some(client) = client(FallbackReason::Absent) {
+        let detail = format!(
+            "the engine at {client} uses TCP, because it finds no node's Unix socket on its machine"
+        );
+        let advice = "run a node on that machine, and mount the folder of binary.socket at the same path for the engine";
+        found.push(Finding::notice("caching", "socket_absent", detail, advice));
+    }
 }
 
 fn rdma(found: &mut Vec<Finding>, state: &AppState) {
