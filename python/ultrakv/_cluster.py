@@ -6,19 +6,17 @@ import contextlib
 import functools
 import ipaddress
 import logging
-import os
 import socket
 import ssl
-import stat
 import struct
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from time import monotonic
 from typing import TypeVar
 from urllib.parse import urlsplit
 
+from . import _local
 from ._connection import CLOSED, Connection, Hello
 from ._stream import ProtocolError
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
@@ -34,25 +32,6 @@ _PROBE_SECONDS = 10.0
 _RECOVERY_SECONDS = 0.05
 # The exceptions that a failed connection or a malformed response raises.
 FAILURES = (OSError, ValueError, LookupError, TypeError, struct.error)
-
-
-def _is_this_machine(host: str) -> bool:
-    with contextlib.suppress(OSError):
-        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind) as sock:
-            sock.bind(address)
-            return True
-    return False
-
-
-def _listening_user(sock: socket.socket) -> int:
-    return int(struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1])
-
-
-def _is_trusted(sock: socket.socket, path: str) -> bool:
-    """Whether the token may be sent to a socket that a node at another address advertises: not if any user could have created it."""
-    folders = [*Path(path).parents, *Path(path).resolve().parents]
-    return _listening_user(sock) in (0, os.geteuid()) or not any(folder.stat().st_mode & stat.S_IWOTH for folder in folders)
 
 
 @functools.lru_cache(1024)
@@ -111,6 +90,7 @@ class Cluster:
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
         # The member that responded on a socket path that another advertised: each machine's node can have the same path.
         self._neighbour: str | None = None
+        self._fallback = _local.Fallback()
         self.hello = hello
         self._tls = tls
         self._transport = transport
@@ -122,7 +102,7 @@ class Cluster:
         return [*self._seeds, *self._peers.copy().values()]
 
     def _may_be_local(self, node: Node) -> bool:
-        return (node.id is not None and node.id == self._neighbour) or _is_this_machine(node.address[0])
+        return (node.id is not None and node.id == self._neighbour) or _local.is_this_machine(node.address[0])
 
     @property
     def is_single_node(self) -> bool:
@@ -137,6 +117,7 @@ class Cluster:
     def reset_after_fork(self) -> None:
         """Drops the parent's connections, locks and probes."""
         self._closed, self._recovered = threading.Event(), threading.Event()
+        self._fallback.reset_search()
         # Also those in use: a node must see them end when the parent dies.
         for connection in self._connections:
             connection.close()
@@ -156,8 +137,33 @@ class Cluster:
                 else:
                     node.is_local = False
             if node.is_local and self._is_up(node):
+                self._fallback.end()
                 return node
+        if self._transport == "auto":
+            self._fallback.begin(self._search_local)
         return None
+
+    def _search_local(self, reason: str) -> None:
+        """Reports the fall-back, and looks for a node that has started on this machine since, perhaps at a new address."""
+        for node in filter(self._is_up, self._nodes()):
+            deadline = monotonic() + self.response_timeout
+            with contextlib.suppress(UltraKVError, *FAILURES):
+                tcp = Connection(self._dial(node, deadline), self.hello.with_fallback(reason), deadline)
+                with contextlib.closing(tcp):
+                    self._learn(tcp.members)
+                    if local := self._connect_locally(tcp, deadline):
+                        local.close()
+                        self._note_neighbour(local.node)
+                return
+
+    def _note_neighbour(self, node_id: str) -> None:
+        """Has the next call try this member on the Unix socket."""
+        self._neighbour = node_id
+        for node in self._nodes():
+            if node.id == node_id and node.is_local is False:
+                with node.lock:
+                    node.close_idle()
+                    node.is_local = None
 
     def node(self, member: Member, deadline: float) -> Node | None:
         """The node to use for a member, or `None` if it has no usable address."""
@@ -203,33 +209,30 @@ class Cluster:
             hint = "pass the node's certificate authority as `ca`"
             raise AuthenticationError("tls_untrusted", str(error), hint) from None
 
+    def _connect_locally(self, tcp: Connection, deadline: float) -> Connection | None:
+        """A connection to the Unix socket that a node advertises, where any node may respond."""
+        if not tcp.local:
+            return None
+        try:
+            host = tcp.stream.socket.getpeername()[0]
+            is_own_host = host == tcp.stream.socket.getsockname()[0] or ipaddress.ip_address(host).is_loopback
+            # A path can be on a volume that containers share.
+            if not (is_own_host or tcp.local.startswith("/")):
+                return None
+            local = Connection(_local.connect(tcp.local, deadline, is_own_host=is_own_host), self.hello.body(), deadline)
+        except (UltraKVError, *FAILURES) as error:
+            self._fallback.record(tcp.local, error)
+            return None
+        self._fallback.record(tcp.local, None)
+        return local
+
     def _upgrade(self, tcp: Connection, deadline: float) -> Connection | None:
         """A connection to the same node on its Unix socket, if it is on this machine."""
-        with contextlib.suppress(UltraKVError, *FAILURES):
-            host = tcp.stream.socket.getpeername()[0]
-            is_own = host == tcp.stream.socket.getsockname()[0] or ipaddress.ip_address(host).is_loopback
-            # A path can be on a volume that containers share.
-            if not tcp.local or not (is_own or tcp.local.startswith("/")):
-                return None
-            path = "\0" + tcp.local[1:] if tcp.local.startswith("@") else tcp.local
-            sock = socket.socket(socket.AF_UNIX)
-            try:
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)
-                sock.settimeout(max(deadline - monotonic(), 1e-3))
-                sock.connect(path)
-                if not is_own and not _is_trusted(sock, path):
-                    raise PermissionError(path)
-            except OSError:
-                sock.close()
-                raise
-            local = Connection(sock, tcp.hello, deadline)
-            if local.node == tcp.node:
-                return local
-            local.close()
-            if self._neighbour != local.node:
-                self._neighbour = local.node
-                if peer := self._peers.get(local.node):
-                    peer.is_local = peer.is_local or None
+        local = self._connect_locally(tcp, deadline)
+        if local is None or local.node == tcp.node:
+            return local
+        local.close()
+        self._note_neighbour(local.node)
         return None
 
     def _connect(self, node: Node, deadline: float) -> Connection:
@@ -256,7 +259,8 @@ class Cluster:
         detail = "the node has no Unix socket on this machine"
         if monotonic() > deadline:
             raise TimeoutError("timed out")
-        if node.is_seed:
+        # A load balancer may lead to another member than this machine's, which the caller tries next.
+        if node.is_seed and self._neighbour in (None, tcp.node):
             raise RequestError("local_unavailable", detail, 'use transport="auto"')
         raise ProtocolError(detail)
 

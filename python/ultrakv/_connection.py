@@ -123,6 +123,10 @@ class Hello:
                     self._body = self._encode(_read_token(self._path))
         return self._body
 
+    def with_fallback(self, reason: str) -> bytes:
+        """The body with a report of why this client uses TCP."""
+        return json.dumps(json.loads(self.body(reread=True)) | {"fallback": reason}).encode()
+
 
 class Connection:
     """An authenticated connection. One thread uses it at a time."""

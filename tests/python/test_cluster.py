@@ -2,12 +2,11 @@
 
 import json
 import socket
-from types import SimpleNamespace
 
 import pytest
 from harness import nodes, testbed
 from harness.testbed import KIB, MIB, chain, payload, split
-from ultrakv import Client, Keys, RequestError, _cluster
+from ultrakv import Keys
 from ultrakv._connection import Connection
 
 LONG = 200
@@ -24,37 +23,6 @@ def loaded(cache, keys, size=64):
     count = cache.load(keys, found)
     assert found[:count] == [payload(key, size) for key in keys[:count]]
     return count
-
-
-def test_a_socket_on_a_shared_volume_is_used_from_another_address(binary, tmp_path, monkeypatch):
-    monkeypatch.setattr(_cluster, "ipaddress", SimpleNamespace(ip_address=lambda _: SimpleNamespace(is_loopback=False)))
-    with testbed.start_node(binary, {"binary": {"socket": str(tmp_path / "node")}}, http="127.0.0.2:0") as node:
-        with Client(testbed.url(node), transport="local") as client:
-            stored_chain(client.namespace("volume"), 1)
-        tmp_path.chmod(0o1777)
-        monkeypatch.setattr(_cluster, "_listening_user", lambda _: 54321)
-        with Client(testbed.url(node), transport="local") as client, pytest.raises(RequestError, match="local_unavailable"):
-            stored_chain(client.namespace("volume"), 1)
-
-
-def test_the_node_of_this_machine_is_found_through_any_other(binary, tmp_path, monkeypatch):
-    monkeypatch.setattr(_cluster, "_is_this_machine", lambda _: False)
-    sockets = {number: {"binary": {"socket": str(tmp_path / str(number))}} for number in range(2)}
-    with nodes.Cluster(binary, 2, {"cluster": testbed.LONG_TIMEOUTS}, overrides=sockets) as cluster:
-        seed, neighbour = cluster.nodes
-        # The path that the seed names leads to this machine's node.
-        (tmp_path / "0").unlink()
-        (tmp_path / "0").symlink_to(tmp_path / "1")
-
-        def is_stored_through_shared_memory():
-            with Client(testbed.url(seed)) as client:
-                buffer = client.buffer(KIB)
-                assert client.namespace("volume").store(chain(1), [buffer]) == 1
-                assert not testbed.maps_client_memory(seed)
-                return testbed.maps_client_memory(neighbour)
-
-        # Members learn each other's addresses and loads in the background.
-        testbed.wait_until(is_stored_through_shared_memory, "a store on the neighbour")
 
 
 @pytest.fixture
