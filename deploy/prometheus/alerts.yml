@@ -3,7 +3,7 @@ groups:
   - name: cache
     rules:
       - alert: SystemDown
-        expr: up{job="ultrakv"} == 0 or absent(up{job="ultrakv"})
+        expr: up{job="ultrakv", app_kubernetes_io_component!="blocks"} == 0 or absent(up{job="ultrakv"})
         for: 1m
         labels: {severity: critical}
         annotations: {summary: A node cannot be scraped.}
@@ -50,11 +50,36 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Scheduled backups fail repeatedly; `ultrakv doctor` says why."}
 
+  - name: engines
+    rules:
+      # Workloads differ too much for a fixed rate.
+      - alert: EngineHitsFell
+        expr: >-
+          sum by (model) (rate(ultrakv_engine_tokens_total{result="hit"}[10m])) / sum by (model) (rate(ultrakv_engine_tokens_total[10m]))
+          <= sum by (model) (rate(ultrakv_engine_tokens_total{result="hit"}[6h])) / sum by (model) (rate(ultrakv_engine_tokens_total[6h])) / 2
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "The engines of {{ $labels.model }} have no hits, or half their usual rate; `ultrakv stats` says why."}
+      - alert: EngineRequestsRefused
+        expr: >-
+          sum by (code) (rate(ultrakv_binary_requests_total{code!~"ok|handle_invalid"}[5m]))
+          > scalar(sum(rate(ultrakv_binary_requests_total[5m]))) / 100
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "More than 1 % of the engines' requests are refused with {{ $labels.code }}."}
+      - alert: EnginesOnTcp
+        expr: sum by (reason) (rate(ultrakv_binary_fallbacks_total[2m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "An engine uses TCP instead of shared memory; `ultrakv doctor` names it."}
+
   - name: cluster
     rules:
-      # Service discovery drops a stopped replica, so SystemDown does not see it.
+      # Service discovery drops a stopped replica, so SystemDown does not see it. Both leave out block members, which come and go.
       - alert: NodesMissing
-        expr: count(up{job="ultrakv"}) < max_over_time(count(up{job="ultrakv"})[1h:1m])
+        expr: >-
+          count(up{job="ultrakv", app_kubernetes_io_component!="blocks"})
+          < max_over_time(count(up{job="ultrakv", app_kubernetes_io_component!="blocks"})[1h:1m])
         for: 5m
         labels: {severity: warning}
         annotations: {summary: There are fewer nodes than in the last hour.}

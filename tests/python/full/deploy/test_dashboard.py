@@ -37,10 +37,11 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, con
     assert {panel["datasource"]["uid"] for panel in dashboard["panels"]} == {source["uid"]}
     queries = {target["expr"].replace("$__rate_interval", "1m") for panel in dashboard["panels"] for target in panel["targets"]}
     rules = DEPLOY / "prometheus/alerts.yml"
-    # No request fails here, so the labels of that alert are tried with those that succeed.
-    queries |= set(re.findall(r"\b(?:up|(?:ultrakv|kv_cache|system)_\w+)(?:\{.*?\})?", rules.read_text().replace("503|507", "200")))
-    # This cluster has no GPU, database or outbound target. Their metrics must at least be defined.
-    optional = {name for name in queries if re.fullmatch(r"ultrakv_(gpu|database|outbound)_\w+", name)}
+    # No request fails here, so the labels of those alerts are tried with those that succeed.
+    text = rules.read_text().replace("503|507", "200").replace("ok|handle_invalid", "busy")
+    queries |= set(re.findall(r"\b(?:up|(?:ultrakv|kv_cache|system)_\w+)(?:\{.*?\})?", text))
+    # This cluster has no GPU, database, outbound target or client that falls back to TCP. Their metrics must at least be defined.
+    optional = {name for name in queries if re.fullmatch(r"ultrakv_(gpu|database|outbound|binary_fallbacks)_\w+", name)}
     source = "".join(path.read_text() for path in (common.ROOT / "gateway/src").rglob("*.rs"))
     assert {name for name in optional if f'"{name}"' not in source} == set()
     queries -= optional
