@@ -1,4 +1,4 @@
-# vLLM beside the Helm release `ultrakv` with gpu.shared=true; see docs/deployment.md, "Beside engines on GPUs".
+# vLLM beside the Helm release `ultrakv` with gpu.shared=true; see docs/kubernetes.md.
 # The secret vllm-ultrakv holds a token from the nodes' token file: one from `ultrakv token create` needs a majority of the nodes.
 apiVersion: apps/v1
 kind: Deployment
@@ -17,12 +17,6 @@ spec:
       hostPID: true
       # Otherwise the service `vllm` sets VLLM_PORT, which vLLM misreads.
       enableServiceLinks: false
-      affinity:
-        podAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app.kubernetes.io/name: ultrakv, app.kubernetes.io/instance: ultrakv}
       containers:
         - name: vllm
           # vLLM's image, with UltraKV's Python package installed.
@@ -45,7 +39,7 @@ spec:
             - {name: token, mountPath: /etc/ultrakv, readOnly: true}
       volumes:
         - {name: token, secret: {secretName: vllm-ultrakv}}
-        - {name: ultrakv, hostPath: {path: /run/ultrakv, type: Directory}}
+        - {name: ultrakv, hostPath: {path: /run/ultrakv, type: DirectoryOrCreate}}
 ---
 apiVersion: v1
 kind: Service

@@ -1,22 +1,27 @@
-# See docs/deployment.md, "Kubernetes".
+# See docs/kubernetes.md.
 
-# Build docker/Dockerfile and push it to a registry that the cluster can reach. `image` can also be one string.
+# Build docker/Dockerfile from this chart's commit, and push it to a registry that the cluster can reach. `image` can also be one string.
 image:
   repository: ultrakv
   tag: local
+  pullPolicy: ""
 imagePullSecrets: []
 
+# The full members, which vote and hold the entries.
 replicas: 3
 
-# Secrets that you create. `ca` has the keys ca.pem and ca.key. `tokens` has the key tokens, and metrics-token for the
-# ServiceMonitor.
+# Secrets that you create.
 secrets:
+  # Has the keys ca.pem and ca.key.
   ca: ultrakv-ca
+  # Has the key tokens, and metrics-token for the ServiceMonitor.
   tokens: ultrakv-tokens
+  # Has the keys tls.crt, tls.key and ca.crt, as cert-manager writes them. It turns TLS on for all listeners.
+  tls: ""
 
-# The nodes' settings file; see docs/configuration.md.
+# The nodes' settings file; see docs/configuration.md. Ports and probes follow it.
 settings:
-  cache: {bytes_max: 1GiB, clear_keeps_work: true, retention_is_hint: true}
+  cache: {clear_keeps_work: true, retention_is_hint: true}
   persistence: {enabled: true, drain: false}
   log: {format: ecs}
   # Longer than Kubernetes takes to remove a stopping pod from its services.
@@ -28,26 +33,43 @@ zoneLabel: topology.kubernetes.io/zone
 # Also serve the six business services, on ports 8000 to 8005.
 businessServices: false
 
-# Further environment variables, as in a pod.
-env: []
-
-# Leave room for the model and for requests, beyond cache.bytes_max.
+# The memory limit sets the cache's budget and buffers. Kubernetes requests as much as the limit.
 resources:
-  requests: {cpu: "1", memory: 2Gi}
+  requests: {cpu: "1"}
   limits: {memory: 2Gi}
 
-# Each node's volume, for its metadata, its disk tier and downloaded models. An upgrade does not resize it.
+# Each full member's volume, for its metadata, its disk tier and downloaded models. Kubernetes cannot change these after the installation.
 storage:
   size: 20Gi
   className: ""
 
 gpu:
-  # Run one node on each machine, which sees all its GPUs, reserves none, and serves its engines by shared memory and CUDA IPC.
-  # Set `replicas` to the number of machines that `nodeSelector` selects.
+  # Run a block member on each machine that `nodeSelector` selects. It sees all the GPUs, reserves none, and serves the engines by shared
+  # memory and CUDA IPC. The full members are then small; see `voters`.
   shared: false
-  # NVIDIA GPUs to reserve for each node, which engines then cannot use.
+  # NVIDIA GPUs to reserve for each node instead, which engines then cannot use.
   count: 0
   runtimeClassName: ""
+
+# The block members of `gpu.shared`. Each uses a subfolder NAMESPACE.RELEASE of these folders of its machine.
+blocks:
+  # For the metadata.
+  dataFolder: /var/lib/ultrakv
+  # One folder on each NVMe disk, such as /mnt/nvme0. Without any, these members have no disk tier.
+  disks: []
+  # Keep the blocks in memory while the pod is replaced. Turning this off frees that memory.
+  keepMemory: true
+  # For those blocks: the first of these that is on tmpfs and has as much space as the memory limit.
+  memoryFolders: [/dev/shm/ultrakv, /run/ultrakv-memory]
+  # How many an upgrade replaces at once. A machine that does not respond counts as one.
+  maxUnavailable: 1
+
+# The full members of `gpu.shared`. They take none of `resources`, `nodeSelector`, `affinity`, `gpu`, `rdma`, `hostNetwork` and the budgets
+# in `settings`. Any value of a pod below can be set here for them alone, and so can `settings`.
+voters:
+  # Default: the limit in `resources` up to 2Gi, and its CPU request up to 1.
+  resources: {}
+  nodeSelector: {}
 
 # Read blocks between nodes by RDMA, which is not encrypted; see docs/rdma.md.
 rdma:
@@ -56,15 +78,53 @@ rdma:
   # For RoCE, the Multus networks that give each node an address on those devices.
   networks: ""
 
-# Needs the Prometheus Operator.
+# These two need the Prometheus Operator.
 serviceMonitor:
   enabled: false
   labels: {}
+prometheusRule:
+  enabled: false
+  labels: {}
+# A ConfigMap with the label that Grafana's sidecar looks for.
+grafanaDashboard:
+  enabled: false
+  labels: {}
 
-# A rolling update waits this long after each pod is ready, for its slots to return.
-minReadySeconds: 30
+service:
+  type: ClusterIP
+  annotations: {}
+serviceAccount:
+  create: false
+  name: ""
+  annotations: {}
+
+# The values of a pod.
+env: []
+envFrom: []
+nodeSelector: {}
+tolerations: []
+affinity: {}
+topologySpreadConstraints: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+hostNetwork: false
+extraVolumes: []
+extraVolumeMounts: []
+# If set, this replaces the user 10001. For OpenShift: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}.
+podSecurityContext: {}
+# Merged over that of the node's container.
+securityContext: {}
+# Capabilities for the node's process: IPC_LOCK for RDMA, SYS_NICE for NUMA placement and the consensus threads' priority.
+# The container then starts as root, and changes to the pod's user.
+capabilities: []
+# Merged over the pod's spec and the node's container, for all other fields.
+extraPodSpec: {}
+extraContainerSpec: {}
+# A rolling update waits this long after each pod is ready.
+minReadySeconds: 10
 # Longer than limits.drain_timeout, limits.shutdown_timeout and 10 s together.
 terminationGracePeriodSeconds: 45
 
-nodeSelector: {}
-tolerations: []
+# After a lost majority: the pod that makes a new cluster from its volume at its next start. See docs/kubernetes.md.
+forceNewCluster: ""

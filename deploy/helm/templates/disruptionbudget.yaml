@@ -5,5 +5,8 @@ metadata:
   labels: {{- include "ultrakv.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
-  selector:
-    matchLabels: {{- include "ultrakv.labels" . | nindent 6 }}
+  # A pod that has not joined must not hold up the drain of its machine.
+  {{- if semverCompare ">=1.27.0-0" .Capabilities.KubeVersion.Version }}
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  {{- end }}
+  selector: {{- include "ultrakv.fullMemberSelector" . | nindent 4 }}

@@ -7,10 +7,17 @@ metadata:
 spec:
   # Names the job `ultrakv`, as the alert rules expect.
   jobLabel: app.kubernetes.io/name
+  podTargetLabels: [app.kubernetes.io/component]
   selector:
     matchLabels: {{- include "ultrakv.labels" . | nindent 6 }}
   endpoints:
     - port: admin
+      scheme: {{ include "ultrakv.adminScheme" . }}
+      {{- with .Values.secrets.tls }}
+      tlsConfig:
+        serverName: {{ include "ultrakv.name" $ }}-0.{{ include "ultrakv.domain" $ }}
+        ca: {secret: {name: {{ . }}, key: ca.crt}}
+      {{- end }}
       authorization:
         credentials: {name: {{ .Values.secrets.tokens }}, key: metrics-token}
 {{- end }}

@@ -1,16 +1,22 @@
+{{- $ports := include "ultrakv.ports" . | fromYaml }}
+{{- $service := .Values.service | default dict }}
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "ultrakv.name" . }}
   labels: {{- include "ultrakv.labels" . | nindent 4 }}
+  annotations: {{ $service.annotations | default dict | toJson }}
 spec:
+  type: {{ $service.type | default "ClusterIP" }}
   selector: {{- include "ultrakv.labels" . | nindent 4 }}
   ports:
-    - {name: http, port: 7800}
-    {{- if .Values.businessServices }}
-    {{- range $index, $name := list "integration-system" "content-redundancy" "bul" "gamma-app" "business-agents" "export-ia" }}
-    - {name: {{ $name }}, port: {{ add 8000 $index }}}
+    - {name: http, port: {{ $ports.http }}, targetPort: http}
+    {{- with $ports.redis }}
+    - {name: redis, port: {{ . }}, targetPort: redis}
     {{- end }}
+    {{- range $name, $port := include "ultrakv.servicePorts" . | fromYaml }}
+    {{- /* A name leads only to the pods that have it, and so past the block members. */}}
+    - {name: {{ replace "_" "-" $name }}, port: {{ $port }}, targetPort: {{ if $.Values.gpu.shared }}service-{{ end }}{{ $port }}}
     {{- end }}
 ---
 apiVersion: v1
@@ -24,6 +30,6 @@ spec:
   publishNotReadyAddresses: true
   selector: {{- include "ultrakv.labels" . | nindent 4 }}
   ports:
-    - {name: admin, port: 7801}
-    - {name: cluster, port: 7802, protocol: UDP}
-    - {name: bulk, port: 7803}
+    - {name: admin, port: {{ $ports.admin }}}
+    - {name: cluster, port: {{ $ports.cluster }}, protocol: UDP}
+    - {name: bulk, port: {{ $ports.bulk }}}

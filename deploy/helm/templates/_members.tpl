@@ -1,0 +1,92 @@
+{{/* The values for each kind of member, with complete settings and resources. _pod.tpl makes a pod from them. */}}
+
+{{- define "ultrakv.fullMember" -}}
+{{- $member := deepCopy .Values }}
+{{- $_ := set $member "settings" ($member.settings | default dict) }}
+{{- if .Values.gpu.shared }}
+{{- $member = include "ultrakv.voter" $member | fromYaml }}
+{{- end }}
+{{- $_ = set $member "component" "full" }}
+{{- include "ultrakv.completed" $member }}
+{{- end }}
+
+{{/* A full member beside block members has none of what is meant for the GPU machines. */}}
+{{- define "ultrakv.voter" -}}
+{{- $voter := omit . "nodeSelector" "affinity" "rdma" "hostNetwork" }}
+{{- $_ := set $voter "gpu" dict }}
+{{- $memory := dig "limits" "memory" "2Gi" (.resources | default dict) }}
+{{- if gt (include "ultrakv.bytes" $memory | int64) 2147483648 }}{{ $memory = "2Gi" }}{{ end }}
+{{- $cpu := dig "requests" "cpu" "1" (.resources | default dict) | toString }}
+{{- if not (regexMatch "^([0-9]{1,3}m|0(\\..*)?)$" $cpu) }}{{ $cpu = "1" }}{{ end }}
+{{- $_ = set $voter "resources" (dict "requests" (dict "cpu" $cpu) "limits" (dict "memory" $memory)) }}
+{{- $settings := .settings }}
+{{- $_ = set $settings "cache" (omit ($settings.cache | default dict) "bytes_max" "gpu_bytes_max" "device" "use_cuda" "memory_path") }}
+{{- $_ = set $settings "cluster" (omit ($settings.cluster | default dict) "rdma") }}
+{{- if dig "persistence" "enabled" false $settings }}
+{{- /* The default would follow the small budget, and drop the blocks of a member that was large before an upgrade. */}}
+{{- $_ = set $settings.persistence "bytes_max" (div (mul 4 (include "ultrakv.bytes" .storage.size)) 5 | toString) }}
+{{- end }}
+{{- mergeOverwrite $voter (.voters | default dict) | toYaml }}
+{{- end }}
+
+{{- define "ultrakv.blockMember" -}}
+{{- $member := deepCopy .Values }}
+{{- $defaults := dict "dataFolder" "/var/lib/ultrakv" "keepMemory" true "maxUnavailable" 1 }}
+{{- $_ := set $defaults "memoryFolders" (list "/dev/shm/ultrakv" "/run/ultrakv-memory") }}
+{{- $_ = set $member "blocks" (mergeOverwrite $defaults ($member.blocks | default dict)) }}
+{{- $settings := mergeOverwrite ($member.settings | default dict) (dict "cluster" (dict "blocks_only" true)) }}
+{{- $paths := list }}
+{{- range $index, $_ := $member.blocks.disks }}
+{{- $paths = append $paths (printf "/mnt/ultrakv/disk-%d/%s" $index (include "ultrakv.hostName" $)) }}
+{{- end }}
+{{- if $paths }}
+{{- $settings = mergeOverwrite $settings (dict "persistence" (dict "enabled" true "block_paths" $paths)) }}
+{{- else }}
+{{- /* A disk tier would fill the machine's system disk. */}}
+{{- $settings = omit $settings "persistence" }}
+{{- end }}
+{{- $_ = set $member "settings" (omit $settings "service_doors") }}
+{{- $_ = set $member "component" "blocks" }}
+{{- include "ultrakv.completed" $member }}
+{{- end }}
+
+{{/* Adds the settings and resources that follow from the other values. */}}
+{{- define "ultrakv.completed" -}}
+{{- $member := . }}
+{{- $resources := $member.resources | default dict }}
+{{- /* A pod cannot tell a restart from a lower `replicas`. */}}
+{{- $settings := dict "cluster" (dict "shrink_on_stop" true "forget_after" "1h") }}
+{{- with dig "limits" "memory" "" $resources }}
+{{- include "ultrakv.checkBudget" (list $member.settings .) }}
+{{- $_ := set $settings "node" (dict "dedicated" true) }}
+{{- end }}
+{{- if $member.secrets.tls }}
+{{- range list "http" "admin" }}
+{{- $_ := set $settings . (dict "tls_cert" "/etc/ultrakv/tls/tls.crt" "tls_key" "/etc/ultrakv/tls/tls.key") }}
+{{- end }}
+{{- end }}
+{{- if $member.gpu.count }}
+{{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" $member.gpu.count)) }}
+{{- $_ := set $settings "cache" (dict "use_cuda" true) }}
+{{- end }}
+{{- with ($member.rdma | default dict).resources }}
+{{- $resources = merge $resources (dict "limits" .) }}
+{{- $_ := set $settings.cluster "rdma" true }}
+{{- end }}
+{{- $_ := set $member "resources" $resources }}
+{{- $_ = set $member "settings" (mergeOverwrite $settings $member.settings) }}
+{{- toYaml $member }}
+{{- end }}
+
+{{/* The rule of `budget_bytes_max` in config/src/memory.rs. */}}
+{{- define "ultrakv.checkBudget" -}}
+{{- $limit := include "ultrakv.bytes" (last .) | int64 }}
+{{- $fits := sub $limit (min (div $limit 2) (add 268435456 (div $limit 64))) }}
+{{- range $key := list "bytes_max" "entry_bytes_max" }}
+{{- $budget := dig "cache" $key 0 (first $) | default 0 }}
+{{- if gt (include "ultrakv.bytes" $budget | int64) $fits }}
+{{- $problem := printf "settings.cache.%s of %v does not fit a memory limit of %v, which allows %dMiB" $key $budget (last $) (div $fits 1048576) }}
+{{- fail (printf "%s; remove the setting, or raise the limit in resources or voters.resources" $problem) }}
+{{- end }}
+{{- end }}
+{{- end }}
