@@ -105,7 +105,8 @@ class Cluster:
                 lanes["bulk_advertise"] = f"127.0.0.1:{self.links[-1].port}"
             if zones:
                 lanes["zone"] = zones[number % len(zones)]
-            config = {**settings, **(overrides or {}).get(number, {}), "cluster": {**settings.get("cluster", {}), **lanes}}
+            own = (overrides or {}).get(number, {})
+            config = {**settings, **own, "cluster": {**settings.get("cluster", {}), **own.get("cluster", {}), **lanes}}
             way = ["--found"] * (number == 0) + ["--join", seeds] * (together or number > 0)
             starts.append((json.dumps(config), ["--certs", home, "--data", folder / f"data-{number}", *way]))
         if founded:
