@@ -28,7 +28,7 @@ spec:
             - --kv-transfer-config
             - >-
               {"kv_connector": "UltraKVConnector", "kv_connector_module_path": "ultrakv.vllm", "kv_role": "kv_both",
-              "kv_connector_extra_config": {"url": "http://ultrakv:7800", "token_file": "/etc/ultrakv/token"}}
+              "kv_connector_extra_config": {"url": "http://ultrakv-voters:7800", "token_file": "/etc/ultrakv/token"}}
           ports:
             - {name: http, containerPort: 8000}
           readinessProbe: {httpGet: {path: /health, port: http}}

@@ -226,13 +226,16 @@ class Cluster:
         self._fallback.record(tcp.local, None)
         return local
 
-    def _upgrade(self, tcp: Connection, deadline: float) -> Connection | None:
-        """A connection to the same node on its Unix socket, if it is on this machine."""
+    def _upgrade(self, node: Node, tcp: Connection, deadline: float) -> Connection | None:
+        """A connection to the node on its Unix socket, if it is on this machine."""
         local = self._connect_locally(tcp, deadline)
         if local is None or local.node == tcp.node:
             return local
-        local.close()
         self._note_neighbour(local.node)
+        # A URL stands for any member, and behind a load balancer each connection would lead to another.
+        if node.is_seed and any(member.id == local.node for member in tcp.members):
+            return local
+        local.close()
         return None
 
     def _connect(self, node: Node, deadline: float) -> Connection:
@@ -243,12 +246,12 @@ class Cluster:
         if not node.is_seed and tcp.node != node.id:
             tcp.close()
             raise ProtocolError("the address leads to another node")
-        if node.id != tcp.node:
+        local = None if self._transport == "tcp" else self._upgrade(node, tcp, deadline)
+        if node.id != (local or tcp).node:
             with node.lock:
-                node.id = tcp.node
+                node.id = (local or tcp).node
                 node.close_idle()
         self._learn(tcp.members)
-        local = None if self._transport == "tcp" else self._upgrade(tcp, deadline)
         node.is_local = local is not None
         self._connections.add(local or tcp)
         if local is None and self._transport != "local":
@@ -259,8 +262,7 @@ class Cluster:
         detail = "the node has no Unix socket on this machine"
         if monotonic() > deadline:
             raise TimeoutError("timed out")
-        # A load balancer may lead to another member than this machine's, which the caller tries next.
-        if node.is_seed and self._neighbour in (None, tcp.node):
+        if node.is_seed:
             raise RequestError("local_unavailable", detail, 'use transport="auto"')
         raise ProtocolError(detail)
 

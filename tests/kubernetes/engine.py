@@ -20,7 +20,8 @@ from ultrakv import Client, UnavailableError
 RESULTS = pathlib.Path("/share/results")
 POD = socket.gethostname()
 TOKEN = pathlib.Path("/etc/ultrakv/token").read_text()
-URL = "http://ultrakv:7800"
+SERVICE = pathlib.Path("/share/service").read_text()
+URL = f"http://{SERVICE}:7800"
 
 
 class Prompts:
@@ -50,7 +51,7 @@ class Prompts:
 
 def entry(method, name):
     """The body of the response, or `None` after a failure."""
-    connection = http.client.HTTPConnection("ultrakv", 7800, timeout=10)
+    connection = http.client.HTTPConnection(SERVICE, 7800, timeout=10)
     with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(connection):
         is_write = method == "PUT"
         path = f"/v1/kv/entries/{name}" + "?class=kept" * is_write

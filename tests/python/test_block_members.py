@@ -27,7 +27,7 @@ def folder_of(node, flag):
 
 def write_entries(node, query=""):
     api = Api(node)
-    assert {api.entry("PUT", f"{name}?class=kept{query}", name)[0] for name in NAMES} == {201}
+    assert {api.entry("PUT", f"{name}?class=kept{query}", name)[0] for name in NAMES} == {200}
 
 
 def has_entries(node):
@@ -47,7 +47,7 @@ def test_block_members_serve_everything_hold_only_blocks_and_may_all_go(binary, 
         assert [status(node)["slots_owned"] for node in cluster.nodes] == [16384, 0, 0, 0]
         assert json.loads(full.get("/v1/cluster/jobs", "admin")[1])["jobs"] == []
         assert common.output(binary, "cluster", "status", "--admin", full.admin).count("  blocks  ") == 3
-        assert b"last_member" in common.post(full.admin, f"/v1/nodes/{full.said['node_id']}/drain", {})[1]
+        assert common.post(full.admin, f"/v1/nodes/{full.said['node_id']}/drain", {})[1]["code"] == "last_member"
 
         common.output(binary, "node", "drain", others[0].said["node_id"], "--leave", "--wait", "--admin", full.admin)
         wait_until(lambda: len(Api(full).read(NAMES)) == len(NAMES), "the drained member's blocks")

@@ -33,3 +33,20 @@ spec:
     - {name: admin, port: {{ $ports.admin }}}
     - {name: cluster, port: {{ $ports.cluster }}, protocol: UDP}
     - {name: bulk, port: {{ $ports.bulk }}}
+{{- if .Values.gpu.shared }}
+---
+# A GPU machine that vanishes stays in the first service for about a minute.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "ultrakv.name" . }}-voters
+  labels: {{- include "ultrakv.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "ultrakv.labels" . | nindent 4 }}
+    app.kubernetes.io/component: full
+  ports:
+    - {name: http, port: {{ $ports.http }}, targetPort: http}
+    {{- with $ports.redis }}
+    - {name: redis, port: {{ . }}, targetPort: redis}
+    {{- end }}
+{{- end }}

@@ -75,9 +75,10 @@ class Release:
 
         return wait_until(status, f"{count} members with {voters} voters")
 
-    def start_engines(self):
+    def start_engines(self, service="ultrakv-voters"):
         self.results.mkdir(parents=True)
         self.results.chmod(0o777)
+        (self.results.parent / "service").write_text(service)
         for package in testbed.PACKAGE / "ultrakv", pathlib.Path(xxhash.__file__).parent:
             shutil.copytree(package, self.results.parent / package.name)
         shutil.copy(RECIPE / "engine.py", self.results.parent)
