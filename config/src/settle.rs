@@ -319,6 +319,19 @@ fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
     // The size of the weights is not known yet.
     let has_weights = is_set("model.folder") || is_set("model.embedding_folder");
     let fills_limit = settings.hardware().dedicated && !has_weights;
+    if settings.hardware().dedicated && has_weights && !is_set("cache.bytes_max") {
+        loaded.warnings.push(Warning {
+            code: "config.no_effect",
+            key: "node.dedicated".to_owned(),
+            origin: loaded
+                .origins
+                .get("node.dedicated")
+                .cloned()
+                .unwrap_or(Origin::Default),
+            message: "does not raise the budget of a node that loads a model's folder".to_owned(),
+            hint: Some("set cache.bytes_max to the memory that the model leaves".to_owned()),
+        });
+    }
     let cache = &mut settings.cache;
     if let Some(bytes) = fitting_bytes.filter(|_| fills_limit) {
         cache.bytes_max = bytes;

@@ -64,10 +64,11 @@ blocks:
   # How many an upgrade replaces at once. A machine that does not respond counts as one.
   maxUnavailable: 1
 
-# The full members of `gpu.shared`. They take none of `resources`, `nodeSelector`, `affinity`, `gpu`, `rdma`, `hostNetwork` and the budgets
-# in `settings`. Any value of a pod below can be set here for them alone, and so can `settings`.
+# The full members of `gpu.shared`. They take none of `resources`, `nodeSelector`, `affinity`, `gpu`, `rdma`, `hostNetwork` and
+# `settings.cache.bytes_max`. Any value of a pod below can be set here for them alone, and so can `settings`.
 voters:
-  # Default: the limit in `resources` up to 2Gi, and its CPU request up to 1.
+  # Default: one core, and the most of 2Gi, 1/256 of the limit in `resources`, and four times `settings.cache.entry_bytes_max`.
+  # That is never more than `resources` has.
   resources: {}
   nodeSelector: {}
 
@@ -123,7 +124,7 @@ extraPodSpec: {}
 extraContainerSpec: {}
 # A rolling update waits this long after each pod is ready.
 minReadySeconds: 10
-# Longer than limits.drain_timeout, limits.shutdown_timeout and 10 s together.
+# Longer than limits.drain_timeout, limits.shutdown_timeout and 10 s together. Full members get 50 s more for their drain.
 terminationGracePeriodSeconds: 45
 
 # After a lost majority: the pod that makes a new cluster from its volume at its next start. See docs/kubernetes.md.

@@ -160,7 +160,7 @@ class Cluster:
         """Has the next call try this member on the Unix socket."""
         self._neighbour = node_id
         for node in self._nodes():
-            if node.id == node_id and node.is_local is False:
+            if node.id == node_id and not node.is_local:
                 with node.lock:
                     node.close_idle()
                     node.is_local = None
@@ -301,6 +301,8 @@ class Cluster:
         with node.lock:
             node.failure = None
             is_wanted = connection.node == node.id and not self._closed.is_set()
+            # A TCP connection that was in use while the Unix socket was found must not outlast that.
+            is_wanted = is_wanted and connection.is_local == node.is_local
             if is_wanted and len(node.idle) < _IDLE_CONNECTIONS_MAX:
                 node.idle.append(connection)
             else:

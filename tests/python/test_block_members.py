@@ -48,6 +48,8 @@ def test_block_members_serve_everything_hold_only_blocks_and_may_all_go(binary, 
         assert json.loads(full.get("/v1/cluster/jobs", "admin")[1])["jobs"] == []
         assert common.output(binary, "cluster", "status", "--admin", full.admin).count("  blocks  ") == 3
         assert common.post(full.admin, f"/v1/nodes/{full.said['node_id']}/drain", {})[1]["code"] == "last_member"
+        backups.backup(binary, "create", tmp_path / "first", node=others[0])
+        assert "through a full member" in backups.run(binary, "restore", tmp_path / "first", node=others[0]).stderr
 
         common.output(binary, "node", "drain", others[0].said["node_id"], "--leave", "--wait", "--admin", full.admin)
         wait_until(lambda: len(Api(full).read(NAMES)) == len(NAMES), "the drained member's blocks")
@@ -88,6 +90,7 @@ def test_the_last_member_keeps_the_majority_and_all_entries(binary, stays):
         write_entries(last)
         persistence.stop(*(node for node in cluster.nodes if node is not last))
         wait_until(lambda: states(last) == ["down", "down", "up"] and has_entries(last), "the last member to serve alone")
+        assert status(last)["quorum"]["voters"] == 1
 
 
 def test_a_member_of_a_new_ca_has_joined_only_once_both_are_trusted(binary, tmp_path):

@@ -225,6 +225,7 @@ impl Consensus {
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
         let now_us = self.clock().boot_us();
+        let view = self.view();
         let known = membership.nodes().map(|(id, _)| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(id));
             let matched = matched.copied().flatten().map(|log| log.index);
@@ -232,7 +233,13 @@ impl Consensus {
             let silent_us = now_us.saturating_sub(last_response_us.unwrap_or(0).max(since_us));
             let is_me = *id == self.inner.id;
             let lags = matched.is_none_or(|matched| last.saturating_sub(matched) > rules.lag_max);
-            let is_responsive = last_response_us.is_some()
+            // A member that has stopped is marked down, and so is no longer leaving, before it counts as silent here.
+            let is_down = view
+                .members()
+                .get(id.node)
+                .is_some_and(|it| it.state == MemberState::Down);
+            let is_responsive = !is_down
+                && last_response_us.is_some()
                 && silent_us < micros(self.inner.timing.election_max) * 2;
             MemberView {
                 id: *id,
@@ -240,7 +247,6 @@ impl Consensus {
                 is_caught_up: is_me || is_responsive && !lags,
             }
         });
-        let view = self.view();
         let mut leader_view = LeaderView {
             me: self.inner.id,
             configs: membership.get_joint_config().clone(),

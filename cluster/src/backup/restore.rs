@@ -256,6 +256,11 @@ impl ClusterHandle {
         let Item::Manifest(manifest) = reader.read().await? else {
             return Err(BackupError::Damaged("a record is out of place"));
         };
+        if self.inner.plan.is_blocks_only() {
+            let reason =
+                "a block member cannot check that its entries fit; restore through a full member";
+            return Err(BackupError::Mismatch(reason.to_owned()));
+        }
         let view = self.backup_view().await?;
         let mut plan = Plan::new(&view, &manifest, service)?;
         let domains = self.restore_metadata(&plan).await?;

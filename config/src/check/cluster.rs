@@ -136,16 +136,23 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
             hint,
         );
     }
-    if settings.persistence.blocks_only && settings.cluster.found {
-        let reason = "cannot be used with cluster.found: the first member of a cluster must vote";
-        let hint = "found the cluster on a full member, and list the full members in cluster.join";
-        refuse(
-            loaded,
-            problems,
-            ["cluster.blocks_only"; 2],
-            reason.to_owned(),
-            hint,
-        );
+    let of_full_members = [
+        ("cluster.found", settings.cluster.found),
+        ("service_doors.open", settings.service_doors.open),
+    ];
+    for (key, is_set) in of_full_members {
+        if is_set && settings.persistence.blocks_only {
+            let reason = format!(
+                "cannot be used with {key}, which needs a member that votes and holds entries"
+            );
+            refuse(
+                loaded,
+                problems,
+                ["cluster.blocks_only"; 2],
+                reason,
+                "remove one of the two settings",
+            );
+        }
     }
     if settings.node.data.is_none() {
         let reason = "needs node.data, which is not set: a member's Raft log and votes must survive a restart";

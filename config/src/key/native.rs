@@ -175,7 +175,7 @@ pub(super) const KEYS: &[Key] = &[
         1,
         BYTES_MAX,
         cache.bytes_max,
-        "The node's budget for blocks and entries. The default is at most half of the memory limit; see also node.dedicated."
+        "The node's budget for blocks and entries. A memory limit below 2GiB lowers the default; see also node.dedicated."
     ),
     setting!(
         "cache.tokens_max",

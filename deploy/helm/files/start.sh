@@ -1,14 +1,19 @@
 # shellcheck shell=sh
 # Starts the node, with the flags that only a running pod can know.
 
-# Prints the memory folder that is in use, or else the first that is large enough.
+is_enough() { # is_enough size|avail FOLDER
+    bytes=$(df --type=tmpfs --block-size=1 --output="$1" "$2" 2>/dev/null | sed 1d)
+    [ "${bytes:-0}" -ge "$MEMORY_BYTES" ]
+}
+
+# Prints the memory folder that is in use, unless the limit has outgrown it, or else the first that has enough space.
 memory_folder() {
     for folder in /mnt/ultrakv/memory-*; do
-        if [ -e "$folder/node/memory-0" ]; then echo "$folder/node" && return; fi
+        if [ -e "$folder/node/memory-0" ] && is_enough size "$folder"; then echo "$folder/node" && return; fi
+        rm -rf "$folder/node"
     done
     for folder in /mnt/ultrakv/memory-*; do
-        free_bytes=$(df --type=tmpfs --block-size=1 --output=avail "$folder" 2>/dev/null | sed 1d)
-        if [ "${free_bytes:-0}" -ge "$MEMORY_BYTES" ]; then echo "$folder/node" && return; fi
+        if is_enough avail "$folder"; then echo "$folder/node" && return; fi
     done
     echo "no folder of blocks.memoryFolders is a tmpfs with $MEMORY_BYTES bytes free, so the blocks in memory will end with this pod" >&2
 }

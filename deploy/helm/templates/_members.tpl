@@ -6,6 +6,11 @@
 {{- if .Values.gpu.shared }}
 {{- $member = include "ultrakv.voter" $member | fromYaml }}
 {{- end }}
+{{- if not (dig "limits" "drain_timeout" "" $member.settings) }}
+{{- /* 50 s more than a node's default, to copy the entries when `replicas` is lowered. */}}
+{{- $_ = mergeOverwrite $member.settings (dict "limits" (dict "drain_timeout" "60s")) }}
+{{- $_ = set $member "terminationGracePeriodSeconds" (add $member.terminationGracePeriodSeconds 50) }}
+{{- end }}
 {{- $_ = set $member "component" "full" }}
 {{- include "ultrakv.completed" $member }}
 {{- end }}
@@ -14,19 +19,42 @@
 {{- define "ultrakv.voter" -}}
 {{- $voter := omit . "nodeSelector" "affinity" "rdma" "hostNetwork" }}
 {{- $_ := set $voter "gpu" dict }}
-{{- $memory := dig "limits" "memory" "2Gi" (.resources | default dict) }}
-{{- if gt (include "ultrakv.bytes" $memory | int64) 2147483648 }}{{ $memory = "2Gi" }}{{ end }}
-{{- $cpu := dig "requests" "cpu" "1" (.resources | default dict) | toString }}
-{{- if not (regexMatch "^([0-9]{1,3}m|0(\\..*)?)$" $cpu) }}{{ $cpu = "1" }}{{ end }}
-{{- $_ = set $voter "resources" (dict "requests" (dict "cpu" $cpu) "limits" (dict "memory" $memory)) }}
+{{- $_ = set $voter "resources" (include "ultrakv.voterResources" . | fromYaml) }}
 {{- $settings := .settings }}
 {{- $_ = set $settings "cache" (omit ($settings.cache | default dict) "bytes_max" "gpu_bytes_max" "device" "use_cuda" "memory_path") }}
 {{- $_ = set $settings "cluster" (omit ($settings.cluster | default dict) "rdma") }}
-{{- if dig "persistence" "enabled" false $settings }}
-{{- /* The default would follow the small budget, and drop the blocks of a member that was large before an upgrade. */}}
-{{- $_ = set $settings.persistence "bytes_max" (div (mul 4 (include "ultrakv.bytes" .storage.size)) 5 | toString) }}
+{{- if (.blocks | default dict).disks }}
+{{- $_ = unset ($settings.persistence | default dict) "bytes_max" }}
 {{- end }}
-{{- mergeOverwrite $voter (.voters | default dict) | toYaml }}
+{{- $voter = mergeOverwrite $voter (.voters | default dict) }}
+{{- $_ = set $voter "settings" (mergeOverwrite (include "ultrakv.voterBudgets" $voter | fromYaml) $voter.settings) }}
+{{- toYaml $voter }}
+{{- end }}
+
+{{/* Larger block members need a larger directory, which every voter holds whole. */}}
+{{- define "ultrakv.voterResources" -}}
+{{- $entries := include "ultrakv.bytes" (dig "cache" "entry_bytes_max" 0 .settings) }}
+{{- $bytes := max 2147483648 (mul 4 $entries) }}
+{{- with dig "limits" "memory" "" (.resources | default dict) }}
+{{- $limit := include "ultrakv.bytes" . }}
+{{- $bytes = max $bytes (div $limit 256) | min $limit }}
+{{- end }}
+{{- $cpu := dig "requests" "cpu" "1" (.resources | default dict) | toString -}}
+requests: {cpu: {{ regexMatch "^([0-9]{1,3}m|0(\\..*)?)$" $cpu | ternary $cpu "1" | quote }}}
+limits: {memory: {{ div $bytes 1048576 }}Mi}
+{{- end }}
+
+{{/* A voter has a quarter of its memory each for entries, blocks, the directory and buffers. */}}
+{{- define "ultrakv.voterBudgets" -}}
+{{- $limit := include "ultrakv.bytes" .resources.limits.memory }}
+{{- $entries := include "ultrakv.bytes" (dig "cache" "entry_bytes_max" 0 .settings) }}
+{{- $budget := include "ultrakv.bytes" (dig "cache" "bytes_max" (div $limit 2 | max $entries) .settings) -}}
+cache: {bytes_max: {{ quote $budget }}, entry_bytes_max: {{ div $budget 2 | quote }}}
+cluster: {directory_bytes_max: {{ div $limit 4 | quote }}}
+{{- if dig "persistence" "enabled" false .settings }}
+# The default would follow the small budget, and drop the blocks of a member that was large before an upgrade.
+persistence: {bytes_max: {{ div (mul 4 (include "ultrakv.bytes" .storage.size)) 5 | quote }}}
+{{- end }}
 {{- end }}
 
 {{- define "ultrakv.blockMember" -}}

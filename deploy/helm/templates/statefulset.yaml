@@ -13,7 +13,7 @@ spec:
   # The first pod founds the cluster only after it has heard from the others.
   podManagementPolicy: Parallel
   # Without `rollingUpdate`, a pod that a stopped rollout has not reached is created again as it was.
-  updateStrategy: {type: RollingUpdate}
+  updateStrategy: {type: RollingUpdate, rollingUpdate: null}
   minReadySeconds: {{ $member.minReadySeconds }}
   selector:
     matchLabels: {{- include "ultrakv.labels" . | nindent 6 }}

@@ -49,13 +49,20 @@ def test_lint(values):
 
 def test_voters_take_nothing_that_is_meant_for_gpu_machines():
     voter, blocks = pods(*LARGE, "settings.cache.bytes_max=900GiB", "hostNetwork=true")
-    assert container(voter)["resources"] == {"requests": {"cpu": "1"}, "limits": {"memory": "2Gi"}}
+    assert container(voter)["resources"] == {"requests": {"cpu": "1"}, "limits": {"memory": "4096Mi"}}
+    assert [settings(pod)["cache"]["bytes_max"] for pod in (voter, blocks)] == [str(2 << 30), "900GiB"]
     assert container(blocks)["resources"]["limits"] == {"memory": "1Ti", "rdma/hca": 1}
     for pod, is_blocks in (voter, False), (blocks, True):
         assert {field in pod["spec"] for field in ("nodeSelector", "hostNetwork", "hostIPC")} == {is_blocks}
-        assert {key in settings(pod)["cache"] | settings(pod)["cluster"] for key in ("bytes_max", "rdma", "blocks_only")} == {is_blocks}
+        assert {key in settings(pod)["cluster"] for key in ("rdma", "blocks_only")} == {is_blocks}
         assert ("persistence" in settings(pod)) != is_blocks
         assert not [mount for mount in container(pod)["volumeMounts"] if mount["name"].startswith("ca")]
+
+
+def test_voters_keep_the_budgets_of_entries_and_disks():
+    voter, _ = pods(*LARGE, "settings.cache.entry_bytes_max=4GiB", "settings.persistence.bytes_max=2TiB")
+    assert container(voter)["resources"]["limits"] == {"memory": "16384Mi"}
+    assert (settings(voter)["cache"]["entry_bytes_max"], settings(voter)["persistence"]["bytes_max"]) == ("4GiB", "2TiB")
 
 
 def test_the_example_engine_mounts_the_sockets_folder_and_waits_for_no_node():
