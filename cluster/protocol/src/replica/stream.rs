@@ -6,7 +6,7 @@ use ultrakv_wire::{Incarnation, NodeId};
 use super::environment::World;
 use super::machine::{Replica, Role};
 use super::message::{Effect, Message, Progress, Proposal, ProposalReason};
-use super::owner::{Joiner, Owner, Parked, Peer, Recent, Serving};
+use super::owner::{Joiner, Owner, Parked, Peer, Recent, Serving, backed_off};
 use super::prepared::{List, PREPARED_BYTES_MAX, PREPARED_MAX, Prepared};
 use super::request::{Delay, SlotResponse};
 use super::target::SlotTarget;
@@ -225,6 +225,9 @@ impl Replica {
             if joiner.copy == progress.copy {
                 advance(&mut joiner.peer, through, committed, now);
                 joiner.is_whole |= progress.is_whole;
+                if !joiner.peer.has_outstanding(last) {
+                    joiner.peer.outstanding_since = now;
+                }
             }
         } else if progress.copy > 0 {
             // The joiner was unresponsive for too long and was dropped here. Without a reply it would wait forever.
@@ -353,14 +356,27 @@ impl Replica {
         };
         let silent = |member: &Incarnation| owner.peers.get(member).is_some_and(is_silent);
         let first = ownership.in_sync.iter().copied().find(silent);
-        let is_joiner_silent = |joiner: &Joiner| joiner.is_required && is_silent(&joiner.peer);
+        // A joiner repeats its acknowledgement until it is added, so one that has died is silent even in a slot without writes.
+        let idle_ms_max =
+            silence_ms_max.saturating_add(backed_off(self.timing.resend_ms, u32::MAX));
+        let is_gone =
+            |peer: &Peer| is_silent(peer) || now.since_ms(peer.outstanding_since) >= idle_ms_max;
+        let is_joiner_silent = |joiner: &Joiner| joiner.is_required && is_gone(&joiner.peer);
+        // The record of a joiner's earlier incarnation would count against the limit on joiners for good.
+        let joining_nodes = || owner.joiners.keys().map(|joiner| joiner.node);
+        let has_restarted_joiner = joining_nodes()
+            .zip(joining_nodes().skip(1))
+            .any(|(node, next)| node == next);
         let is_stuck = match owner.serving {
             Serving::HandingOver { since, .. } => now.since_ms(since) >= silence_ms_max,
             Serving::Reconciling { .. } | Serving::Open => false,
         };
         let why = match first {
             Some(member) => ProposalReason::Remove(member),
-            None if is_stuck || owner.joiners.values().any(is_joiner_silent) => {
+            None if is_stuck
+                || has_restarted_joiner
+                || owner.joiners.values().any(is_joiner_silent) =>
+            {
                 ProposalReason::Renew
             }
             None => return,

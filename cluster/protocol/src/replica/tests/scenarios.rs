@@ -509,3 +509,22 @@ fn a_joiner_that_was_given_up_when_it_had_everything_begins_again() {
     assert_eq!(cluster.raft.last().unwrap().in_sync.len(), 2);
     assert_eq!(value(&mut cluster, 0, 1), Some(2));
 }
+
+#[test]
+fn an_idle_slot_admits_a_joiner_after_others_have_died_while_joining() {
+    // The owner has the first request of each, and then perhaps the report of a complete copy.
+    for (deaths, messages, next) in [(1, 3, 2), (2, 1, 1)] {
+        let mut cluster = founded(3, 1);
+        call(&mut cluster, 0, 1, put(1, OnlyIf::Always, None));
+        for _ in 0..deaths {
+            cluster.handle(1, Event::Join);
+            (0..messages).for_each(|_| cluster.deliver(0, false));
+            cluster.restart(1);
+            cluster.deliver_ownership(1, true);
+            cluster.wire.clear();
+        }
+        cluster.handle(next, Event::Join);
+        cluster.run_fault_free(4 * TIMING.silence_ms_max);
+        assert_eq!(cluster.raft.last().unwrap().in_sync.len(), 2, "{messages}");
+    }
+}
