@@ -42,6 +42,14 @@ fn advised_huge(mappings: &str) -> impl Iterator<Item = (usize, usize)> {
     })
 }
 
+/// Returns memory to the system as soon as it is freed, unless `MIMALLOC_PURGE_DELAY` is set. That is slower, but many large uploads
+/// otherwise leave more freed memory resident than their buffers hold.
+pub(crate) fn purge_at_once() {
+    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
+    }
+}
+
 /// Returns free memory to the system: all of it now, and later what has been free for some seconds. By itself, mimalloc does so
 /// only while the process allocates.
 pub(crate) async fn purge() -> Infallible {

@@ -9,11 +9,13 @@ use ultrakv_actors::buffer_limit;
 use ultrakv_config::memory::{budget_bytes_max, default_budget_bytes};
 use ultrakv_config::{Loaded, Origin, Warning};
 
-use crate::format;
+use crate::{format, heap};
 
 const KEY: &str = "cache.bytes_max";
 /// Weights below this size, as those of the built-in model, fit in what every budget leaves.
 const SMALL_WEIGHTS_BYTES: u64 = 64 << 20;
+/// With less than this beside the budget, the allocator may keep no freed memory.
+const SCARCE_BYTES: u64 = 1 << 30;
 
 /// A warning if the budget, the model's weights and the buffers exceed the memory limit. `root` is where `proc` and `sys` are.
 pub(crate) fn warning(root: &Path, loaded: &Loaded, weight_bytes: u64) -> Option<Warning> {
@@ -56,7 +58,11 @@ pub(crate) fn limit_buffers(budget_bytes: u64) {
         true => budget_bytes,
         false => default_budget_bytes(limit_bytes),
     };
-    buffer_limit::set(limit_bytes - charged_bytes, budget_bytes);
+    let spare_bytes = limit_bytes - charged_bytes;
+    buffer_limit::set(spare_bytes, budget_bytes);
+    if spare_bytes < SCARCE_BYTES {
+        heap::purge_at_once();
+    }
 }
 
 /// The bytes that this process can have, and what sets that limit.
