@@ -269,6 +269,13 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
+    /// The bytes of the current block that have yet to be read.
+    pub(crate) fn unread_bytes(&self) -> usize {
+        self.blocks
+            .get(self.current)
+            .map_or(0, |block| block.length - block.received)
+    }
+
     /// Awaits other input from the sender. If that outlasts the current stride, the upload frees its pages and moves to a heap buffer.
     pub(crate) async fn wait_for<T>(
         &mut self,

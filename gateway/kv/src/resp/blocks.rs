@@ -2,11 +2,13 @@
 //!
 //! LMCache cannot parse an error, so a cache that is full or busy replies as if it had evicted the block.
 
+use axum::http::StatusCode;
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
 use ultrakv_cluster::OnlyIf;
 use ultrakv_cluster::block::Ack;
+use ultrakv_gateway_core::problem::Problem;
 
 use super::batch::combine;
 use super::command::{Command, check_key};
@@ -124,6 +126,9 @@ async fn set(scope: &Scope<'_>, key: &[u8], value: &Bytes, ttl_ms: Option<u64>) 
         let mut source = value.clone();
         let stall = scope.state.settings.limits.header_timeout;
         let received = upload.receive(&mut source, false, stall).await;
+        if received.as_ref().is_err_and(is_busy) {
+            return Ok(Reply::OK);
+        }
         received.map_err(failed)?;
         commit(upload).await?;
     }
@@ -143,10 +148,17 @@ pub(super) async fn stream(
         return Ok(Reply::OK);
     };
     let stall = scope.state.settings.limits.header_timeout;
-    let received = upload.receive(&mut *connection, false, stall).await;
+    let mut received = upload.receive(&mut *connection, false, stall).await;
+    if received.is_ok() {
+        received = upload.wait_for(connection.end_value(0)).await;
+    }
+    if received.as_ref().is_err_and(is_busy) {
+        let unread_bytes = upload.unread_bytes();
+        drop(upload);
+        connection.end_value(unread_bytes).await.map_err(failed)?;
+        return Ok(Reply::OK);
+    }
     received.map_err(failed)?;
-    let ended = upload.wait_for(connection.end_value(0)).await;
-    ended.map_err(failed)?;
     commit(upload).await?;
     Ok(Reply::OK)
 }
@@ -177,6 +189,10 @@ async fn begin<'a>(
 
 async fn commit(upload: Upload<'_>) -> Outcome<Option<Stored>> {
     unless_declined(upload.commit().await)
+}
+
+fn is_busy(problem: &Problem) -> bool {
+    problem.status() == StatusCode::TOO_MANY_REQUESTS
 }
 
 fn unless_declined<T>(result: Result<T, PutError>) -> Outcome<Option<T>> {
