@@ -149,6 +149,11 @@ class Kubernetes:
     def connect(self, machine, is_connected):
         self.inside("ip", "link", "set", self.links[machine], *(["master", "lan"] if is_connected else ["nomaster"]))
 
+    def signal(self, pod, name):
+        container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+        machine = f"{self.name}-{pod['spec']['nodeName']}"
+        run("docker", "exec", machine, "ctr", "--namespace=k8s.io", "task", "kill", f"--signal={name}", container)
+
     def root_of(self, machine):
         return pathlib.Path(f"/proc/{self.pids[machine]}/root")
 
