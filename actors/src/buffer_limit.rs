@@ -1,4 +1,4 @@
-//! Lowers the limits of a node's buffers where its memory is short.
+//! Lowers the limits of a node's buffers and threads where its memory is short.
 //!
 //! Uploads, disk reads, transfers between nodes and others each have a pool of their own, so that none waits for another. The memory limit
 //! is that of the process, and so is this state. Until it is set, each pool has its full size.
@@ -11,12 +11,15 @@ use crate::plan::block_bytes_max;
 const POOL_DIVISOR: u64 = 8;
 /// What a block takes in a pool beyond its payload: its frame, and the rounding of its buffer.
 const BLOCK_OVERHEAD_BYTES: u64 = 4 << 20;
+/// The spare memory for each thread of a pool. A busy thread keeps a stack, buffers and a heap of its own.
+const SPARE_BYTES_PER_THREAD: u64 = 32 << 20;
 
 static LIMITS: OnceLock<Limits> = OnceLock::new();
 
 struct Limits {
     pool_bytes: usize,
     block_bytes: usize,
+    threads: usize,
 }
 
 /// Sets the memory that the process has beside the cache's budget. Only the first call has an effect, and only on later pools.
@@ -25,6 +28,7 @@ pub fn set(spare_bytes: u64, budget_bytes: u64) {
     LIMITS.get_or_init(|| Limits {
         pool_bytes: addressable(spare_bytes / POOL_DIVISOR),
         block_bytes: addressable(block_bytes_max(budget_bytes) + BLOCK_OVERHEAD_BYTES),
+        threads: addressable(spare_bytes / SPARE_BYTES_PER_THREAD).max(2),
     });
 }
 
@@ -42,4 +46,11 @@ pub fn block_pool_bytes(full_bytes: usize) -> usize {
     LIMITS.get().map_or(full_bytes, |limits| {
         full_bytes.min(limits.pool_bytes.max(limits.block_bytes))
     })
+}
+
+/// The size of a pool of threads, if the memory does not allow one for each core.
+#[must_use]
+pub fn threads_max() -> Option<usize> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    Some(LIMITS.get()?.threads).filter(|threads| *threads < cores)
 }

@@ -9,7 +9,11 @@ static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut builder = Builder::new_multi_thread();
     builder
-        .worker_threads(cores.div_ceil(2))
+        .worker_threads(
+            crate::buffer_limit::threads_max()
+                .unwrap_or(cores)
+                .div_ceil(2),
+        )
         .thread_name("resp");
     builder.enable_all().build().ok()
 });

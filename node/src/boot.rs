@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use ultrakv_actors::{
-    Clock, Disk, DiskError, Gpus, MemoryFolder, MemoryFolderError, Node, NodePlan,
+    Clock, Disk, DiskError, Gpus, MemoryFolder, MemoryFolderError, Node, NodePlan, buffer_limit,
 };
 use ultrakv_cache::Dtype;
 use ultrakv_cluster::storage::{Folders, StorageError};
@@ -43,7 +43,6 @@ pub(crate) async fn boot(
     mut loaded: Loaded,
     recorded: PrometheusHandle,
 ) -> Result<Running, Failure> {
-    memory::limit_buffers(loaded.settings.cache.bytes_max);
     let held = ultrakv_gateway::hold(&loaded.settings).map_err(|error| gateway_failure(&error))?;
     let cluster_plan = ClusterPlan::from_settings(&loaded.settings, VERSION);
     let cluster_plan = cluster_plan.advertising(&loaded.settings, held.http());
@@ -292,7 +291,11 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
             KvDtype::Bf16 => Dtype::Bf16,
         },
         context_tokens_max: settings.model.context_tokens_max.map(wide),
-        threads: settings.model.threads.map(wide),
+        threads: settings
+            .model
+            .threads
+            .map(wide)
+            .or_else(buffer_limit::threads_max),
     };
     tracing::info!(?source, "loading the model");
     let loaded = tokio::task::spawn_blocking(move || Engine::load(&source, &options)).await;

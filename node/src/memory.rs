@@ -48,7 +48,7 @@ pub(crate) fn limit_bytes() -> Option<u64> {
     limit(Path::new("/")).map(|(bytes, _)| bytes)
 }
 
-/// Fits the buffers into the memory that the budget leaves.
+/// Fits the buffers and threads into the memory that the budget leaves.
 pub(crate) fn limit_buffers(budget_bytes: u64) {
     let Some(limit_bytes) = limit_bytes() else {
         return;

@@ -1,7 +1,7 @@
 //! `ultrakv start`: runs a node until it is stopped.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use ultrakv_actors::{MemoryFolder, StopReason};
+use ultrakv_actors::{MemoryFolder, StopReason, buffer_limit};
 use ultrakv_config::Loaded;
 
 use crate::announce::Announcement;
@@ -9,7 +9,7 @@ use crate::args::StartArguments;
 use crate::boot::{self, Running};
 use crate::exit::{Failure, Status};
 use crate::shutdown::{self, Grace, Interrupts};
-use crate::{heap, numa, settings, telemetry};
+use crate::{heap, memory, numa, settings, telemetry};
 
 /// Starts the node and serves until it is stopped.
 pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
@@ -20,7 +20,12 @@ pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
     if loaded.settings.hardware().rdma {
         raise_limit(Resource::Memlock);
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
+    memory::limit_buffers(loaded.settings.cache.bytes_max);
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if let Some(threads) = buffer_limit::threads_max() {
+        builder.worker_threads(threads);
+    }
+    let runtime = builder
         .enable_all()
         .build()
         .map_err(|error| Failure::caused("starting the runtime", &error))?;
