@@ -165,6 +165,8 @@ pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
     let any_port = "127.0.0.1:0".parse().unwrap();
     MemberPlan {
+        is_blocks_only: false,
+        shrinks_on_stop: false,
         is_persistent: false,
         has_local_socket: false,
         certs: home.join("certs"),

@@ -42,6 +42,8 @@ class Kubernetes:
     """A control plane without machines. Each keyword names a binary, from which every machine gets the image NAME:test."""
 
     def __init__(self, **binaries):
+        if not (shutil.which("kubelet") and os.path.isdir("/sys/fs/cgroup/memory")):
+            raise SystemExit("this needs cgroup v1, and the programs that `.ci/full kubernetes` installs")
         self.binaries = binaries
         self.tools = pathlib.Path(shutil.which("kubelet")).parents[1]
         self.base = run(common.ROOT / "tests/base-image").strip()
