@@ -4,7 +4,7 @@ A client of another member runs Redis transactions with `ack=disk` and deletes b
 member. During each fault, a block on its disks is deleted and a user is erased. Once the disk is healed, the member must get back its
 slots, its prompts and its budget. It is only restarted if it has exited, as a supervisor would do.
 
-Each disk is an ext4 file system on a loop device. Needs root. `tests/show/sick-disks` runs all cells, and `tests/run` a few.
+Each disk is an ext4 file system on a loop device. Needs root. `tests/show/faults/sick-disks` runs all cells, and `tests/run` a few.
 """
 
 import contextlib

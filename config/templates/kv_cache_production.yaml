@@ -3,7 +3,7 @@
 #   cp config/templates/kv_cache_production.yaml config/kv_cache.yaml
 #
 # docker-compose.yml reads that copy; without Docker, pass `--config config/kv_cache.yaml`. Variables in .env override it.
-# docs/configuration.md describes every key.
+# docs/reference/configuration.md describes every key.
 
 kv_cache:
   enabled: true

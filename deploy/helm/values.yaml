@@ -19,7 +19,7 @@ secrets:
   # Has the keys tls.crt, tls.key and ca.crt, as cert-manager writes them. It turns TLS on for all listeners.
   tls: ""
 
-# The nodes' settings file; see docs/configuration.md. Ports and probes follow it.
+# The nodes' settings file; see docs/reference/configuration.md. Ports and probes follow it.
 settings:
   cache: {clear_keeps_work: true, retention_is_hint: true}
   persistence: {enabled: true, drain: false}

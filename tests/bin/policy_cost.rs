@@ -1,6 +1,6 @@
 //! Measures the CPU time of eviction policies, in nanoseconds per block of a hit and per insertion into a full cache (victim
 //! search, admission decision, eviction and insertion). The insertion cost is reported as the excess over LRU, whose victim is
-//! the head of a list, which cancels out the forest's own work. `tests/show/policy-cost` evaluates the results.
+//! the head of a list, which cancels out the forest's own work. `tests/show/benchmarks/policy-cost` evaluates the results.
 //!
 //! Eight requests at a time interleave their blocks, so that a chain is not contiguous in memory. The cache is warmed up until
 //! the policy's history is full or a tenth of the blocks has been replaced. Policy names as arguments limit the run to those

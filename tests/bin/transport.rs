@@ -2,7 +2,7 @@
 //!
 //! `ultrakv-transport small` sends many small requests over QUIC and raw TCP; `ultrakv-transport bulk` fetches blocks over the bulk
 //! transport, raw TCP and raw TLS. The raw baselines have no frames, checksums or deadlines, and use the same number of
-//! connections and the same TLS library. Each output line is a JSON object, which `tests/show/transport-speed` evaluates.
+//! connections and the same TLS library. Each output line is a JSON object, which `tests/show/benchmarks/transport-speed` evaluates.
 
 #![expect(
     clippy::print_stdout,

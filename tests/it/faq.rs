@@ -2,7 +2,7 @@
 //! the page shows.
 //!
 //! In expected output, `...` matches any text within a line or, on its own line, any lines. A command that would start a node
-//! only has its settings checked, because one is already running. `tests/show/faq` runs everything on a fresh clone, also
+//! only has its settings checked, because one is already running. `tests/show/checks/faq` runs everything on a fresh clone, also
 //! the blocks that need Docker. Both languages must show the same blocks and link the same pages.
 
 use std::fs;

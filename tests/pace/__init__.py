@@ -1,4 +1,4 @@
-"""vLLM's engine core and the connector at an H100's pace, without a GPU. See docs/gpu-testing.md.
+"""vLLM's engine core and the connector at an H100's pace, without a GPU. See docs/internals/gpu-testing.md.
 
     with Cache() as cache, Engine(cache, model=LLAMA_70B, ranks=4) as engine:
         answers, counts = engine.run(workloads.batch, [workloads.tokens("a prompt", 2048)])

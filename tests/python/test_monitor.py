@@ -1,4 +1,4 @@
-"""`ultrakv monitor`, `ultrakv doctor`, and the original system's command line. tests/show/doctor causes every problem."""
+"""`ultrakv monitor`, `ultrakv doctor`, and the original system's command line. tests/show/faults/doctor causes every problem."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-//! Frames of the binary protocol between inference engines and nodes. `docs/binary-protocol.md` is the specification.
+//! Frames of the binary protocol between inference engines and nodes. `docs/reference/binary-protocol.md` is the specification.
 //!
 //! Parsing borrows from the frame and checks every count against the bytes that are there, so a frame cannot cost more
 //! memory than its own length.

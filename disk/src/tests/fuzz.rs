@@ -1,4 +1,4 @@
-//! Files with arbitrary edits, also with their checksums recomputed. `tests/show/storage-fuzz` runs ten million cases.
+//! Files with arbitrary edits, also with their checksums recomputed. `tests/show/fuzzers/storage-fuzz` runs ten million cases.
 
 use std::sync::LazyLock;
 

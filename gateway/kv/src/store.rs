@@ -1,6 +1,6 @@
 //! A service's entries as one store: values larger than an entry, and atomic changes of keys in any slots.
 //!
-//! Both rest on guarded values, which only a write that names their version can change. `docs/clustering.md` describes the
+//! Both rest on guarded values, which only a write that names their version can change. `docs/internals/clustering.md` describes the
 //! protocol.
 
 mod backup;

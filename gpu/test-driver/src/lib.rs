@@ -1,6 +1,6 @@
 //! A CUDA driver for tests: a `libcuda.so` that runs on the CPU and interprets PTX. It is never shipped.
 //!
-//! It is stricter than a GPU, so that mistakes show: see `docs/gpu-testing.md`. It exports only the functions that UltraKV and its
+//! It is stricter than a GPU, so that mistakes show: see `docs/internals/gpu-testing.md`. It exports only the functions that UltraKV and its
 //! tests call.
 
 mod api;

@@ -2,7 +2,7 @@
 //! ones through all codecs.
 //!
 //! Lossless codecs must round-trip every bit, lossy ones must stay within their stated bound, corrupt payloads must yield an
-//! error or values, and all instruction sets must agree. The last output line is JSON, which `tests/show/codec-fuzz` checks.
+//! error or values, and all instruction sets must agree. The last output line is JSON, which `tests/show/fuzzers/codec-fuzz` checks.
 
 #![expect(
     clippy::print_stdout,

@@ -1,4 +1,4 @@
-"""The peer "files" of tests/show/vllm-prefix: our vLLM connector with a file for each block in place of the cluster."""
+"""The peer "files" of tests/show/benchmarks/vllm-prefix: our vLLM connector with a file for each block in place of the cluster."""
 
 import hashlib
 import os

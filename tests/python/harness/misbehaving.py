@@ -1,4 +1,4 @@
-"""Clients that break the rules of the binary protocol, for tests/show/misbehaving-clients and the Python tests.
+"""Clients that break the rules of the binary protocol, for tests/show/faults/misbehaving-clients and the Python tests.
 
 Each case is a context manager. It asserts what the node does to the offender, and yields while the offence lasts.
 """

@@ -1,4 +1,4 @@
-"""Mooncake Store as a contender of tests/show/block-throughput, which starts this in a new network namespace.
+"""Mooncake Store as a contender of tests/show/benchmarks/block-throughput, which starts this in a new network namespace.
 
 Each line of input is a JSON list of a method of `Peer` and its arguments, and each line of output is the result. Needs `unshare`, `ip`,
 `mooncake-transfer-engine-non-cuda` from PyPI, and Debian's libibverbs1, libnuma1 and libcurl4.

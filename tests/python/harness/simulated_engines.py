@@ -27,7 +27,7 @@ PREFILL_TOKENS_PER_S, DECODE_S = 10_000, 0.02
 # With this many requests decoding, a token takes twice as long; with four times as many, so does prefilling.
 BATCH = 32
 CACHE_BLOCKS, SHARED_CACHE_BLOCKS = 2_000, 100_000
-# Loading from the shared cache, relative to prefilling. tests/show/vllm-prefix measures 0.01 on a CPU.
+# Loading from the shared cache, relative to prefilling. tests/show/benchmarks/vllm-prefix measures 0.01 on a CPU.
 LOAD_COST = 0.1
 
 

@@ -1,4 +1,4 @@
-//! Compares the table of error codes in `docs/errors.md`, and their Spanish texts, with the sources, which it reads as text.
+//! Compares the table of error codes in `docs/reference/errors.md`, and their Spanish texts, with the sources, which it reads as text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -69,7 +69,7 @@ fn codes_of_types(sources: &str) -> Vec<&str> {
 #[test]
 fn error_codes_are_documented_and_translated() {
     let read = |file: &str| fs::read_to_string(root().join(file)).expect("the file is readable");
-    let page = read("docs/errors.md");
+    let page = read("docs/reference/errors.md");
     let spanish = read("gateway/core/src/problem/spanish.txt");
     let rows = page.lines().filter_map(|line| {
         let (code, cells) = line.strip_prefix("| `")?.split_once("` | ")?;
@@ -85,7 +85,7 @@ fn error_codes_are_documented_and_translated() {
     let typed = codes_of_types(&sources);
     assert!(!typed.is_empty(), "no type converts into a problem");
     let absent = typed.iter().filter(|code| !documented.contains_key(**code));
-    found.extend(absent.map(|code| format!("{code}: no row in docs/errors.md")));
+    found.extend(absent.map(|code| format!("{code}: no row in docs/reference/errors.md")));
     for (constructor, implied) in CONSTRUCTORS {
         for (code, status) in literal_codes(&sources, constructor) {
             let status = status.unwrap_or(implied);
@@ -95,7 +95,7 @@ fn error_codes_are_documented_and_translated() {
                 .filter_map(status_name)
                 .any(|name| name == status)
             {
-                found.push(format!("{code}: no row with {status} in docs/errors.md"));
+                found.push(format!("{code}: no row with {status} in docs/reference/errors.md"));
             }
         }
     }

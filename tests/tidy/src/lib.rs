@@ -505,7 +505,7 @@ fn every_example_in_the_docs_is_run() {
 
 #[test]
 fn the_book_maps_every_crate_and_the_readme_has_both_commands() {
-    let map = fs::read_to_string(root().join("docs/architecture.md")).expect("the page");
+    let map = fs::read_to_string(root().join("docs/internals/architecture.md")).expect("the page");
     let readme = fs::read_to_string(root().join("README.md")).expect("README.md");
     let found: Vec<String> = ALLOWED_DEPENDENCIES
         .iter()

@@ -1,4 +1,4 @@
-//! Checks that `docs/configuration.md` lists every key with its default and the description from the key table.
+//! Checks that `docs/reference/configuration.md` lists every key with its default and the description from the key table.
 
 use super::*;
 use crate::key::{self, PRESETS, TARGET_KEYS, TARGETS_PATH};
@@ -6,7 +6,7 @@ use crate::key::{self, PRESETS, TARGET_KEYS, TARGETS_PATH};
 fn chapter() -> String {
     std::fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../docs/configuration.md"
+        "/../docs/reference/configuration.md"
     ))
     .expect("the chapter")
 }
@@ -18,7 +18,7 @@ fn linked(sentence: &str) -> String {
     ];
     let link = |sentence: String, chapter: &&str| {
         let file = format!("{chapter}.md");
-        sentence.replace(&format!("docs/{file}"), &format!("[{file}]({file})"))
+        sentence.replace(&format!("docs/{file}"), &format!("[{file}](../{file})"))
     };
     chapters.iter().fold(sentence.to_owned(), link)
 }

@@ -1,6 +1,6 @@
 //! The binary protocol for inference engines: chains of blocks over TCP, TLS, or a Unix socket with shared memory.
 //!
-//! `docs/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
+//! `docs/reference/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
 
 mod fallback;
 mod gpu;

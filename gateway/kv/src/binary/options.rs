@@ -252,5 +252,5 @@ impl Layout {
 
 pub(super) fn invalid(detail: &str) -> Problem {
     Problem::bad_request("options_invalid", detail)
-        .hint("see docs/binary-protocol.md for the options of a chain")
+        .hint("see docs/reference/binary-protocol.md for the options of a chain")
 }

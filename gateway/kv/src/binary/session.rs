@@ -268,7 +268,7 @@ impl Session {
 
 fn malformed(why: impl ToString) -> Problem {
     Problem::bad_request("frame_invalid", why.to_string())
-        .hint("see docs/binary-protocol.md for the frames and their limits")
+        .hint("see docs/reference/binary-protocol.md for the frames and their limits")
 }
 
 fn error_frame(problem: &Problem) -> Vec<u8> {

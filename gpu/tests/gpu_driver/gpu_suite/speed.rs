@@ -1,4 +1,4 @@
-//! The benchmark that `tests/show/gpu-speed` evaluates. On the test driver it runs on a tiny block and reports no results.
+//! The benchmark that `tests/show/benchmarks/gpu-speed` evaluates. On the test driver it runs on a tiny block and reports no results.
 
 use std::time::Instant;
 
