@@ -3,7 +3,7 @@
     with Cache() as cache, Engine(cache, model=LLAMA_70B, ranks=4) as engine:
         answers, counts = engine.run(workloads.batch, [workloads.tokens("a prompt", 2048)])
 
-The scripts import it through the link tests/show/pace.
+The scripts import it through a link in their folder.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""What the scripts tests/show/pace-* share."""
+"""What the scripts tests/show/*/pace-* share."""
 
 import os
 import sys

@@ -1,17 +1,30 @@
 """`.ci/scripts` runs every script of tests/show, within a time limit, and tells a wrong result from a missed target."""
 
 import os
+import re
 import subprocess
 
 import pytest
-from harness import chaos_runs, common
+from harness import chaos_runs, common, script_index
 
 
 def test_every_script_has_a_brief_run():
-    scripts = {path.name for path in (common.ROOT / "tests/show").iterdir() if path.is_file() and os.access(path, os.X_OK)}
-    runs = common.brief_runs()
-    assert runs.keys() == scripts, "tests/show/brief.txt needs one line for each script"
-    assert {kind for kind, *_ in runs.values()} <= {"check", "release", "measure", "engine"}
+    scripts = {path for path in (common.ROOT / "tests/show").glob("*/*") if path.is_file() and os.access(path, os.X_OK)}
+    runs = script_index.brief_runs()
+    assert {run.script for run in runs.values()} == scripts, "tests/show/README.md needs one row for each script"
+    assert {run.kind for run in runs.values()} <= set(script_index.KINDS)
+    assert "$|http" in runs["resp-speed"].arguments[0]
+
+
+def test_every_script_finds_its_helpers_and_the_files_that_it_names():
+    missing = []
+    for script, _, _ in script_index.brief_runs().values():
+        source = script.read_text()
+        helpers = re.findall(r"^from (harness|pace|model_server)\b", source, re.MULTILINE)
+        paths = [script.with_name(name.replace("model_server", "model_server.py")) for name in helpers]
+        paths += [common.ROOT / name for name in re.findall(r'ROOT / "((?:docs|tests)/[^"]+)"', source)]
+        missing += [f"{script.name}: {path}" for path in paths if not path.exists()]
+    assert missing == []
 
 
 @pytest.mark.parametrize(("holds", "correct", "code"), [(True, True, 0), (False, True, 3), (True, False, 1), (False, False, 1)])

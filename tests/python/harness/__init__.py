@@ -1,4 +1,4 @@
-"""Helpers for the Python tests and the scripts of tests/show. The scripts import it through the link tests/show/harness."""
+"""Helpers for the Python tests and the scripts of tests/show. The scripts import it through a link in their folder."""
 
 import pathlib
 import sys

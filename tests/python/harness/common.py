@@ -40,12 +40,6 @@ def build(*what):
     return pathlib.Path(target) / "release"
 
 
-def brief_runs():
-    """The kind and the arguments of each script's brief run, by its name."""
-    rows = (line.split() for line in (ROOT / "tests/show/brief.txt").read_text().splitlines() if not line.startswith("#"))
-    return {name: rest for name, *rest in rows}
-
-
 def output(*command):
     """What a command prints. When it fails, so does the script, with the command's own words."""
     ended = subprocess.run([str(word) for word in command], capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""What the Helm chart renders and refuses. Needs `helm`. The scripts tests/show/kubernetes-* run it."""
+"""What the Helm chart renders and refuses. Needs `helm`. The scripts tests/show/*/kubernetes-* run it."""
 
 import json
 import subprocess

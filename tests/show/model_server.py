@@ -1,1 +1,0 @@
-../python/model_server.py
