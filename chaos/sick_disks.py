@@ -10,11 +10,9 @@ Each disk is an ext4 file system on a loop device. Needs root. `tests/show/fault
 import contextlib
 import dataclasses
 import itertools
-import json
 import pathlib
 import re
 import shutil
-import subprocess
 import threading
 import time
 
@@ -125,17 +123,10 @@ def count_loadable(node, prompts, user="staying"):
         return sum(cache.load(keys, [bytearray(len(BLOCK))] * len(keys)) == len(keys) for keys in prompts)
 
 
-def launch(node):
-    node.announce.unlink(missing_ok=True)
-    with node.log.open("ab") as log:
-        node.process = subprocess.Popen(node.command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log)
-
-
 def is_whole(node):
     """Whether the node is ready, with its entry log and its whole disk tier; None if it does not say."""
     with contextlib.suppress(OSError, ValueError):
-        node.doors = json.loads(node.announce.read_text())
-        node.http = node.doors["http"]
+        node.read_addresses()
         disk = persistence.report(node)
         has_tier = disk["limit_bytes"] > 0.99 * DISK_BYTES and all(it["status"] == "ready" for it in disk["folders"].values())
         return has_tier and testbed.metric(node, "ultrakv_entry_log_ready") == 1 and node.get("/readyz", "admin")[0] == 200
@@ -197,7 +188,7 @@ class Matrix:
     def heal(self):
         def has_recovered():
             if not self.sick.alive():
-                launch(self.sick)
+                self.sick.launch()
             return is_whole(self.sick)
 
         wait_until(has_recovered, "the member to recover", WAIT_SECONDS)
@@ -228,7 +219,7 @@ class Matrix:
             testbed.kill(self.sick)
         with self.fault(folder, kind) as is_hit:
             if moment == "start":
-                launch(self.sick)
+                self.sick.launch()
             wait_until(lambda: is_hit() or self.provoke(), "the member to run into the fault", WAIT_SECONDS)
             wait_until(lambda: delete_block(self.healthy, name), "the deletion", WAIT_SECONDS)
             self.erase(name)

@@ -2,13 +2,12 @@
 
 import json
 import os
-import re
 import signal
 import subprocess
 
 import pytest
 import redis
-from harness import testbed
+from harness import launcher, testbed
 from harness.misbehaving import TOKENS
 
 SMALL = ["--tokens", "64", "--prompts", "3", "--timeout", "60s", "-o", "json"]
@@ -43,27 +42,19 @@ def test_errors_have_a_status_and_name_their_cause(binary, guarded, tmp_path):
 def test_a_local_cluster_has_the_given_settings_outlives_a_node_and_leaves_nothing(binary, tmp_path):
     (tmp_path / "node.yaml").write_text("resp: {bind: '127.0.0.1:0'}")
     (tmp_path / "temporary").mkdir()
-    command = [binary, "start", "--nodes", "3", "--http", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--config", "node.yaml"]
-    options = {"cwd": tmp_path, "env": {"TMPDIR": tmp_path / "temporary"}, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, **options) as process:
-        try:
-            printed = ""
-            while printed.count("redis://") < 3 and (line := process.stderr.readline()):
-                printed += line
-            first, _, last = (redis.from_url(url, socket_timeout=120) for url in re.findall(r"redis://\S+", printed))
-            assert first.set("key", 1) and last.get("key") == b"1"
-            ended = bench(binary, re.search(r"http://\S+", printed)[0], "--token-bytes", 1024)
-            assert json.loads(ended.stdout)["missed_blocks"] == 0, ended.stderr
-            os.kill(int(re.search(r"node-2  pid (\d+)", printed)[1]), signal.SIGKILL)
-            assert "the other nodes stay up\n" in process.stderr
-            assert json.loads(subprocess.check_output([binary, "stats", "--url", re.search(r"http://\S+", printed)[0], *SMALL[4:]]))
-        finally:
-            process.terminate()
-    assert process.returncode == 0 and not list((tmp_path / "temporary").iterdir())
+    flags = ["--http", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--config", "node.yaml"]
+    with launcher.LocalCluster(binary, 3, *flags, cwd=tmp_path, env={"TMPDIR": tmp_path / "temporary"}) as cluster:
+        first, _, last = (redis.from_url(url, socket_timeout=120) for url in cluster.wait_for_log(r"redis://\S+", 3))
+        assert first.set("key", 1) and last.get("key") == b"1"
+        url = cluster.wait_for_log(r"http://\S+")[0]
+        ended = bench(binary, url, "--token-bytes", 1024)
+        assert json.loads(ended.stdout)["missed_blocks"] == 0, ended.stderr
+        os.kill(int(cluster.wait_for_log(r"node-2  pid (\d+)")[0]), signal.SIGKILL)
+        cluster.wait_for_log("the other nodes stay up")
+        assert json.loads(subprocess.check_output([binary, "stats", "--url", url, *SMALL[4:]]))
+    assert cluster.process.returncode == 0 and not list((tmp_path / "temporary").iterdir())
 
 
 def test_a_local_cluster_refuses_the_folder_of_one_node(binary, tmp_path):
-    command = [binary, "start", "--nodes", "3", "--set", f"persistence.path={tmp_path / 'cache'}"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert ended.returncode == 2 and "persistence.path" in ended.stderr
+    assert "persistence.path" in launcher.refusal(binary, "--nodes", "3", "--set", f"persistence.path={tmp_path / 'cache'}")
     assert not list(tmp_path.iterdir())

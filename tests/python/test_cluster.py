@@ -4,7 +4,8 @@ import json
 import socket
 
 import pytest
-from harness import nodes, testbed
+from harness import testbed
+from harness.link import Link
 from harness.testbed import KIB, MIB, chain, payload, split
 from ultrakv import Keys
 from ultrakv._connection import Connection
@@ -164,10 +165,9 @@ def test_a_big_block_is_read_through_every_node(cluster, connect):
 
 
 def test_behind_a_port_mapping_the_node_in_the_url_relays(cluster, connect, loads, monkeypatch):
-    link = nodes.Link(testbed.address(cluster.nodes[0])[1], 1e12)
-    refused = allow_only(monkeypatch, [link.port])
-    with link.listener:
-        cache = connect(f"http://127.0.0.1:{link.port}", transport="tcp").namespace("m")
+    with Link(cluster.nodes[0].http) as link:
+        refused = allow_only(monkeypatch, [link.port])
+        cache = connect(link.url, transport="tcp").namespace("m")
         for _ in range(12):
             assert loaded(cache, stored_chain(cache, 40, 64 * KIB), 64 * KIB) == 40
     assert len(loads) == 1

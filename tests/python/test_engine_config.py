@@ -2,12 +2,11 @@
 
 import asyncio
 import os
-import subprocess
 import uuid
 import warnings
 
 import pytest
-from harness import nodes, testbed
+from harness import launcher, nodes, testbed
 from ultra_adaptive_kv_cache_engine import CacheStrategy, EngineError, KVCacheConfig, UltraAdaptiveKVCacheEngine
 
 
@@ -74,11 +73,11 @@ def test_a_private_node_has_the_config_and_its_blocks_outlast_it(binary, monkeyp
 
 def test_a_signal_after_stdin_has_closed_does_not_cut_the_stop_short(binary):
     flags = "--stop-with-stdin --http 127.0.0.1:0 --admin 127.0.0.1:0 --set limits.shutdown_delay=2s"
-    with subprocess.Popen([binary, "start", *flags.split()], stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
-        next(line for line in process.stderr if "stdin closed" in line)
-        process.terminate()
-        assert "second signal" not in process.stderr.read()
-    assert process.returncode == 0
+    with launcher.Process(binary, *flags.split()) as node:
+        node.wait_for_log("stdin closed")
+        node.process.terminate()
+        assert node.process.wait(120) == 0
+        assert "second signal" not in node.log.read_text()
 
 
 def test_a_config_starts_a_private_node_only_if_no_other_runs(binary, monkeypatch, node):

@@ -7,7 +7,7 @@ import subprocess
 
 import openpyxl
 import pytest
-from harness import nodes, persistence, testbed
+from harness import launcher, nodes, persistence, testbed
 from harness.services import AGENTS, BUL, DETECTOR, EXPORT, GAMMA, SETTINGS, Services, local_cluster, picture
 from model_server import ModelServer, Reply, stream
 
@@ -75,8 +75,7 @@ def test_a_node_with_a_data_folder_keeps_all_work_through_a_kill(binary, model, 
         (content,) = (path for path in work if path.startswith(GAMMA))
         services.json(content.removesuffix("/html"), method="DELETE")
         assert services.send(content).status == 404
-    refused = subprocess.run([binary, "start", "--nodes", "2", "--data", tmp_path], capture_output=True, text=True, timeout=60)
-    assert (refused.returncode, "name a new folder" in refused.stderr) == (2, True)
+    assert "name a new folder" in launcher.refusal(binary, "--nodes", "2", "--data", tmp_path)
 
 
 def test_a_local_cluster_with_a_data_folder_keeps_all_work(binary, model, tmp_path):
@@ -84,8 +83,7 @@ def test_a_local_cluster_with_a_data_folder_keeps_all_work(binary, model, tmp_pa
     with local_cluster(binary, 3, *arguments) as (first, *_):
         work = store_work(first, model)
     for flags, hint in [(["--nodes", "2"], "as many nodes"), ([], "add --nodes")]:
-        refused = subprocess.run([binary, "start", *flags, "--data", tmp_path], capture_output=True, text=True, timeout=60)
-        assert (refused.returncode, hint in refused.stderr) == (2, True)
+        assert hint in launcher.refusal(binary, *flags, "--data", tmp_path)
     with local_cluster(binary, 3, *arguments) as (*_, last):
         testbed.wait_until(lambda: all(last.send(path).status != 503 for path in work), "the slots to be served")
         assert read_work(last, work) == work

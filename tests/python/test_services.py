@@ -13,7 +13,7 @@ import uuid
 import openpyxl
 import pypdf
 import pytest
-from harness import common, nodes, testbed
+from harness import common, launcher, nodes, testbed
 from harness.services import AGENTS, BUL, FREE_PORTS, GAMMA, SETTINGS, Services, local_cluster
 from model_server import ModelServer, Reply, chunk, stream
 
@@ -199,8 +199,7 @@ def test_one_command_starts_a_cluster_with_the_services_on_a_model_server(binary
     model.play(writes("Cheese."))
     with local_cluster(binary, 2, "--model", f"{model.url}/v1") as (first, second):
         assert b"Cheese." in second.send(first.json(POST, post())["download_url"]).body
-    absent = subprocess.run([binary, "start", "--model", f"http://127.0.0.1:{nodes.free_ports(1)[0]}"], capture_output=True, text=True)
-    assert (absent.returncode, "start the server first" in absent.stderr) == (2, True)
+    assert "start the server first" in launcher.refusal(binary, "--model", f"http://127.0.0.1:{nodes.free_ports(1)[0]}")
 
 
 def test_a_start_waits_for_a_server_that_loads_and_names_a_refusal(binary):
@@ -212,8 +211,7 @@ def test_a_start_waits_for_a_server_that_loads_and_names_a_refusal(binary):
             return True
 
         server.verify_request = next_status
-        refused = subprocess.run([binary, "start", "--model", server.url], capture_output=True, text=True)
-        assert (refused.returncode, "401 Unauthorized" in refused.stderr) == (2, True)
+        assert "401 Unauthorized" in launcher.refusal(binary, "--model", server.url)
         with testbed.start_node(binary, arguments=["--model", server.url]) as node:
             assert node.get("/v1/models")[0] == 200
         server.shutdown()

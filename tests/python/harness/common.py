@@ -4,17 +4,17 @@ Only the standard library. A script prints `name: figure (target ...)` last and 
 figure falls short. A wrong result exits with 1, whatever the figure, and so does a crash or a missing program.
 """
 
-import contextlib
 import http.client
 import json
 import os
 import pathlib
-import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+
+from harness import launcher
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 READY_SECONDS = 60
@@ -60,7 +60,7 @@ def trace_or_made(binary, path, folder):
     return made
 
 
-class Node:
+class Node(launcher.Process):
     """A process of `ultrakv start` on free loopback ports; gone when the `with` block ends."""
 
     def __init__(self, binary, config="", arguments=(), http="127.0.0.1:0"):
@@ -68,44 +68,29 @@ class Node:
         folder = pathlib.Path(self.folder.name)
         (folder / "node.yaml").write_text(config)
         self.announce = folder / "announce.json"
-        self.log = folder / "node.log"
-        self.command = [binary, "start", "--config", folder / "node.yaml", "--http", http,
-                        "--admin", "127.0.0.1:0", "--announce", self.announce, *arguments]
-        self.start()
+        super().__init__(binary, "--config", folder / "node.yaml", "--http", http,
+                         "--admin", "127.0.0.1:0", "--announce", self.announce, *arguments, folder=self.folder)
+
+    def launch(self):
+        self.announce.unlink(missing_ok=True)
+        super().launch()
 
     def start(self):
         """Runs `command`, also after the process has ended. Listeners on port 0 get new ports."""
         announce = self.announce
-        announce.unlink(missing_ok=True)
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log)
+        self.launch()
         began = time.monotonic()
         while not announce.exists():
             if self.process.poll() is not None or time.monotonic() - began > READY_SECONDS:
                 self.close()
                 raise SystemExit(f"the node did not become ready:\n{self.log.read_text()}")
             time.sleep(0.02)
-        self.said = json.loads(announce.read_text())
+        self.read_addresses()
+
+    def read_addresses(self):
+        self.said = json.loads(self.announce.read_text())
         self.http, self.admin = self.said["http"], self.said["admin"]
         self.doors = {"http": self.http, "admin": self.admin, **self.said.get("services", {})}
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.close()
-
-    def close(self):
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self.process.wait(20)
-        if self.process.poll() is None:
-            self.process.kill()
-            self.process.wait()
-
-    def alive(self):
-        return self.process.poll() is None
 
     def resident_bytes(self, field="VmRSS"):
         """`VmHWM` is the peak."""

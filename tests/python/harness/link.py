@@ -1,4 +1,4 @@
-"""A network link in front of a node, on loopback. Clients reach the node through it with ``transport="tcp"``."""
+"""A network link in front of an address, on loopback. Clients reach a node through it with ``transport="tcp"``."""
 
 import contextlib
 import math
@@ -7,19 +7,24 @@ import socket
 import threading
 import time
 
-from harness import testbed
-
 # On a slow link, connections take turns packet by packet.
-PACKET_BYTES, BURST_BYTES = 1400, 1 << 20
+PACKET_BYTES = 1400
+# A faster one carries this much of its time at once, because a thread cannot sleep for each packet.
+BURST_SECONDS = 0.003
+BURST_BYTES_MAX = 1 << 20
 
 
 class Link:
     """`delay` is added to each round trip, and `rate` is the bytes a second in each direction. Both can change at any time."""
 
-    def __init__(self, node, delay=0.0, rate=math.inf):
-        self.delay, self.rate, self.target = delay, rate, testbed.address(node)
+    def __init__(self, address, delay=0.0, rate=math.inf):
+        host, port = address.rsplit(":", 1)
+        self.target = (host, int(port))
+        self.delay = delay
+        self.rate = rate
         self.listener = socket.create_server(("127.0.0.1", 0))
-        self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
+        self.port = self.listener.getsockname()[1]
+        self.url = f"http://127.0.0.1:{self.port}"
         self.lock, self.busy_until = threading.Lock(), [0.0, 0.0]
         self.spawn(self.accept)
 
@@ -55,7 +60,7 @@ class Link:
     def receive(self, source, in_flight, direction):
         with contextlib.suppress(OSError):
             while source.recv(1, socket.MSG_PEEK):
-                data = source.recv(BURST_BYTES if self.rate == math.inf else PACKET_BYTES)
+                data = source.recv(int(min(max(self.rate * BURST_SECONDS, PACKET_BYTES), BURST_BYTES_MAX)))
                 with self.lock:
                     sent = self.busy_until[direction] = max(self.busy_until[direction], time.monotonic()) + len(data) / self.rate
                 time.sleep(max(0, sent - time.monotonic()))
@@ -66,5 +71,9 @@ class Link:
         return self
 
     def __exit__(self, *_):
-        self.listener.shutdown(socket.SHUT_RDWR)
+        self.close()
+
+    def close(self):
+        with contextlib.suppress(OSError):
+            self.listener.shutdown(socket.SHUT_RDWR)
         self.listener.close()

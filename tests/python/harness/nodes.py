@@ -2,16 +2,15 @@
 
 import collections
 import concurrent.futures
-import contextlib
 import json
 import pathlib
 import socket
 import subprocess
 import tempfile
-import threading
 import time
 
 from harness import common
+from harness.link import Link
 
 # A slow machine settles slowly: it is given up when nothing changes any more, or after all of this.
 STILL_SECONDS = 120
@@ -32,62 +31,17 @@ def free_ports(count):
     return [one.getsockname()[1] for one in sockets]
 
 
-class Pace:
-    """So many bytes a second, shared by all that wait for their turn."""
-
-    def __init__(self, bytes_per_second):
-        self.bytes_per_second = bytes_per_second
-        self.lock = threading.Lock()
-        self.free = 0.0
-
-    def wait(self, count):
-        with self.lock:
-            self.free = max(self.free, time.monotonic()) + count / self.bytes_per_second
-            until = self.free
-        time.sleep(max(0.0, until - time.monotonic()))
-
-
-class Link:
-    """A port of loopback that leads to another one, as fast as a network would: each way so many bytes a second."""
-
-    def __init__(self, behind, bytes_per_second):
-        self.behind = behind
-        self.paces = Pace(bytes_per_second), Pace(bytes_per_second)
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.port = self.listener.getsockname()[1]
-        threading.Thread(target=self.accept, daemon=True).start()
-
-    def accept(self):
-        with contextlib.suppress(OSError):  # Closed, in the end.
-            while True:
-                caller, _ = self.listener.accept()
-                try:
-                    node = socket.create_connection(("127.0.0.1", self.behind))
-                except OSError:  # It does not listen yet.
-                    caller.close()
-                    continue
-                for way in ((caller, node, self.paces[0]), (node, caller, self.paces[1])):
-                    threading.Thread(target=self.carry, args=way, daemon=True).start()
-
-    @staticmethod
-    def carry(source, target, pace):
-        with contextlib.suppress(OSError):
-            while some := source.recv(1 << 16):
-                pace.wait(len(some))
-                target.sendall(some)
-        with contextlib.suppress(OSError):
-            target.shutdown(socket.SHUT_WR)
-
-
 class Cluster:
     """Nodes of one cluster on loopback, with these settings beside their addresses; gone when the `with` block ends.
 
     `headers` open their admin doors, where the settings close them. Blocks travel as fast as loopback does, or `link_bytes` a second to
     each node and from it. `overrides` replaces sections of the settings, by node number. The nodes take the `zones` in turn. They
     start one after another, or `together` with each other as seeds. `founded` is called with the first while it is alone.
+    `advertise` gives the address at which the others reach a control port.
     """
 
-    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None, together=False, founded=None):
+    def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None, together=False, founded=None,
+                 advertise=None):
         self.headers = headers
         self.folder = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         folder = pathlib.Path(self.folder.name)
@@ -101,8 +55,10 @@ class Cluster:
             subprocess.run([*certs, "node", "--ca", folder / "ca", "--out", home], check=True, stdout=subprocess.DEVNULL)
             lanes = {"bind": f"127.0.0.1:{control}", "bulk_bind": f"127.0.0.1:{bulk}"}
             if link_bytes:
-                self.links.append(Link(bulk, link_bytes))
+                self.links.append(Link(f"127.0.0.1:{bulk}", rate=link_bytes))
                 lanes["bulk_advertise"] = f"127.0.0.1:{self.links[-1].port}"
+            if advertise:
+                lanes["advertise"] = advertise(control)
             if zones:
                 lanes["zone"] = zones[number % len(zones)]
             own = (overrides or {}).get(number, {})
@@ -135,7 +91,7 @@ class Cluster:
             node.process.wait()
             node.close()
         for link in self.links:
-            link.listener.close()
+            link.close()
 
     def settle(self):
         """Waits until every node has its slots."""

@@ -9,7 +9,6 @@ import pathlib
 import random
 import re
 import shutil
-import subprocess
 import tempfile
 
 from harness import common, persistence, testbed
@@ -194,15 +193,13 @@ MISTAKES = sorted(name.removeprefix("mistake_") for name in vars(Site) if name.s
 
 def try_start(node):
     """Whether the node runs. A refusal must come with an error code."""
-    node.announce.unlink(missing_ok=True)
-    with node.log.open("wb") as log:
-        node.process = subprocess.Popen(node.command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log)
+    node.log.write_text("")
+    node.launch()
     wait_until(lambda: node.announce.exists() or not node.alive(), "a start or a refusal", 120)
     if not node.alive():
         assert node.process.returncode == 1 and "error[" in node.log.read_text(), node.log.read_text()
         return False
-    announced = json.loads(node.announce.read_text())
-    node.http, node.admin = announced["http"], announced["admin"]
+    node.read_addresses()
     return True
 
 

@@ -8,7 +8,7 @@ import re
 import struct
 import subprocess
 
-from harness import testbed
+from harness import launcher, testbed
 from harness.testbed import KIB, wait_until
 
 BLOCK_BYTES = 16 * KIB
@@ -64,10 +64,8 @@ def settings_flags(node):
 
 def refused_start(node, *changes):
     """The error code of a start with these settings changed."""
-    command = [*node.command[:2], *settings_flags(node), *(f"--set={change}" for change in changes)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
-    assert result.returncode == 1, result.stderr
-    return re.search(r"error\[(\w+)\]", result.stderr)[1]
+    message = launcher.refusal(node.command[0], *settings_flags(node), *(f"--set={change}" for change in changes), code=1)
+    return re.search(r"error\[(\w+)\]", message)[1]
 
 
 def storage(node, command):

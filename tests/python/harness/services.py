@@ -5,17 +5,14 @@ import contextlib
 import http.client
 import json
 import random
-import re
 import struct
-import subprocess
-import threading
 import time
 import urllib.parse
 import zlib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from harness import common
+from harness import common, launcher
 
 SETTINGS = {"service_doors": {"open": True}, "services": common.SERVICES, "limits": {"rates": False}}
 FREE_PORTS = ["--http=127.0.0.1:0", "--admin=127.0.0.1:0", *(f"--set=services.{name}.port=0" for name in common.SERVICES)]
@@ -97,19 +94,6 @@ def picture(side: int) -> str:
 @contextlib.contextmanager
 def local_cluster(binary: object, count: int, *arguments: object) -> Iterator[list[Services]]:
     """Runs `ultrakv start --nodes COUNT --services` on free ports, and yields a client of each node."""
-    command = [str(word) for word in (binary, "start", "--nodes", count, "--services", *FREE_PORTS, *arguments)]
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as cluster:
-        assert cluster.stderr
-        output, limit = "", threading.Timer(1800, cluster.terminate)
-        limit.start()
-        try:
-            while len(addresses := re.findall(r"integration_system +http://(\S+)", output)) < count:
-                output += (line := cluster.stderr.readline())
-                assert line, output
-            limit.cancel()
-            threading.Thread(target=cluster.stderr.read, daemon=True).start()
-            yield [Services(address, seconds=1800) for address in addresses]
-        finally:
-            limit.cancel()
-            cluster.terminate()
-            cluster.wait()
+    with launcher.LocalCluster(binary, count, "--services", *FREE_PORTS, *arguments) as cluster:
+        addresses = cluster.wait_for_log(r"integration_system +http://(\S+)", count, seconds=1800)
+        yield [Services(address, seconds=1800) for address in addresses]
