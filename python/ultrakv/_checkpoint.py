@@ -25,7 +25,9 @@ _OTHER_FORMATS = {"pt", "npcache", "gguf"}
 _SETTINGS_SUFFIXES = (".json", ".py")
 # With a revision, settings files up to this size are read whole. Of other files, evenly spaced pieces are read: 1/64 of a small one.
 _SETTINGS_BYTES_MAX = 1 << 20
-_PIECES, _PIECE_BYTES_MAX, _SAMPLE_RATIO = 16, 4096, 64
+_PIECES = 16
+_PIECE_BYTES_MAX = 4096
+_SAMPLE_RATIO = 64
 # Callers wait for a digest only this long after hashing began, which is enough for an adapter or a small model.
 WAIT_SECONDS = 2.0
 
@@ -74,7 +76,8 @@ def _download(name: str, revision: str | None, cache_dir: str | None, loaded_ns:
     from huggingface_hub.constants import HF_HUB_CACHE  # type: ignore[import-not-found, unused-ignore]
 
     for marker in ("config.json", "params.json", "adapter_config.json"):
-        if isinstance(found := try_to_load_from_cache(name, marker, revision=revision), str):
+        found = try_to_load_from_cache(name, marker, revision=revision)
+        if isinstance(found, str):
             snapshots = Path(found).parents[1]
             branch = snapshots.parent / "refs" / (revision or "main")
             if branch.exists() and branch.stat().st_ctime_ns > loaded_ns and len(list(snapshots.iterdir())) > 1:
@@ -107,17 +110,23 @@ class Checkpoint:
         fallback: str | None = None,
         must_hash: bool = False,
     ) -> None:
-        self._name, self._logger, self._load_format = name, logger, load_format
+        self._name = name
+        self._logger = logger
+        self._load_format = load_format
         self._fallback = fallback and digest_of([name, revision, load_format, fallback])
-        self._given_name, self._is_sampled = fallback, bool(fallback) and not must_hash
-        self._loaded_ns, self._listed_ns = loaded_ns, time_ns()
+        self._given_name = fallback
+        self._is_sampled = bool(fallback) and not must_hash
+        self._loaded_ns = loaded_ns
+        self._listed_ns = time_ns()
         self._digest: str | None = None
         self._problem: Exception | None = None
-        self._done, self._wait_until = threading.Event(), 0.0
+        self._done = threading.Event()
+        self._wait_until = 0.0
         # Equal for two checkpoints only if no file changed between them.
         self.files: dict[Path, Status] = {}
         try:
-            is_local = (path := Path(name).expanduser().absolute()).exists()
+            path = Path(name).expanduser().absolute()
+            is_local = path.exists()
             files = _files(path if is_local else _download(name, revision, cache_dir, loaded_ns), load_format)
             self.files = {file: status_of(file) for file in files}
             if is_local and _changed_ns(path, files) > loaded_ns:

@@ -38,7 +38,8 @@ FAILURES = (OSError, ValueError, LookupError, TypeError, struct.error)
 def _parse_address(address: str) -> tuple[str, int] | None:
     try:
         parts = urlsplit(f"//{address}")
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:
         return None
     return (host, port) if host and port and host not in ("0.0.0.0", "::") else None
@@ -66,7 +67,8 @@ class Node:
         self.needed_at = 0.0
 
     def close_idle(self) -> None:
-        idle, self.idle = self.idle, []
+        idle = self.idle
+        self.idle = []
         for connection in idle:
             connection.close()
 
@@ -116,7 +118,8 @@ class Cluster:
 
     def reset_after_fork(self) -> None:
         """Drops the parent's connections, locks and probes."""
-        self._closed, self._recovered = threading.Event(), threading.Event()
+        self._closed = threading.Event()
+        self._recovered = threading.Event()
         self._fallback.reset_search()
         # Also those in use: a node must see them end when the parent dies.
         for connection in self._connections:
@@ -179,11 +182,13 @@ class Cluster:
         return next((node for node in self._nodes() if node.id == node_id), None) if node_id else None
 
     def _peer(self, member: Member) -> Node | None:
-        if (address := _parse_address(member.address)) is None:
+        address = _parse_address(member.address)
+        if address is None:
             return None
         peer = self._peers.get(member.id)
         if peer is None or peer.address != address:
-            peer = self._peers[member.id] = Node(*address, member.id)
+            peer = Node(*address, member.id)
+            self._peers[member.id] = peer
         return peer
 
     def _learn(self, members: list[Member]) -> None:
@@ -318,7 +323,8 @@ class Cluster:
         if monotonic() >= deadline:
             raise UnavailableError("timeout", "the call's timeout has passed")
         try:
-            if (idle := node.take(self.hello.body())) is not None:
+            idle = node.take(self.hello.body())
+            if idle is not None:
                 try:
                     return self._use(node, idle, request, deadline, limit)
                 except Exception as error:
@@ -352,8 +358,9 @@ class Cluster:
             return True
         with node.lock:
             node.needed_at = monotonic()
-            start, node.probing = not node.probing, True
-        if start:
+            was_probing = node.probing
+            node.probing = True
+        if not was_probing:
             threading.Thread(target=self._probe, args=(node,), name="ultrakv-probe", daemon=True).start()
         return False
 
@@ -390,7 +397,8 @@ class Cluster:
             return
         # As a last resort, try the nodes whose failure took no time.
         for node in down:
-            if (failure := node.failure) is None or failure.code != "timeout":
+            failure = node.failure
+            if failure is None or failure.code != "timeout":
                 yield node
         if any(node.failure and node.failure.code == "timeout" for node in down):
             self._recovered.wait(_RECOVERY_SECONDS)

@@ -28,6 +28,8 @@ BLOCK = 128
 VERSION_MAX = 2
 # The node closed the connection.
 CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+# The ways in which a loaded block arrives, with their names in prose.
+TRANSPORTS = {"cuda_ipc": "CUDA IPC", "shared_memory": "shared memory", "unix_socket": "a Unix socket", "tcp": "TCP"}
 
 # A token file is read again after this long, for each new connection, and when a node refuses the token.
 _TOKEN_SECONDS = 1.0
@@ -35,7 +37,8 @@ _REGIONS_MAX = 64
 # A large block is hashed and sent in pieces of this size. Smaller ones cost more in system calls than they save in cache misses.
 _SEND_BYTES = 2 << 20
 _HELD = 0x8000
-_KNOWN, _NOT_STORED = 1, 2
+_KNOWN = 1
+_NOT_STORED = 2
 # A connection with GPU pages has no other region.
 _PAGES_REGION = 1
 _NO_HANDLE = Handle()
@@ -50,7 +53,9 @@ class Batch:
     """The blocks of a call that go to one node. The first `done` of them are loaded or stored."""
 
     def __init__(self, member: Member | None, positions: Sequence[int], views: list[memoryview]) -> None:
-        self.member, self.positions, self.views = member, positions, views
+        self.member = member
+        self.positions = positions
+        self.views = views
         self.done = 0
         # Whether a store sent a block that was cached already.
         self.had_cached = False
@@ -75,7 +80,7 @@ def _count_stored(outcomes: bytes) -> int:
 
 
 def _targets(
-    blocks: list[tuple[memoryview, int, Any]], segments: Sequence[tuple[int, int]]
+    blocks: list[tuple[memoryview, int, xxh3_64]], segments: Sequence[tuple[int, int]]
 ) -> Iterator[tuple[memoryview, Callable[[Bytes], None]]]:
     """The pieces of the buffers that blocks of these lengths fill, each with the update of its block's hasher."""
     for view, length, hasher in blocks:
@@ -89,7 +94,7 @@ def _targets(
                 yield part[at : at + PIECE_BYTES], hasher.update
 
 
-def _read_token(path: Path) -> str:
+def read_token(path: Path) -> str:
     try:
         data = path.read_bytes()
         if token := data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig").strip():
@@ -106,9 +111,10 @@ class Hello:
     """The body of HELLO, which follows the token in a file."""
 
     def __init__(self, fields: dict[str, Any], token: str | None, token_file: str | os.PathLike[str] | None) -> None:
-        self._fields, self._read_at = fields, monotonic()
+        self._fields = fields
+        self._read_at = monotonic()
         self._path = None if token_file is None else Path(token_file).absolute()
-        self._body = self._encode(token if self._path is None else _read_token(self._path))
+        self._body = self._encode(token if self._path is None else read_token(self._path))
 
     def _encode(self, token: str | None) -> bytes:
         hello = self._fields | {"token": token}
@@ -120,7 +126,7 @@ class Hello:
             # The last token stays while the file is being replaced. A pipe can be read only once.
             with contextlib.suppress(RequestError):
                 if os.path.isfile(self._path):
-                    self._body = self._encode(_read_token(self._path))
+                    self._body = self._encode(read_token(self._path))
         return self._body
 
     def with_fallback(self, reason: str) -> bytes:
@@ -191,15 +197,19 @@ class Connection:
         """The region and offset of each block, for the node. Region 0 means that the block travels on the socket."""
         if not self.is_local:
             return _memory.private(len(views))
-        numbers, offsets, regions = addresses = _memory.find_addresses(views)
-        refused = False
+        addresses = _memory.find_addresses(views)
+        numbers, offsets, regions = addresses
+        is_refused = False
         for number in sorted(regions.keys() - self._regions):
-            if refused := refused or not self._register(regions[number]):
+            # After one refusal, the node would refuse the others too.
+            if is_refused or not self._register(regions[number]):
+                is_refused = True
                 del regions[number]
-        if refused:
+        if is_refused:
             for at, number in enumerate(numbers):
                 if number not in regions:
-                    numbers[at] = offsets[at] = 0
+                    numbers[at] = 0
+                    offsets[at] = 0
         return addresses
 
     def _handle(self, chain: Chain) -> Handle:
@@ -251,10 +261,12 @@ class Connection:
 
         A node of version 1 gets none of those, and may not know the latest stores; its id is then returned too.
         """
-        wanted, flags = chain.total - start, 0
+        wanted = chain.total - start
+        flags = 0
         if self.version == 1:
             body = self._call(LOCATE, self._encode(chain, chain.total))
-            (count,), first = _U32.unpack_from(body), _U32.size
+            (count,) = _U32.unpack_from(body)
+            first = _U32.size
             placements = struct.unpack_from(f"<{count}H", body, first)[start:]
             cached = next((at for at, placement in enumerate(placements) if placement < _HELD), wanted)
         else:
@@ -300,21 +312,27 @@ class Connection:
 
     def load(self, chain: Chain, batch: Batch) -> None:
         """Loads the rest of a batch, up to the first miss."""
-        positions, views = batch.positions[batch.done :], batch.views[batch.done :]
+        positions = batch.positions[batch.done :]
+        views = batch.views[batch.done :]
         addresses = _memory.private(len(views)) if chain.segments and self.version == 1 else self._addresses(views)
         numbers, offsets, regions = addresses
         request = self._request(LOAD, chain, positions, views, addresses)
         stream = self.stream
-        received, intact = 0, len(views)
+        received = 0
+        # The blocks before the first that is known to be damaged.
+        intact = len(views)
         try:
             stream.send([request])
-            while (response := stream.read_frame())[0] == BLOCK:
-                end = received + len(response[1]) // _BLOCK.size
+            kind, body = stream.read_frame()
+            while kind == BLOCK:
+                end = received + len(body) // _BLOCK.size
                 if not all(numbers[received:end]):
-                    arrived = self._receive_blocks(response[1], chain, positions[received:end], views[received:end], numbers[received:end])
-                    intact = min(intact, received + arrived) if received + arrived < end else intact
+                    arrived = self._receive_blocks(body, chain, positions[received:end], views[received:end], numbers[received:end])
+                    if received + arrived < end:
+                        intact = min(intact, received + arrived)
                 received = end
-            if response != (LOAD, _U32.pack(received)) or received > len(views):
+                kind, body = stream.read_frame()
+            if kind != LOAD or body != _U32.pack(received) or received > len(views):
                 raise ProtocolError("the load did not end as specified")
         except (UltraKVError, *CLOSED):
             raise  # The node has finished with the memory.
@@ -330,11 +348,17 @@ class Connection:
             if any(region.detached for region in regions.values()):
                 lost = (at for at in range(intact) if numbers[at] and not regions[numbers[at]].is_shared(offsets[at], len(views[at])))
                 intact = next(lost, intact)
-            batch.done += min(received, intact)
+            loaded = min(received, intact)
+            batch.done += loaded
+            if chain.on_load:
+                on_socket = numbers[:loaded].count(0)
+                chain.on_load("unix_socket" if self.is_local else "tcp", on_socket)
+                chain.on_load("shared_memory", loaded - on_socket)
 
     def _receive_blocks(self, body: bytes, chain: Chain, positions: Sequence[int], views: list[memoryview], numbers: list[int]) -> int:
         """Receives those blocks of a BLOCK frame that travel on the socket. Returns how many of all precede the first damaged one."""
-        blocks, checks = [], []
+        blocks = []
+        checks = []
         for at, (index, _, length, checksum, seed, preamble) in enumerate(_BLOCK.iter_unpack(body)):
             if index != positions[at] or length > len(views[at]):
                 raise ProtocolError("a block does not match the request")
@@ -371,7 +395,8 @@ class Connection:
             raise
         if len(outcomes) != len(views):
             raise ProtocolError("the outcomes do not match the request")
-        batch.done, batch.had_cached = _count_stored(outcomes), _KNOWN in outcomes
+        batch.done = _count_stored(outcomes)
+        batch.had_cached = _KNOWN in outcomes
 
     def register_pages(self, registration: bytes) -> None:
         self._call(REGISTER, _U32.pack(_PAGES_REGION) + registration)
@@ -395,9 +420,12 @@ class Connection:
                 if kind == LOAD:
                     self._await_close()
             raise
-        if kind == LOAD:
-            return int(_U32.unpack(body)[0])
-        return _count_stored(body)
+        if kind == STORE:
+            return _count_stored(body)
+        loaded: int = _U32.unpack(body)[0]
+        if chain.on_load:
+            chain.on_load("cuda_ipc", loaded)
+        return loaded
 
     def _await_close(self) -> None:
         """Waits without a limit: unlike shared memory, GPU pages cannot be taken away from the node."""

@@ -55,11 +55,13 @@ def _private_folder(stack: contextlib.ExitStack) -> int | None:
     for path in filter(os.path.isabs, _folders()):
         with contextlib.suppress(OSError):
             os.makedirs(path, 0o700, exist_ok=True)
-            stack.callback(os.close, folder := os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
+            folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            stack.callback(os.close, folder)
             status = os.fstat(folder)
             if status.st_uid == os.geteuid() and status.st_mode & 0o722 == 0o700:
                 # Fails where the file system is read-only, is full or has no locks.
-                stack.callback(os.close, probe := os.open("probe", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=folder))
+                probe = os.open("probe", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=folder)
+                stack.callback(os.close, probe)
                 fcntl.flock(probe, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 if os.fstatvfs(folder).f_bavail:
                     stack.callback(_prune, folder)
@@ -69,7 +71,8 @@ def _private_folder(stack: contextlib.ExitStack) -> int | None:
 
 def _prune(folder: int) -> None:
     with contextlib.suppress(OSError):
-        if len(names := os.listdir(folder)) > _RECORDS_MAX:
+        names = os.listdir(folder)
+        if len(names) > _RECORDS_MAX:
             for name in sorted(names, key=lambda name: os.lstat(name, dir_fd=folder).st_mtime_ns)[:-_RECORDS_MAX]:
                 os.unlink(name, dir_fd=folder)
 
@@ -88,7 +91,8 @@ def _boot() -> str:
 
 
 def _hash(file: FileIO, record: int | None) -> str:
-    hasher, buffer = xxh3_128(), memoryview(bytearray(_READ_BYTES))
+    hasher = xxh3_128()
+    buffer = memoryview(bytearray(_READ_BYTES))
     while count := file.readinto(buffer):
         hasher.update(buffer[:count])
         if record is not None:
@@ -101,19 +105,26 @@ class _Reader:
     """Gets the digest of one file, from its record or by reading it."""
 
     def __init__(self, path: Path, status: Status, loaded_ns: float, listed_ns: int) -> None:
-        self.path, self._status, self._loaded_ns, self._listed_ns = path, status, loaded_ns, listed_ns
-        self._touched_ns, self._progress_at = 0, time.monotonic()
+        self.path = path
+        self._status = status
+        self._loaded_ns = loaded_ns
+        self._listed_ns = listed_ns
+        self._touched_ns = 0
+        self._progress_at = time.monotonic()
 
     def attempt(self, folder: int | None) -> str | None:
         """`None` while another process reads the file."""
         with self.path.open("rb", buffering=0) as file, contextlib.ExitStack() as stack:
-            key, record, changed_ns = "", None, self._status[-1]
+            key = ""
+            record = None
+            changed_ns = self._status[-1]
             # Times in whole seconds are too coarse, or were written by a tool that builds disk images.
             is_trusted = _file_system(file) in _TRUSTED_FILE_SYSTEMS and changed_ns % 10**9 != 0
             with contextlib.suppress(OSError):
                 if folder is not None:
                     key = digest_of([_VERSION, _boot(), self.path.resolve(), self._status])
-                    stack.callback(os.close, opened := os.open(key, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=folder))
+                    opened = os.open(key, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=folder)
+                    stack.callback(os.close, opened)
                     is_locked = stack.enter_context(_lock(opened))
                     if digest := self._recorded(opened, key, is_trusted=is_trusted):
                         self._verify()
@@ -125,7 +136,8 @@ class _Reader:
                         time.sleep(min(max(changed_ns + _SETTLE_NS - time.time_ns(), 0), _SETTLE_NS) / 1e9)
                         # A write through a mapping sets the change time only if its page is clean.
                         os.fdatasync(file.fileno())
-            began_ns, digest = time.time_ns(), _hash(file, record)
+            began_ns = time.time_ns()
+            digest = _hash(file, record)
             self._verify()
             if record is not None:
                 fields = [digest, began_ns, time.time_ns()]
@@ -150,8 +162,10 @@ class _Reader:
         return digest if is_recent or (is_trusted and began_ns >= self._status[-1] + _SETTLE_NS) else None
 
     def _has_stalled(self, record: int) -> bool:
-        if (touched_ns := os.fstat(record).st_mtime_ns) != self._touched_ns:
-            self._touched_ns, self._progress_at = touched_ns, time.monotonic()
+        touched_ns = os.fstat(record).st_mtime_ns
+        if touched_ns != self._touched_ns:
+            self._touched_ns = touched_ns
+            self._progress_at = time.monotonic()
         return time.monotonic() - self._progress_at > _STALL_SECONDS
 
 
@@ -182,7 +196,10 @@ def file_digests(files: dict[Path, Status], loaded_ns: float, listed_ns: int) ->
     with contextlib.ExitStack() as stack:
         folder = _private_folder(stack)
         while True:
-            digests |= {reader.path: digest for reader in readers if (digest := reader.attempt(folder))}
-            if not (readers := [reader for reader in readers if reader.path not in digests]):
+            for reader in readers:
+                if digest := reader.attempt(folder):
+                    digests[reader.path] = digest
+            readers = [reader for reader in readers if reader.path not in digests]
+            if not readers:
                 return {path: digests[path] for path in files}
             time.sleep(_POLL_SECONDS)

@@ -67,14 +67,17 @@ class Region(mmap.mmap):
             if not self.detached:
                 self.detached = bytearray(_pages(0, self.end - self.start)[1])
             # Mapping a detached page again would discard its private contents.
-            while (first := self.detached.find(0, first, last)) >= 0:
+            first = self.detached.find(0, first, last)
+            while first >= 0:
                 stop = self.detached.find(1, first, last)
                 stop = last if stop < 0 else stop
                 self.detached[first:stop] = b"\1" * (stop - first)
-                at, size = first * mmap.PAGESIZE, (stop - first) * mmap.PAGESIZE
+                at = first * mmap.PAGESIZE
+                size = (stop - first) * mmap.PAGESIZE
                 address = self.start + at
                 if remap(address, size, access, flags, self.fd, at) != address:
                     raise MemoryError(os.strerror(ctypes.get_errno()))
+                first = self.detached.find(0, stop, last)
 
 
 def _pages(offset: int, length: int) -> tuple[int, int]:
@@ -104,7 +107,9 @@ def allocate(nbytes: int) -> memoryview:
     except BaseException:
         os.close(fd)
         raise
-    region.fd, region.number, region.detached = fd, next(_numbers), bytearray()
+    region.fd = fd
+    region.number = next(_numbers)
+    region.detached = bytearray()
     region.start = address_of(region)
     region.end = region.start + nbytes
     regions[region.number] = weakref.ref(region)
@@ -183,13 +188,17 @@ def find_addresses(views: list[memoryview]) -> BufferAddresses:
         addresses = [0 if view.readonly else address_of(view) for view in views]
     # Usually all views lie in one region.
     low = min(addresses)
-    if (region := _shared_region(live, low, max(map(operator.add, addresses, map(len, views))) - low)) is not None:
+    region = _shared_region(live, low, max(map(operator.add, addresses, map(len, views))) - low)
+    if region is not None:
         start = region.start
         return BufferAddresses([region.number] * len(views), [address - start for address in addresses], {region.number: region})
     found = private(len(views))
     for at, (address, view) in enumerate(zip(addresses, views, strict=True)):
-        if (region := _shared_region(live, address, len(view))) is not None:
-            found.numbers[at], found.offsets[at], found.regions[region.number] = region.number, address - region.start, region
+        region = _shared_region(live, address, len(view))
+        if region is not None:
+            found.numbers[at] = region.number
+            found.offsets[at] = address - region.start
+            found.regions[region.number] = region
     return found
 
 

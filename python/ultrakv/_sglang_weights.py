@@ -52,7 +52,8 @@ def _watch_updates(updater: Any) -> threading.Event:
 
         return update
 
-    if not (names := [name for name in dir(updater) if name.startswith(_UPDATES)]):
+    names = [name for name in dir(updater) if name.startswith(_UPDATES)]
+    if not names:
         raise unsupported_release("changes of the weights would be missed")
     for name in names:
         setattr(updater, name, watched(getattr(updater, name)))
@@ -66,7 +67,9 @@ class ServerWeights:
         self._settings: list[Any] = [revision]
         self._adapters: dict[str, Checkpoint] = {}
         try:
-            model, draft, lora = runtime_context.get_model(), runtime_context.get_spec(), runtime_context.get_lora()
+            model = runtime_context.get_model()
+            draft = runtime_context.get_spec()
+            lora = runtime_context.get_lora()
         except ValueError:  # There is no server, so the program that creates the backend names the weights.
             self._checkpoints = [Checkpoint(name, logger, fallback=revision or name, must_hash=not revision).start()]
             return

@@ -45,7 +45,8 @@ def _error(body: bytes) -> UltraKVError:
         kind = AuthenticationError
     elif status in (408, 429) or status >= 500:
         kind = UnavailableError
-    hint, retry_after = problem.get("hint") or "", problem.get("retry_after")
+    hint = problem.get("hint") or ""
+    retry_after = problem.get("retry_after")
     return kind(problem["code"], problem["detail"], hint, status, retry_after)
 
 
@@ -115,7 +116,8 @@ class Stream:
         end = HEADER.size + length
         if len(self._unread) < end:
             self._fill(end)
-        body, self._unread = self._unread[HEADER.size : end], self._unread[end:]
+        body = self._unread[HEADER.size : end]
+        self._unread = self._unread[end:]
         if kind == ERROR:
             raise _error(body)
         return kind, body
@@ -127,7 +129,8 @@ class Stream:
         for target in targets:
             if size + len(target[0]) > PIECE_BYTES or len(piece) == PARTS_MAX:
                 self._read_piece(piece, size)
-                piece, size = [], 0
+                piece = []
+                size = 0
             piece.append(target)
             size += len(target[0])
         self._read_piece(piece, size)
@@ -137,7 +140,8 @@ class Stream:
         while left:
             if self._unread:
                 count = min(len(self._unread), len(views[0]))
-                views[0][:count], self._unread = self._unread[:count], self._unread[count:]
+                views[0][:count] = self._unread[:count]
+                self._unread = self._unread[count:]
             else:
                 self._check_deadline()
                 try:
@@ -146,7 +150,8 @@ class Stream:
                     continue
                 if not count:
                     raise ConnectionResetError("the node closed the connection")
-            if left := left - count:
+            left -= count
+            if left:
                 _advance(views, count)
         for view, update in piece:
             update(view)

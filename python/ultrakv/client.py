@@ -1,48 +1,35 @@
-"""The public client: routes the blocks of a chain to the nodes that hold them."""
+"""The public client: checks the arguments of each call, and passes it to the router."""
 
 from __future__ import annotations
 
 import contextlib
 import copy
-import functools
 import hashlib
 import json
-import logging
 import math
-import operator
 import os
 import ssl
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from time import monotonic
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from . import _memory
-from ._batches import batches_of, first_undone, stripes_of
-from ._cluster import Cluster, Node, parse_urls
-from ._connection import LOAD, STORE, VERSION_MAX, Batch, Connection, Hello
+from ._cluster import Cluster, parse_urls
+from ._connection import LOAD, STORE, VERSION_MAX, Hello
+from ._router import Router
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
-from .keys import Chain, Location, Match, Part, RecentChains
+from .keys import Chain, Match, Part, RecentChains
 from .layout import Layout
 
-logger = logging.getLogger("ultrakv")
-T = TypeVar("T")
 Segments = Sequence[tuple[int, int]]
 
 _CALL_THREADS = 8
-_TRANSFER_THREADS = 32
 _PENDING_CALLS_MAX = 4096
-# The time limit of a LOCATE grows by `response_timeout` for each multiple of this many keys.
-_KEYS_PER_TIMEOUT = 8192
-# A node serves a connection on one core, so a large load into a `Client.buffer` uses several.
-_LOAD_STRIPES_MAX = min(os.cpu_count() or 1, 4)
-# Sending this much costs about as much as checking whether it is cached. Each store of only new blocks doubles it, up to the limit,
-# since a client that looks its chains up first gains nothing from the check.
-_UNLOCATED_BYTES_MIN, _UNLOCATED_BYTES_MAX = 128 << 10, 8 << 20
 
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -130,9 +117,9 @@ class Client:
         hello = Hello({"version": 1, "version_max": VERSION_MAX, "service": service}, token, token_file)
         self._cluster = Cluster(seeds, hello, ssl_context, transport, _seconds("response_timeout", response_timeout))
         self._timeout = _seconds("timeout", timeout)
-        self._located_at = -math.inf
-        self._unlocated_bytes = _UNLOCATED_BYTES_MIN
+        self._router = Router(self._cluster)
         self._recent_chains = RecentChains()
+        self._on_load: Callable[[str, int], None] | None = None
         self._closed = False
         self._create_pools()
         weakref.finalize(self, self._cluster.close).atexit = False
@@ -141,7 +128,7 @@ class Client:
     def _create_pools(self) -> None:
         # Two pools, because calls wait for transfers.
         self._calls = ThreadPoolExecutor(_CALL_THREADS, "ultrakv-call")
-        self._transfers = ThreadPoolExecutor(_TRANSFER_THREADS, "ultrakv-transfer")
+        self._router.create_pool()
         self._pending = threading.Semaphore(_PENDING_CALLS_MAX)
 
     def __enter__(self) -> Client:
@@ -154,7 +141,7 @@ class Client:
         """Waits for non-blocking calls, then closes the connections."""
         self._closed = True
         self._calls.shutdown()
-        self._transfers.shutdown()
+        self._router.close()
         self._cluster.close()
 
     def namespace(
@@ -180,6 +167,7 @@ class Client:
             raise RequestError("option_invalid", "tokens must be an int")
         options = {"model": model, "layout": None if layout is None else asdict(layout), "salt": salt, "tokens": tokens}
         text = json.dumps({k: v for k, v in options.items() if v is not None})
+        # Without the closing brace, so that each request can append its own options.
         return Namespace(self, text.encode()[:-1], model)
 
     def has_codecs(self, *, timeout: float | None = None) -> bool:
@@ -233,149 +221,6 @@ class Client:
         future.add_done_callback(lambda _: pending.release())
         return future
 
-    def _run(self, node: Node | None, chain: Chain, request: Callable[[Connection], T], deadline: float, limit: float | None = None) -> T:
-        """As `Cluster.run`. If the node no longer has the chain's handle, the request is repeated with the keys."""
-
-        def attempt(connection: Connection) -> T:
-            try:
-                return request(connection)
-            except BaseException:
-                # After a refused STORE, a reset of the connection can overtake the error.
-                chain.route.handles.pop(connection.node, None)
-                raise
-
-        try:
-            return self._cluster.run(node, attempt, deadline, limit)
-        except RequestError as error:
-            if error.code != "handle_invalid":
-                raise
-        chain.may_use_handles = False
-        return self._cluster.run(node, attempt, deadline, limit)
-
-    def _locate(self, chain: Chain, start: int, deadline: float, query: Mapping[str, Any] | None = None) -> Location:
-        cluster = self._cluster
-        limit = cluster.response_timeout * (1 + chain.total / _KEYS_PER_TIMEOUT)
-        # A node places new chains near the client only if the request arrives on its Unix socket.
-        node = cluster.local_node(deadline) or cluster.known_node(chain.part.via)
-        location, lagging = self._run(node, chain, lambda c: c.locate(chain, start, query), deadline, limit)
-        self._located_at = monotonic()
-        # In version 1, only the node that a block is assigned to can confirm a miss.
-        queried = {lagging}
-        while lagging and location.end < chain.total and (named := location.members[location.end - start]).id not in queried:
-            request = functools.partial(Connection.locate, chain=chain, start=location.end)
-            chain.route.handles.pop(named.id, None)  # A stale handle would fail this request.
-            if (response := cluster.run_on(cluster.node(named, deadline), request, deadline, limit)) is None:
-                break
-            rest, lagging = response
-            queried = {named.id} if rest.end > location.end else queried | {named.id}
-            location = Location(start, rest.end, location.members[: location.end - start] + rest.members)
-        chain.route.location = location
-        return location
-
-    def _location(self, chain: Chain, start: int, end: int, deadline: float) -> Location:
-        """The remembered location, if it begins by `start` and has the blocks up to `end` as cached; or else a new one."""
-        if not chain.is_reused:
-            return self._locate(chain, start, deadline)
-        with chain.route.learning(deadline):
-            location = chain.route.location
-            if location is not None and location.start <= start and end <= location.end:
-                return location
-            return self._locate(chain, start, deadline)
-
-    def _has_no_choice(self, chain: Chain) -> bool:
-        """Whether a call can do without LOCATE. One each second is enough to notice other nodes."""
-        return not chain.is_reused and self._cluster.is_single_node and monotonic() < self._located_at + 1
-
-    def _transfer(self, request: Callable[[Connection, Chain, Batch], None], chain: Chain, batches: list[Batch], deadline: float) -> None:
-        """Runs the batches in parallel, and waits for all of them. If a batch's node fails, another one gets the rest."""
-
-        def run(batch: Batch) -> None:
-            def resume(connection: Connection) -> None:
-                if batch.done < len(batch.views):
-                    request(connection, chain, batch)
-
-            self._run(None if batch.member is None else self._cluster.node(batch.member, deadline), chain, resume, deadline)
-
-        futures = []
-        try:
-            for batch in batches[1:]:
-                futures.append(self._transfers.submit(run, batch))
-            if batches:
-                run(batches[0])
-        finally:
-            if futures:
-                wait(futures)
-        for future in futures:
-            future.result()
-
-    def _match(self, chain: Chain, names: list[str], prefetch: bool, count_as: str | None, deadline: float, start: int = 0) -> Match:
-        # Without a handle to fill, the node hashes the keys only up to the first missing block.
-        chain.needs_handle = chain.is_reused
-        cluster, locations = self._cluster, []
-        query = {"attachments": names, "prefetch": prefetch}
-        if chain.count:
-            # Only a node on this machine gains by fetching from the holder.
-            is_near = prefetch and cluster.local_node(deadline) is not None
-            locations.append(found := self._locate(chain, start, deadline, query | {"prefetch": is_near, "count_as": count_as}))
-            holder = found.members[found.end - start - 1]
-            # The holder knows its latest attachments before the directory does, and has the disk to read from.
-            if found.end > start and ((names or prefetch) if holder.id != found.source else prefetch and not is_near):
-                node = cluster.node(holder, deadline)
-                locations.append(self._run(node, chain, lambda c: c.locate(chain, start, query)[0], deadline, cluster.response_timeout))
-        blocks = min(locations[0].end, chain.count) if locations else 0
-        attached = dict.fromkeys(names, bytes(blocks))
-        for location in locations:
-            count = location.end - start
-            for at, name in enumerate(names):
-                flags = (bytes(start) + location.attached[at * count : (at + 1) * count]).ljust(blocks, b"\0")
-                attached[name] = bytes(map(operator.or_, attached[name], flags))
-        return Match(blocks, attached)
-
-    def _lookup(self, chain: Chain, count_as: str | None, deadline: float) -> int:
-        try:
-            return self._match(chain, [], False, count_as, deadline).blocks
-        except UnavailableError as error:
-            logger.debug("treated as a miss: %s", error)
-            return 0
-
-    def _load(self, chain: Chain, start: int, views: list[memoryview], deadline: float) -> int:
-        if not views:
-            return 0
-        batches, end = [], start
-        try:
-            if self._has_no_choice(chain):
-                batches, end = [Batch(None, range(start, chain.count), views)], chain.count
-            else:
-                location = self._location(chain, start, chain.count, deadline)
-                end = min(location.end, chain.count)
-                batches = batches_of(location, start, views[: end - start])
-            batches = [stripe for batch in batches for stripe in stripes_of(batch, _LOAD_STRIPES_MAX // len(batches))]
-            self._transfer(Connection.load, chain, batches, deadline)
-        except UnavailableError as error:
-            logger.debug("treated as a miss: %s", error)
-        if (loaded := first_undone(batches, end)) < end:
-            chain.route.location = None
-        return loaded - start
-
-    def _store(self, chain: Chain, start: int, views: list[memoryview], deadline: float) -> int:
-        if not views:
-            return 0
-        first = start
-        # The writers of all parts must start at the same block.
-        if self._has_no_choice(chain) and chain.part.parts == 1 and (
-            sum(map(len, views)) <= self._unlocated_bytes or (self._cluster.local_node(deadline) and _memory.is_shared(views[0]))
-        ):
-            batches = [Batch(None, range(start, chain.count), views)]
-        else:
-            location = self._location(chain, start, 0, deadline)
-            # One batch, so that no block precedes its parent, unless a node of version 1 has spread the chain.
-            first = start if chain.attachment else max(start, location.end)
-            batches = batches_of(location, first, views[first - start :])
-        self._transfer(Connection.store, chain, batches, deadline)
-        had_cached = first > start or any(batch.had_cached for batch in batches)
-        self._unlocated_bytes = _UNLOCATED_BYTES_MIN if had_cached else min(2 * self._unlocated_bytes, _UNLOCATED_BYTES_MAX)
-        return first_undone(batches, chain.count) - start
-
 
 class Namespace:
     """The blocks of one model; see `Client.namespace`.
@@ -393,7 +238,7 @@ class Namespace:
         self._attachment: str | None = None
         self._part = Part()
         self._user: str | None = None
-        self._prompt: dict[str, Any] = {}
+        self._prompt: dict[str, object] = {}
 
     def for_user(self, cache_salt: str | None) -> Namespace:
         """The blocks of one user, which no other shares and which can be erased by `cache_salt`. `None` returns this namespace."""
@@ -402,9 +247,11 @@ class Namespace:
         if not isinstance(cache_salt, str):
             raise RequestError("option_invalid", "cache_salt must be a string")
         # The salt separates users even on nodes that cannot erase them.
-        options, view = json.loads(self._options + b"}"), copy.copy(self)
+        options = json.loads(self._options + b"}")
+        view = copy.copy(self)
         options["salt"] = hashlib.sha256(json.dumps([options.get("salt"), cache_salt]).encode()).hexdigest()
-        view._options, view._user = json.dumps(options).encode()[:-1], cache_salt
+        view._options = json.dumps(options).encode()[:-1]
+        view._user = cache_salt
         return view
 
     def for_request(
@@ -483,22 +330,23 @@ class Namespace:
         view._part = Part(self._part.parts, number, join, via)
         return view
 
-    def _chain(self, keys: Sequence[bytes], hints: bytes = b"", **prompt: Any) -> Chain:
+    def _chain(self, keys: Sequence[bytes], hints: bytes = b"", **prompt: object) -> Chain:
         chain = Chain(self._options + hints, keys, (self._client, self._options), self._client._recent_chains)
         chain.attachment = self._attachment
         chain.part = self._part
         chain.user = self._user
+        chain.on_load = self._client._on_load
         chain.prompt = self._prompt | prompt
         return chain
 
     def lookup(self, keys: Sequence[bytes], *, timeout: float | None = None) -> int:
         """The length of the cached prefix. An unavailable cache is a miss."""
         deadline = self._client._deadline(timeout)
-        return self._client._lookup(self._chain(keys), self._model, deadline)
+        return self._client._router.lookup(self._chain(keys), self._model, deadline)
 
     def lookup_async(self, keys: Sequence[bytes], *, timeout: float | None = None) -> Future[int]:
         deadline = self._client._deadline(timeout)
-        return self._client._submit(self._client._lookup, self._chain(keys), self._model, deadline)
+        return self._client._submit(self._client._router.lookup, self._chain(keys), self._model, deadline)
 
     def match(
         self,
@@ -518,7 +366,9 @@ class Namespace:
         """
         if start and not 0 < start < _length(keys):
             raise RequestError("option_invalid", "start must be the index of a key")
-        return self._client._match(self._chain(keys), list(attachments), prefetch, count_as, self._client._deadline(timeout), start)
+        chain = self._chain(keys)
+        deadline = self._client._deadline(timeout)
+        return self._client._router.match(chain, list(attachments), prefetch, count_as, deadline, start)
 
     def load(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, segments: Segments = (), timeout: float | None = None
@@ -529,13 +379,13 @@ class Namespace:
         An unavailable cache is a miss. With `segments`, a block goes to those
         ``(offset, length)`` parts of its buffer, in order; the rest is left alone.
         """
-        return self._client._load(*self._load_call(keys, buffers, start, segments, timeout))
+        return self._client._router.load(*self._load_call(keys, buffers, start, segments, timeout))
 
     def load_async(
         self, keys: Sequence[bytes], buffers: Iterable[Any], start: int = 0, *, segments: Segments = (), timeout: float | None = None
     ) -> Future[int]:
         call = self._load_call(keys, buffers, start, segments, timeout)
-        return self._client._submit(self._client._load, *call)
+        return self._client._submit(self._client._router.load, *call)
 
     def store(
         self,
@@ -554,7 +404,7 @@ class Namespace:
         The blocks expire after `ttl` seconds; for `next_use`, see `expect`.
         """
         call = self._store_call(keys, buffers, start, ttl, next_use, timeout)
-        return self._client._store(*call)
+        return self._client._router.store(*call)
 
     def store_async(
         self,
@@ -567,7 +417,7 @@ class Namespace:
         timeout: float | None = None,
     ) -> Future[int]:
         call = self._store_call(keys, buffers, start, ttl, next_use, timeout)
-        return self._client._submit(self._client._store, *call)
+        return self._client._submit(self._client._router.store, *call)
 
     def load_pages(
         self, keys: Sequence[bytes], gpu: GpuPages, pages: Sequence[int], start: int = 0, *, timeout: float | None = None
@@ -603,7 +453,8 @@ class Namespace:
         client = self._client
         deadline = client._deadline(timeout)
         hinted = self._chain(keys, _milliseconds("next_use", next_use))
-        blocks, location = client._lookup(hinted, None, deadline), hinted.route.location
+        blocks = client._router.lookup(hinted, None, deadline)
+        location = hinted.route.location
         for holder in set(location.members[:blocks] if location else ()):
             node = client._cluster.node(holder, deadline)
             with contextlib.suppress(UnavailableError):
@@ -652,7 +503,8 @@ class Namespace:
         self._keep(self._chain(keys, keep_ms=0), [], count_as, timeout)
 
     def _keep(self, chain: Chain, attachments: list[str], count_as: str | None, timeout: float | None) -> Kept:
-        cluster, deadline = self._client._cluster, self._client._deadline(timeout)
+        cluster = self._client._cluster
+        deadline = self._client._deadline(timeout)
         query = {"attachments": attachments, "count_as": count_as or self._model}
         response = cluster.run(cluster.local_node(deadline), lambda connection: connection.keep(chain, query), deadline)
         return Kept(response["id"], response.get("blocks", chain.count), response.get("limit"))
@@ -666,7 +518,8 @@ class Namespace:
             raise _count_error(keys, views, start)
         chain = self._chain(keys[: start + len(views)])
         if segments and views:
-            chain.segments, shortest = list(segments), min(map(len, views))
+            chain.segments = list(segments)
+            shortest = min(map(len, views))
             if not all(0 <= offset < offset + length <= shortest for offset, length in segments):
                 raise RequestError("buffer_invalid", "a segment is empty, or not inside every buffer")
         return chain, start, views, deadline

@@ -46,7 +46,8 @@ def _call(function: str, *arguments: Any) -> None:
 
 def _export(device: int, tensors: Sequence[GpuTensor], page_count: int) -> tuple[str, bytes]:
     """The GPU's UUID, and the body of REGISTER after its region number."""
-    handle, name = ctypes.c_int(), ctypes.create_string_buffer(16)
+    handle = ctypes.c_int()
+    name = ctypes.create_string_buffer(16)
     _call("cuDeviceGet", ctypes.byref(handle), device)
     _call("cuDeviceGetUuid_v2", name, handle)
     bases: dict[int, int] = {}
@@ -54,7 +55,8 @@ def _export(device: int, tensors: Sequence[GpuTensor], page_count: int) -> tuple
     records = []
     for address, page_bytes, page_stride in tensors:
         # A handle maps a whole allocation, from its base.
-        base, size = ctypes.c_uint64(), ctypes.c_size_t()
+        base = ctypes.c_uint64()
+        size = ctypes.c_size_t()
         _call("cuMemGetAddressRange_v2", ctypes.byref(base), ctypes.byref(size), ctypes.c_uint64(address))
         offset = address - base.value
         if not 0 < page_bytes <= page_stride or offset + (page_count - 1) * page_stride + page_bytes > size.value:
@@ -80,7 +82,8 @@ class GpuPages:
         if not 0 < len(tensors) <= TENSORS_MAX or not 0 < page_count < 1 << 32:
             raise RequestError("gpu_pages_invalid", f"GPU pages need 1 to {TENSORS_MAX} tensors, and at least one page")
         self._gpu, self._registration = _export(device, tensors, page_count)
-        self._cluster, self._page_count = cluster, page_count
+        self._cluster = cluster
+        self._page_count = page_count
         self.block_bytes = sum(page_bytes for _, page_bytes, _ in tensors)
         self.node: str | None = None
         self._lock = threading.Lock()
@@ -100,7 +103,8 @@ class GpuPages:
     def close(self) -> None:
         """Has the node unmap the pages. Call it after the last transfer, and before the memory is freed."""
         with self._lock:
-            idle, self._idle = self._idle or [], None
+            idle = self._idle or []
+            self._idle = None
         for connection in idle:
             connection.stream.deadline = monotonic() + self._cluster.response_timeout
             with contextlib.suppress(UltraKVError, *FAILURES):

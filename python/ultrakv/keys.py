@@ -7,7 +7,7 @@ import itertools
 import struct
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
 from typing import NamedTuple, overload
 
@@ -205,6 +205,8 @@ class Chain:
         self.user: str | None = None
         self.prompt: dict[str, object] = {}
         self.part = Part()
+        # Called with a transport, and the number of blocks that it has loaded.
+        self.on_load: Callable[[str, int], None] | None = None
         handles = self._keys._handles.setdefault(namespace[1], {})
         self.route = self._keys._routes.setdefault(namespace, Route(handles))
 

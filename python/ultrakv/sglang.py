@@ -51,7 +51,9 @@ class _Pool:
             page = host.get_dummy_flat_data_page()
         except NotImplementedError as error:
             raise _refusal(f"a {type(host).__name__}, which has no flat pages") from error
-        self.host, self.dtype, self.page_bytes = host, page.dtype, page.nbytes
+        self.host = host
+        self.dtype = page.dtype
+        self.page_bytes = page.nbytes
         formats = ("storage_format_tag", "layout", "dtype", "conv_dtype", "temporal_dtype", "start_layer")
         self.attributes = [type(host).__name__, [getattr(host, name, None) for name in formats], host.page_size, page.nbytes]
         self.attachment: str | None = None
@@ -100,7 +102,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
         if host_pool_name != PoolName.KV:
-            pool = self._pools[host_pool_name] = _Pool(host_pool)
+            pool = _Pool(host_pool)
+            self._pools[host_pool_name] = pool
             # Beside a cache that all ranks share, states and heads are still divided. Every rank must then write its own.
             is_divided = host_pool_name == PoolName.MAMBA
             if self._is_replicated and self._config.tp_size > 1 and "MHA" in type(host_pool).__name__:
@@ -114,7 +117,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
             pool.attachment = digest_of([host_pool_name, pool.attributes, is_divided and (self._config.tp_rank, self._config.tp_size)])[:32]
 
     def _cache(self) -> Namespace | None:
-        if (weights := self._weights.digest()) is None:
+        weights = self._weights.digest()
+        if weights is None:
             return None
         config = self._config
         attributes = [
@@ -138,7 +142,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
     def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
         transfers = {str(self._pools[transfer.name].attachment): transfer for transfer in pool_transfers or ()}
         found = self._match(keys, extra_info, list(transfers))
-        usable, longest = set(range(1, found.blocks + 1)), {PoolName.KV: found.blocks}
+        usable = set(range(1, found.blocks + 1))
+        longest = {PoolName.KV: found.blocks}
         for name, transfer in transfers.items():
             needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == hicache.PoolHitPolicy.TRAILING_PAGES else len(keys)
             ends = [end for end in range(1, found.blocks + 1) if found.attached[name].find(0, max(0, end - needed), end) < 0]
@@ -154,7 +159,9 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         """SGLang calls this before it writes the K/V pages, but a full cache declines an attachment whose block it lacks."""
         results = {}
         for transfer in transfers:
-            keys, pool, indices = transfer.keys or [], self._pools[transfer.name], transfer.host_indices
+            keys = transfer.keys or []
+            pool = self._pools[transfer.name]
+            indices = transfer.host_indices
             if indices is None or not self._config.is_storage_writer or self._match(keys, extra_info, [], counts=False).blocks == len(keys):
                 results[transfer.name] = self._copy_pages(transfer.name, keys, indices, extra_info, is_load=False)
                 continue
@@ -265,15 +272,19 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
             return torch.empty(KEYS_MAX, 0)
         memory = getattr(self._local, "memory", b"")
         if len(memory) < pool.page_bytes or not self._client.is_shared(memory):
-            memory = self._local.memory = self._client.buffer(max(_STAGING_BYTES, pool.page_bytes))
+            memory = self._client.buffer(max(_STAGING_BYTES, pool.page_bytes))
+            self._local.memory = memory
         count = len(memory) // pool.page_bytes
         return torch.frombuffer(memory[: count * pool.page_bytes], dtype=pool.dtype).view(count, -1)
 
     def _copy_pages(self, name: Any, keys: list[str], host_indices: Any, extra_info: Any, *, is_load: bool) -> list[bool]:
-        pool, attachment = self._pools[name].host, self._pools[name].attachment
+        pool = self._pools[name].host
+        attachment = self._pools[name].attachment
         if host_indices is None or len(host_indices) < len(keys) * pool.page_size:
             return [False] * len(keys)
-        prefix, staging, count = self._prefix(extra_info), self._staging(self._pools[name]), 0
+        prefix = self._prefix(extra_info)
+        staging = self._staging(self._pools[name])
+        count = 0
         indices = host_indices[:: pool.page_size].tolist()
         for first in range(0, len(keys), len(staging)):
             part = keys[first : first + len(staging)]

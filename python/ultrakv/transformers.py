@@ -45,13 +45,16 @@ class _Weights(threading.Thread):
 
     def __init__(self, model: Any, state: str) -> None:
         super().__init__(name="ultrakv-weights", daemon=True)
-        self._model, self.state, self.wait_until = model, state, monotonic() + WAIT_SECONDS
+        self._model = model
+        self.state = state
+        self.wait_until = monotonic() + WAIT_SECONDS
         self.digest: str | None = None
         self.has_changed = False
         self.start()
 
     def run(self) -> None:
-        model, tensors = self._model, self._model.state_dict()
+        model = self._model
+        tensors = self._model.state_dict()
         try:
             shapes = [(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
             attributes = [without_origin(model.config.to_json_string()), _adapters(model), shapes, tensor_digest(tensors.values())]
@@ -71,11 +74,13 @@ class _Restored(DynamicCache):  # type: ignore[misc]
     adapters: str | None = None
 
     def update(self, key_states: Any, value_states: Any, layer_idx: int, *arguments: Any, **options: Any) -> Any:
-        if layer_idx == 0 and (model := self.model and self.model()) is not None:
+        model = self.model() if layer_idx == 0 and self.model else None
+        if model is not None:
             adapters = _adapters(model)
             if _state(model) != self.weights if self.adapters is None else str(adapters) != self.adapters:
                 self.weights = None
-            self.adapters, self.model = str(adapters), self.model if adapters else None
+            self.adapters = str(adapters)
+            self.model = self.model if adapters else None
         return super().update(key_states, value_states, layer_idx, *arguments, **options)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -113,15 +118,19 @@ class PrefixCache:
             head_size=getattr(config, "head_dim", None) or config.hidden_size // heads,
             tokens=block_tokens,
         )
-        self._client, self._name, self._salt = client, name, salt
+        self._client = client
+        self._name = name
+        self._salt = salt
         self._weights = _Weights(model, _state(model))
         # The weights behind a cache that `restore` did not create are known only until they first change, and never with adapters.
         self._only_state = None if _adapters(model) else self._weights.state
 
     def _cache(self, *, may_block: bool) -> Namespace | None:
         """The blocks of the present weights, if those are known."""
-        if (state := _state(self._model)) != self._weights.state or self._weights.has_changed:
-            self._weights, self._only_state = _Weights(self._model, state), None
+        state = _state(self._model)
+        if state != self._weights.state or self._weights.has_changed:
+            self._weights = _Weights(self._model, state)
+            self._only_state = None
         self._weights.join(None if may_block else max(0, self._weights.wait_until - monotonic()))
         if self._weights.digest is None:
             return None
@@ -136,12 +145,14 @@ class PrefixCache:
         keys = self._keys(_tokens(input_ids)[:-1])
         cache = self._cache(may_block=False)
         blocks = self._empty_blocks(_cached(cache, keys, self._name) if cache else 0)
-        if cache and (count := cache.load(keys, blocks)):
+        count = cache.load(keys, blocks) if cache else 0
+        if count:
             # [blocks, layers, 2, heads, tokens, size] to [layers, 2, heads, all, size]
             states = blocks[:count].to(self._model.device).movedim(0, 3).flatten(3, 4)
             for layer, (key, value) in enumerate(states):
                 past.update(key[None], value[None], layer)
-        past.weights, past.model = self._weights.state, weakref.ref(self._model)
+        past.weights = self._weights.state
+        past.model = weakref.ref(self._model)
         return past
 
     def save(self, input_ids: Any, past: Any) -> int:
@@ -151,7 +162,8 @@ class PrefixCache:
         """
         layout = self.layout
         keys = self._keys(_tokens(input_ids)[: past.get_seq_length()])
-        computed_with, cache = past.weights if isinstance(past, _Restored) else self._only_state, self._cache(may_block=True)
+        computed_with = past.weights if isinstance(past, _Restored) else self._only_state
+        cache = self._cache(may_block=True)
         if cache is None or computed_with != self._weights.state:
             logger.warning("the prefix was not saved: the weights that computed it are not known; use a cache from restore()")
             return 0

@@ -110,7 +110,7 @@ def test_cached_blocks_are_not_sent_again_and_the_first_writer_wins(node, connec
 
 def test_a_client_that_stored_only_new_blocks_checks_again_after_a_cached_one(node, connect, sent, monkeypatch):
     # Otherwise the client also checks once a second.
-    monkeypatch.setattr(Client, "_has_no_choice", lambda *_: True)
+    monkeypatch.setattr("ultrakv._router.Router._has_no_choice", lambda *_: True)
     cache = connect(node, transport="tcp").namespace("m")
     for _ in range(8):
         assert cache.store(keys := chain(1), [bytes(MIB)]) == 1
@@ -308,7 +308,7 @@ def test_the_example_in_the_book(node):
 
 
 def test_a_large_load_on_several_connections_stops_at_a_hole(client, monkeypatch):
-    monkeypatch.setattr("ultrakv.client._LOAD_STRIPES_MAX", 4)
+    monkeypatch.setattr("ultrakv._router._LOAD_STRIPES_MAX", 4)
     monkeypatch.setattr("ultrakv._batches._STRIPE_BYTES_MIN", 1)
     cache, keys, found = client.namespace("m"), chain(70), split(client.buffer(70 * 16), 16)
     assert cache.store(keys[:20], keys[:20]) == 20

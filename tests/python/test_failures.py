@@ -5,7 +5,8 @@ import socket
 import threading
 
 import pytest
-from harness import misbehaving, nodes, testbed
+from harness import misbehaving, testbed
+from harness.link import Link
 from harness.testbed import KIB, MIB, chain, payload
 from ultrakv import RequestError, UnavailableError
 
@@ -43,7 +44,7 @@ def test_a_late_write_cannot_reach_a_buffer_after_a_timeout(own_node, connect, m
     assert cache.store(keys, [target]) == 1
     memory[:] = b"n" * len(memory)
     # The load goes out without a LOCATE. A second mapping shows what the node sees.
-    monkeypatch.setattr(client, "_located_at", float("inf"))
+    monkeypatch.setattr(client._router, "_located_at", float("inf"))
     with open(memory.obj.fd, "r+b", buffering=0, closefd=False) as shared:
         with testbed.paused(own_node):
             assert cache.load(keys, [target], timeout=0.2) == 0
@@ -67,7 +68,7 @@ def test_an_abandoned_store_never_stores_a_reused_buffer(own_node, connect, monk
     cache, memory = client.namespace("m"), client.buffer(MIB)
     assert cache.store(chain(1), [memory]) == 1
     # The store goes out without a LOCATE, on a socket that stays open elsewhere, as in a forked child.
-    monkeypatch.setattr(client, "_located_at", float("inf"))
+    monkeypatch.setattr(client._router, "_located_at", float("inf"))
     (connection,) = client._cluster._seeds[0].idle
     with connection.stream.socket.dup():
         with testbed.paused(own_node):
@@ -90,12 +91,12 @@ def test_a_flipped_bit_on_the_network_is_detected(node, connect, monkeypatch, di
                 target.sendall(data)
             target.shutdown(socket.SHUT_WR)
 
-    monkeypatch.setattr(nodes.Link, "carry", staticmethod(carry))
-    link = nodes.Link(testbed.address(node)[1], 1)
-    direct, damaged = connect(node).namespace("m"), connect(f"http://127.0.0.1:{link.port}", transport="tcp").namespace("m")
+    monkeypatch.setattr(Link, "carry", staticmethod(carry))
+    link = Link(node.http)
+    direct, damaged = connect(node).namespace("m"), connect(link.url, transport="tcp").namespace("m")
     keys = chain(3)
     blocks = [payload(key, 64 * KIB) for key in keys]
-    with link.listener:
+    with link:
         if direction == "load":
             direct.store(keys, blocks)
             assert damaged.load(keys, [bytearray(64 * KIB) for _ in keys]) == 1

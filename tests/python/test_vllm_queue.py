@@ -166,7 +166,7 @@ def test_a_load_that_is_given_up_keeps_the_blocks_that_arrived(node, monkeypatch
 def test_after_a_late_load_requests_are_computed_until_the_link_is_quick_again(node, caplog):
     large = BY_LAYER | {"page_bytes": 1 << 16, "storage_bytes": 16 << 16, "shape": [16, 1 << 14], "strides": [1 << 14, 1]}
     large["offsets"] = {"a": 0}
-    with Link(node) as link, Engine(link.url, large, transport="tcp", lookup_timeout=4) as engine:
+    with Link(node.http) as link, Engine(link.url, large, transport="tcp", lookup_timeout=4) as engine:
         compute(engine, keys := chain(8))
         link.rate = 20e3
         assert load(engine, keys, list(range(1, 9)))[1] == set(range(1, 9))
@@ -224,3 +224,16 @@ def test_generated_blocks_are_saved_early_only_for_the_last_requests_when_pages_
         for engine.pool.free, expected in ((16, [0, 0, 0]), (2, [0, 4, 4])):
             engine.step(scheduled)
             assert [matched(engine, new_request(request.block_hashes)) for request in requests] == expected
+
+
+@pytest.mark.parametrize(("transport", "can_share", "used"), [("auto", 1, "shared_memory"), ("auto", 0, "unix_socket"), ("tcp", 1, "tcp")])
+def test_loaded_blocks_are_counted_by_the_transport_that_they_took(node, monkeypatch, transport, can_share, used):
+    if not can_share:
+        monkeypatch.setattr(Connection, "_register", lambda *_: False)
+    with Engine(testbed.url(node), BY_LAYER, transport=transport) as engine:
+        keys = chain(3)
+        compute(engine, keys)
+        request = new_request(keys)
+        engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([8, 9, 10]), matched(engine, request))
+        assert not engine.step()
+        assert {name: count for name, count in counts(engine.workers[0]).items() if "blocks" in name} == {f"load_blocks_{used}": 3}

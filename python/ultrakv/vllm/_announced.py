@@ -65,7 +65,10 @@ class Announced:
         """Notes that a prompt is cached. Returns the last branch and end of its announced part."""
         last = None
         end = 0
-        while end < len(hashes) and (branch := self._branches.get(hashes[end])):
+        while end < len(hashes):
+            branch = self._branches.get(hashes[end])
+            if not branch:
+                break
             last = branch
             end = branch.common_end(hashes)
             branch.confirmed = max(branch.confirmed, end)

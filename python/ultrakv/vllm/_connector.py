@@ -27,7 +27,7 @@ from ._pages import shared_allocations
 from ._scheduler import Scheduler
 from ._shard import Shard
 from ._stats import Counters, Metrics, Stats
-from ._types import Request, SchedulerOutput
+from ._types import Allocation, Request, SchedulerOutput, WorkerOutput
 from ._weights import Weights
 from ._worker import LOAD_THREADS, Worker
 
@@ -61,6 +61,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._client = self._options.client()
         self._namespace = functools.lru_cache(_NAMESPACES_MAX)(self._new_namespace)
         self._counters = Counters()
+        self._client._on_load = self._counters.add_loaded_blocks
         self._failed_pages: set[int] = set()
 
     @property
@@ -152,21 +153,21 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker = Worker(shard, weights, self._options, self._counters)
         _hooks.install("worker's memory", worker, self._worker)
 
-    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+    def start_load_kv(self, forward_context: object, **kwargs: object) -> None:
         self._worker.begin(self._get_connector_metadata())
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing: a request is scheduled only after its load."""
 
     def save_kv_layer(
-        self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any
+        self, layer_name: str, kv_layer: object, attn_metadata: object, **kwargs: object
     ) -> None:
         """Does nothing: all layers are saved together, after the step."""
 
     def wait_for_save(self) -> None:
         self._worker.start_saves(self._get_connector_metadata())
 
-    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
+    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         loads = self._worker.finished_loads()
         failed = set()
         # A partial load is usable only if the model has a single chain. If a request fails as a
@@ -236,14 +237,14 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         return tokens, bool(tokens)
 
     def update_state_after_alloc(
-        self, request: Request, blocks: Any, num_external_tokens: int
+        self, request: Request, blocks: Allocation, num_external_tokens: int
     ) -> None:
         self._scheduler.allocated(request, blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> Step:
         return self._scheduler.build_step(scheduler_output)
 
-    def update_connector_output(self, connector_output: Any) -> None:
+    def update_connector_output(self, connector_output: WorkerOutput) -> None:
         self._scheduler.update(connector_output)
 
     def request_finished(
@@ -271,6 +272,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
 
 
 def _caller(role: str, matches: Callable[[Any], bool]) -> Any:
-    if (found := next(_hooks.callers(matches), None)) is None:
+    found = next(_hooks.callers(matches), None)
+    if found is None:
         raise AttributeError(f"its {role} does not call the connector")
     return found

@@ -14,7 +14,6 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from time import monotonic
-from typing import Any
 
 from ..client import Client
 from ..errors import UltraKVError
@@ -22,6 +21,7 @@ from ..gpu import GpuPages
 from ._jobs import Job
 from ._pages import Pages
 from ._staging import CHUNKS, Chunk, Staging, Stored
+from ._types import GpuEvent
 
 # A child of vLLM's logger, so that it appears in vLLM's log.
 logger = logging.getLogger("vllm.ultrakv")
@@ -236,7 +236,7 @@ def _load_staged(
     """Queues each chunk's copy to the pages behind the previous one, while later chunks arrive."""
     arriving: deque[Chunk] = deque()
     # The pages and the event of each copy that may still run.
-    copies: deque[tuple[list[int], Any]] = deque()
+    copies: deque[tuple[list[int], GpuEvent | None]] = deque()
 
     def buffers() -> Iterator[list[list[memoryview]]]:
         for number, span in enumerate(_spans(job, len(pages), staging.chunk_pages(stored))):

@@ -88,7 +88,8 @@ class Handovers:
         passed = []
         for response in responses_of(batch):
             request_id = response.output.request_id
-            if response.output.finished and (handover := self._pending.pop(request_id, None)):
+            if response.output.finished and request_id in self._pending:
+                handover = self._pending.pop(request_id)
                 self._held[request_id] = _Held(handover, client, batch, response, monotonic())
                 self._has_held.set()
             else:

@@ -55,6 +55,8 @@ def _is_built_in(owner: Any) -> bool:
 def callers(matches: Callable[[Any], bool]) -> Iterator[Any]:
     """The objects whose methods are on this thread's stack. vLLM passes a connector few of them."""
     frame = inspect.currentframe()
-    while frame := frame and frame.f_back:
-        if matches(owner := frame.f_locals.get("self")):
+    while frame is not None:
+        owner = frame.f_locals.get("self")
+        if matches(owner):
             yield owner
+        frame = frame.f_back

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any
 
 from ..errors import UnavailableError
 from ._messages import Sample
+from ._types import GpuEvent
 
 # A link that is never idle is sampled at this interval.
 _SAMPLE_SECONDS = 0.25
@@ -22,7 +21,7 @@ class Job:
     """One load or save."""
 
     # An event behind the model's work on the pages, if it must be waited for.
-    fence: Any
+    fence: GpuEvent | None
     created: float
     deadline: float
     ttl: float | None = None
@@ -31,8 +30,8 @@ class Job:
     using: list[int] = field(default_factory=list)
     is_abandoned: bool = False
     moved_bytes: int = 0
-    # When a load began to run.
-    began: float = math.inf
+    # When a load began to run; `None` while it is queued.
+    began: float | None = None
     # The pages that it has filled, and those together with the ones in flight.
     loaded: int = 0
     awaited: int = 0
@@ -48,7 +47,8 @@ class Job:
 
     def time_left(self) -> float:
         self.check()
-        if (left := self.deadline - monotonic()) <= 0:
+        left = self.deadline - monotonic()
+        if left <= 0:
             raise UnavailableError("timeout", "the transfer took longer than its timeout")
         return left
 

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorMetadata,
@@ -13,6 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 
 from ..keys import Handles
 from ._names import Division, Naming, Scope, Site
+from ._types import Adapter
 
 
 class NewKeys(NamedTuple):
@@ -39,8 +40,7 @@ class Transfer:
     blocks: int
     # Those of chains come before those of attachments.
     runs: list[Run]
-    # vLLM's `LoRARequest`, if there is one.
-    adapter: Any
+    adapter: Adapter | None
     scope: Scope
     # `None` until all workers have reported their sites.
     division: Division | None
@@ -75,7 +75,7 @@ class Step(KVConnectorMetadata):
     # Saves whose pages the engine needs.
     given_up: list[int] = field(default_factory=list)
     # The adapters whose names the scheduler requests, by id. The base model is 0.
-    adapters: dict[int, Any] = field(default_factory=dict)
+    adapters: dict[int, Adapter | None] = field(default_factory=dict)
     # The model does not run in this step.
     is_idle: bool = False
     # Nor does it still run an earlier step, so the workers may wait a moment for their transfers.
@@ -128,5 +128,5 @@ class Report(KVConnectorWorkerMetadata):
         return Report(**{name: items + getattr(other, name) for name, items in vars(self).items()})
 
 
-def adapter_id(adapter: Any) -> int:
+def adapter_id(adapter: Adapter | None) -> int:
     return 0 if adapter is None else int(adapter.lora_int_id)

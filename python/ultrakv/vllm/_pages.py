@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from ..client import Client
 from ..errors import RequestError
 from ..gpu import TENSORS_MAX, GpuPages, GpuTensor
 from ..layout import Layout
+from ._types import GpuEvent
 
 _REGISTER_PORTABLE = 1
 
@@ -72,7 +73,7 @@ class _Geometry(NamedTuple):
 class _Run:
     """Layers at a constant distance from each other."""
 
-    first: Any
+    first: torch.Tensor
     geometry: _Geometry
     layers: int = 1
     layer_stride: int = 0
@@ -90,11 +91,11 @@ class _Run:
         return True
 
 
-def _storage(tensor: Any) -> int:
+def _storage(tensor: torch.Tensor) -> int:
     return int(tensor.untyped_storage().data_ptr())
 
 
-def _span(tensor: Any, rows: int) -> int:
+def _span(tensor: torch.Tensor, rows: int) -> int:
     """The bytes from the start of the tensor to the end of its first `rows` rows."""
     last = sum(
         (size - 1) * step
@@ -103,7 +104,7 @@ def _span(tensor: Any, rows: int) -> int:
     return int((last + 1) * tensor.element_size())
 
 
-def _whole_page(tensor: Any, page_bytes: int, page_count: int) -> _Geometry:
+def _whole_page(tensor: torch.Tensor, page_bytes: int, page_count: int) -> _Geometry:
     # A kernel may split each of the scheduler's pages into several rows.
     rows = tensor.shape[0] // page_count
     stride = rows * tensor.stride()[0] * tensor.element_size()
@@ -114,7 +115,7 @@ def _whole_page(tensor: Any, page_bytes: int, page_count: int) -> _Geometry:
     return _Geometry(stride, page_bytes)
 
 
-def _heads_only(tensor: Any, page_count: int) -> _Geometry:
+def _heads_only(tensor: torch.Tensor, page_count: int) -> _Geometry:
     """A page of a ``[rows][heads][tokens][numbers]`` tensor, without its padding."""
     rows, heads, tokens, numbers = tensor.shape
     rows //= page_count
@@ -127,7 +128,7 @@ def _heads_only(tensor: Any, page_count: int) -> _Geometry:
     return _Geometry(rows * row * size, heads * numbers * size, rows * tokens, token * size)
 
 
-def _section(tensor: Any, page_count: int) -> Section:
+def _section(tensor: torch.Tensor, page_count: int) -> Section:
     rows, heads, tokens, numbers = tensor.shape
     _, head, token, _ = tensor.stride()
     token_bytes = heads * numbers * tensor.element_size()
@@ -309,11 +310,11 @@ class Pages:
     def unpin(self, staging: memoryview) -> None:
         """Reverses `pin`."""
 
-    def fence(self) -> Any:
+    def fence(self) -> GpuEvent | None:
         """An event behind the work that the model has started, if that may still run."""
         return None
 
-    def copy(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> Any:
+    def copy(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> GpuEvent | None:
         """Copies blocks into pages if `load` is set, or else the reverse.
 
         `slots` has the index in `staged` for each page. Returns an event behind the copies, if
@@ -321,6 +322,7 @@ class Pages:
         """
         for target, source in self._pairs(slots, np.frombuffer(staged, np.uint8), load=load):
             np.copyto(target, source)
+        return None
 
     def _pairs(
         self, slots: dict[int, int], staged: Any, *, load: bool
@@ -351,11 +353,11 @@ def _neighbours(slots: dict[int, int]) -> list[tuple[int, int, int]]:
     return runs
 
 
-def _event_behind(stream: Any) -> Any:
+def _event_behind(stream: torch.cuda.Stream) -> GpuEvent:
     # CUDA busy-waits for an event that is not blocking.
     event = torch.cuda.Event(blocking=True)
     event.record(stream)
-    return event
+    return cast(GpuEvent, event)
 
 
 @functools.cache
@@ -398,10 +400,10 @@ class CudaPages(Pages):
         with torch.cuda.device(self.device):
             torch.cuda.cudart().cudaHostUnregister(address_of(staging))
 
-    def fence(self) -> Any:
+    def fence(self) -> GpuEvent | None:
         return _event_behind(torch.cuda.current_stream(self.device))
 
-    def copy(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> Any:
+    def copy(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> GpuEvent | None:
         stream = _stream(self.device.index)
         try:
             with torch.inference_mode(), torch.cuda.stream(stream):

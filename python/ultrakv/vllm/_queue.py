@@ -18,7 +18,7 @@ from ._costs import Costs, Situation
 from ._health import Health
 from ._lookups import Hit, Lookup, Lookups, Query
 from ._release import skips_loads
-from ._requests import RequestState, Skip, Waiting
+from ._requests import Awaited, RequestState, Skip, Waiting
 from ._saves import Saves
 from ._stats import Counters
 
@@ -103,7 +103,7 @@ class Queue:
             waiting.skipped = Skip.SHORT
             return 0
         if not self._is_ready(state):
-            return None if self._may_wait(state, "names", self._timeout) else 0
+            return None if self._may_wait(state, Awaited.NAMES, self._timeout) else 0
         lookup = self._refresh(state, situation)
         began = monotonic()
         is_done = lookup.is_done(self._wait_left + self._costs.spare_seconds())
@@ -163,7 +163,7 @@ class Queue:
         if hit.end == state.local:
             return False
         must_wait = self._costs.must_time_link() or self._is_being_loaded(state, hit.end)
-        return must_wait and self._may_wait(state, "load", self._timeout)
+        return must_wait and self._may_wait(state, Awaited.LOAD, self._timeout)
 
     def _is_being_loaded(self, state: RequestState, end: int) -> bool:
         """Whether another load will put the prefix, or a usable part, into vLLM's own cache."""
@@ -179,10 +179,10 @@ class Queue:
     def _waits_for_save(self, state: RequestState, lookup: Lookup, hit: Hit) -> bool:
         may_wait = lookup.complete(hit.division) and self._health.may_wait_for_saves()
         if not may_wait or self._stored_at(state, hit) < math.inf:
-            state.waiting.since.pop("save", None)
+            state.waiting.since.pop(Awaited.SAVE, None)
             return False
         if self._may_wait(
-            state, "save", self._costs.time_limit(state.local, self._last_hit(state))
+            state, Awaited.SAVE, self._costs.time_limit(state.local, self._last_hit(state))
         ):
             return True
         self._health.stop_waiting_for_saves()
@@ -206,9 +206,10 @@ class Queue:
                 return math.inf
         return self._saves.stored_at(state.adapter, block, key)
 
-    def _may_wait(self, state: RequestState, cause: str, seconds: float) -> bool:
+    def _may_wait(self, state: RequestState, cause: Awaited, seconds: float) -> bool:
         now = monotonic()
-        return now < state.waiting.since.setdefault(cause, now) + seconds
+        since = state.waiting.since.setdefault(cause, now)
+        return now < since + seconds
 
     def _last_hit(self, state: RequestState) -> int:
         return self._components.last_hit(state.request.num_tokens)
@@ -285,7 +286,9 @@ class Queue:
         request_id = state.request.request_id
         waiting = state.waiting
         state.waiting = Waiting()
-        self._admitted += self._waiting.pop(request_id, None) is not None
+        if request_id in self._waiting:
+            del self._waiting[request_id]
+            self._admitted += 1
         if end == state.local:
             self._running.add(request_id)
         self.prefilling[request_id] = state

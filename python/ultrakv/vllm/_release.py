@@ -203,7 +203,8 @@ def check_parallelism(config: Any) -> None:
 
 def draft_config(config: Any) -> Any:
     """The configuration of a draft model that may have layers in the K/V cache."""
-    if not (speculative := config.speculative_config):
+    speculative = config.speculative_config
+    if not speculative:
         return None
     if hasattr(speculative, "uses_draft_model"):
         return (
@@ -279,7 +280,8 @@ def batch_of(earlier: Any) -> Any:
 
 def set_responses(batch: Any, responses: list[Response]) -> None:
     batch.outputs = [response.output for response in responses]
-    if not (found := [it.logprobs for it in responses if it.logprobs]):
+    found = [it.logprobs for it in responses if it.logprobs]
+    if not found:
         return
     # A step has as many columns as its requests asked for, and each request reads only its own.
     width = max(it.logprobs.shape[1] for it in found)

@@ -81,6 +81,14 @@ class Retention(NamedTuple):
         return f"{kept}; limit={self.limit}" if self.limit else kept
 
 
+class Awaited(enum.Enum):
+    """What a request can wait for, each with a time limit of its own."""
+
+    NAMES = "the workers' names"
+    LOAD = "another request's load"
+    SAVE = "a save of its prefix"
+
+
 class Skip(enum.Enum):
     """Why a request is computed whatever is cached. The values name the counters."""
 
@@ -99,7 +107,7 @@ class Waiting:
     hit: Hit | None = None
     skipped: Skip | None = None
     # When it began to wait for the names, for another request's load, and for a save.
-    since: dict[str, float] = field(default_factory=dict)
+    since: dict[Awaited, float] = field(default_factory=dict)
     is_prefetched: bool = False
     is_counted: bool = False
 

@@ -29,7 +29,7 @@ from ._queue import Queue
 from ._requests import SUSPECT, Prompt, RequestState, Skip, save_options, scope_of
 from ._saves import Saves
 from ._stats import Counters
-from ._types import PagePool, Request, SchedulerOutput, Tables
+from ._types import Allocation, PagePool, Request, SchedulerOutput, Tables, WorkerOutput
 from ._weights import name_version
 
 # When pages run out, this share of the running requests, and at least this many, are taken to be
@@ -157,7 +157,7 @@ class Scheduler:
 
     # It has got pages, and may load.
 
-    def allocated(self, request: Request, blocks: Any, external_tokens: int) -> None:
+    def allocated(self, request: Request, blocks: Allocation, external_tokens: int) -> None:
         state = self.state(request)
         self._count_load(state)
         end = state.local + external_tokens // self._size
@@ -241,7 +241,8 @@ class Scheduler:
             state = self._requests[request_id]
             request = state.request
             start = request.num_computed_tokens
-            if (blocks := (start + tokens) // self._size) != state.computed:
+            blocks = (start + tokens) // self._size
+            if blocks != state.computed:
                 # Speculative tokens have no hash until they are accepted.
                 state.computed = min(blocks, self._components.hashed_blocks(request))
             if start < request.num_prompt_tokens:
@@ -319,7 +320,10 @@ class Scheduler:
 
         Returns the share of the engine that waits for them.
         """
-        if not self._lacks_pages or not (pinned := self.saves.pinned()):
+        if not self._lacks_pages:
+            return 0.0
+        pinned = self.saves.pinned()
+        if not pinned:
             return 0.0
         if not self._health.may_wait_for_saves() or self._health.down.is_open():
             for number in self.saves.give_up(pinned):
@@ -372,7 +376,8 @@ class Scheduler:
         may_save = state.may_save and state.since != SUSPECT and state.has_own_media()
         if not may_save or not state.computed:
             return None
-        if (is_down := self._health.down.is_open()) or self.saves.is_full():
+        is_down = self._health.down.is_open()
+        if is_down or self.saves.is_full():
             if state.unsaved != state.computed:
                 self._counters.skip("saves_skipped_down" if is_down else "saves_skipped_backlog")
             state.unsaved = state.computed
@@ -425,7 +430,8 @@ class Scheduler:
     def finished(self, request: Request, tables: Tables) -> dict[str, str] | None:
         """Returns the response's `kv_transfer_params`."""
         self._queue.remove(request.request_id)
-        if (state := self._requests.pop(request.request_id, None)) is None:
+        state = self._requests.pop(request.request_id, None)
+        if state is None:
             return None
         has_pages = request.num_computed_tokens >= state.computed * self._size
         if has_pages and (state.computed > state.saved or state.has_gap):
@@ -447,7 +453,7 @@ class Scheduler:
         self.handovers.filter(batches)
         return batches
 
-    def update(self, output: Any) -> None:
+    def update(self, output: WorkerOutput) -> None:
         if report := output.kv_connector_worker_meta:
             self._read(report)
         self._keeps.start_saved()
@@ -466,8 +472,9 @@ class Scheduler:
             self._catalog.learn(names)
         for cause in report.outages:
             self._lookups.note_outage(cause)
-        for request_id in report.late_loads[:1]:
-            load, keys = self._loads[request_id]
+        if report.late_loads:
+            # One is enough to pause all loads.
+            load, keys = self._loads[report.late_loads[0]]
             query = Query(
                 Keys(keys[: load.blocks]), adapter_id(load.adapter), load.scope, load.division
             )

@@ -28,6 +28,7 @@ from ._names import Division, Format, Naming, Site, chains_by_range, parts_withi
 from ._pages import Pages, pages_of
 from ._release import orders_loads
 from ._staging import Range, Stored
+from ._types import GpuEvent
 from ._weights import Identity
 
 logger = logging.getLogger("vllm.ultrakv")
@@ -114,7 +115,7 @@ class Shard:
     def select_device(self) -> None:
         next(iter(self.groups.values())).select_device()
 
-    def fence(self) -> Any:
+    def fence(self) -> GpuEvent | None:
         return next(iter(self.groups.values())).fence()
 
     def find_site(self) -> None:
@@ -131,7 +132,8 @@ class Shard:
 
     def naming(self, weights: Identity) -> Naming | None:
         """`None` while the weights are unknown."""
-        if (digest := weights.digest()) is None:
+        digest = weights.digest()
+        if digest is None:
             return None
         if not self._formats:
             self._formats = tuple(map(self._format, self._settings))

@@ -12,6 +12,7 @@ import numpy as np
 
 from ..client import Client, Namespace
 from ._pages import Pages
+from ._types import GpuEvent
 
 # Transfers move in chunks: the nodes work on two while the GPU copies one and has one queued.
 CHUNKS = 4
@@ -73,7 +74,7 @@ class Chunk:
         starts = [self._slots[page] * size for page in self.pages]
         return [[area[start : start + size] for start in starts] for area in self._ranges]
 
-    def to_pages(self, count: int) -> Any:
+    def to_pages(self, count: int) -> GpuEvent | None:
         """Starts to fill the first pages. Returns an event behind that, unless it is done."""
         for heads, stored in self._overlaps():
             np.copyto(heads, stored)
@@ -81,7 +82,8 @@ class Chunk:
         return self._stored.pages.copy(slots, self._whole, load=True)
 
     def from_pages(self) -> None:
-        if (copied := self._stored.pages.copy(self._slots, self._whole, load=False)) is not None:
+        copied = self._stored.pages.copy(self._slots, self._whole, load=False)
+        if copied is not None:
             copied.synchronize()
         for heads, stored in self._overlaps():
             np.copyto(stored, heads)

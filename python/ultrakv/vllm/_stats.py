@@ -13,6 +13,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorStats,
 )
 
+from .._connection import TRANSPORTS
+
 logger = logging.getLogger("vllm.ultrakv")
 
 _WARNING_INTERVAL_SECONDS = 30.0
@@ -34,6 +36,10 @@ _COUNTERS = {
     "load_bytes": "Bytes of those loads.",
     "load_seconds": "Time of those loads.",
     "load_failures": "Loads that were incomplete, so that vLLM recomputed.",
+    **{
+        f"load_blocks_{name}": f"Blocks that the workers loaded through {title}."
+        for name, title in TRANSPORTS.items()
+    },
     "saves": "Saves to UltraKV.",
     "save_bytes": "Bytes that those saves stored.",
     "save_seconds": "Time of those saves.",
@@ -78,6 +84,10 @@ class Counters:
         with self._lock:
             for name, count in counts.items():
                 self._counts[name] = self._counts.get(name, 0) + count
+
+    def add_loaded_blocks(self, transport: str, blocks: int) -> None:
+        if blocks:
+            self.add(**{f"load_blocks_{transport}": blocks})
 
     def warn(self, message: str, *arguments: Any) -> None:
         """Logs each message at most once in an interval, since a fault repeats with every

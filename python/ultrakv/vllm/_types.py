@@ -1,12 +1,25 @@
-"""The members of vLLM's objects that the scheduler's half uses."""
+"""The members of vLLM's and torch's objects that a step uses."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from ._components import OfferedState
+    from ._messages import Report
 
 # A request's page numbers, for each cache group.
 Tables = Sequence[list[int]]
+
+
+class Adapter(Protocol):
+    """vLLM's `LoRARequest`."""
+
+    lora_int_id: int
+    lora_name: str
+    lora_path: str
+    load_inplace: bool
 
 
 class Request(Protocol):
@@ -14,7 +27,7 @@ class Request(Protocol):
     priority: int
     max_tokens: int
     kv_transfer_params: dict[str, Any] | None
-    lora_request: Any
+    lora_request: Adapter | None
     mm_features: list[Any]
     all_token_ids: Sequence[int]
     block_hashes: list[bytes]
@@ -27,12 +40,42 @@ class Request(Protocol):
     def update_block_hashes(self) -> None: ...
 
 
+class Allocation(Protocol):
+    """vLLM's `KVCacheBlocks`."""
+
+    def get_block_ids(self) -> Tables: ...
+
+
+class RunningRequests(Protocol):
+    """vLLM's `CachedRequestData`."""
+
+    req_ids: list[str]
+    new_block_ids: list[Tables | None]
+
+
+class BlockState(Protocol):
+    boundary_state_offloads: dict[str, list[OfferedState]]
+
+    def get_block_ids(self, request_id: str) -> Tables: ...
+
+
 class SchedulerOutput(Protocol):
     num_scheduled_tokens: dict[str, int]
-    scheduled_cached_reqs: Any
-    kv_connector_block_state: Any
+    scheduled_cached_reqs: RunningRequests
+    kv_connector_block_state: BlockState
     kv_cache_block_copies: Any
     has_sync_kv_loads: bool
+
+
+class WorkerOutput(Protocol):
+    """vLLM's `KVConnectorOutput`."""
+
+    kv_connector_worker_meta: Report | None
+    finished_recving: set[str] | None
+
+
+class GpuEvent(Protocol):
+    def synchronize(self) -> None: ...
 
 
 class Page(Protocol):

@@ -19,6 +19,7 @@ from .._tensors import tensor_digest
 from . import _hooks
 from ._messages import adapter_id
 from ._release import draft_config
+from ._types import Adapter
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -65,7 +66,7 @@ def name_version(core: Any, version: str) -> None:
         )
 
 
-def _adapter_files(adapter: Any) -> Checkpoint:
+def _adapter_files(adapter: Adapter) -> Checkpoint:
     return Checkpoint(adapter.lora_path, logger)
 
 
@@ -107,7 +108,7 @@ class Weights:
         worker.ultrakv_sample_weights = self._sample_for_name
         worker.ultrakv_name_weights = self._name
 
-    def identity(self, adapter: Any) -> Identity:
+    def identity(self, adapter: Adapter | None) -> Identity:
         if adapter is None or not self._base.is_known():
             return self._base
         # vLLM reads an adapter's files only if it does not have the adapter's id, or with
@@ -256,7 +257,7 @@ class Weights:
         }
         return wanted <= set(map(unit, self._loaded or ()))
 
-    def _record_adapter(self, adapter: Any) -> Identity:
+    def _record_adapter(self, adapter: Adapter) -> Identity:
         """Records the adapter's files as they are now."""
         now = _adapter_files(adapter)
         known = self._adapters.get(adapter_id(adapter))
@@ -271,12 +272,11 @@ class Weights:
             is_new = known is None or (
                 known.since == 0 and [checkpoint.files for checkpoint in known.checkpoints] == [{}]
             )
-            known = self._adapters[adapter_id(adapter)] = Identity(
-                (now.start(),), self._forgotten_at if is_new else self.step
-            )
+            known = Identity((now.start(),), self._forgotten_at if is_new else self.step)
+            self._adapters[adapter_id(adapter)] = known
         return known
 
-    def on_load_adapter(self, method: Callable[[Any], Any], adapter: Any) -> Any:
+    def on_load_adapter(self, method: Callable[[Adapter], Any], adapter: Adapter) -> Any:
         get_adapter_absolute_path(adapter.lora_path)  # Downloads it, if it is on a hub.
         before = self._record_adapter(adapter)
         is_known = False

@@ -22,6 +22,7 @@ from ._messages import Load, Names, NewKeys, Report, Save, Step, Transfer
 from ._names import Naming
 from ._shard import Shard
 from ._stats import Counters
+from ._types import GpuEvent
 from ._weights import UNKNOWN, Identity, Weights
 
 logger = logging.getLogger("vllm.ultrakv")
@@ -55,9 +56,10 @@ class _Task(Generic[T]):
     job: Job
     transfer: T
     prompt: _Prompt
-    # Set when it is given up. A transfer by CUDA IPC cannot be cancelled, so these pages stay
-    # reserved until the node has finished with them.
-    held: list[int] | None = None
+    is_given_up: bool = False
+    # A transfer by CUDA IPC cannot be cancelled. When it is given up, these pages stay reserved
+    # until the node has finished with them.
+    held: list[int] = field(default_factory=list)
 
 
 class LoadResult(NamedTuple):
@@ -82,8 +84,8 @@ class Worker:
         self._prompts: dict[int, _Prompt] = {}
         self._loads: dict[str, _Task[Load]] = {}
         self._saves: dict[int, _Task[Save]] = {}
-        self._stalled_loads: list[_Task[Any]] = []
-        self._stalled_saves: list[_Task[Any]] = []
+        self._stalled_loads: list[_Task[Load]] = []
+        self._stalled_saves: list[_Task[Save]] = []
         self._load_meter = LinkMeter()
         self._save_meter = LinkMeter()
         # By adapter, with the latest step that requested them.
@@ -112,7 +114,8 @@ class Worker:
             wait([save.future for save in self._saves.values()], self._options.patience)
             self._weights.may_have_changed = True
         for number in step.given_up:
-            if (save := self._saves.get(number)) and not save.future.done():
+            save = self._saves.get(number)
+            if save and not save.future.done():
                 self._give_up(self._saves.pop(number), self._stalled_saves)
                 self._report.saves.append((number, 0))
                 self._counters.skip("saves_given_up")
@@ -126,13 +129,14 @@ class Worker:
             naming = naming or self._namer.submit(self._name, self._weights.identity(adapter))
             self._names[number] = (step.number, naming)
 
-    def _job(self, fence: Any, ttl: float | None = None) -> Job:
+    def _job(self, fence: GpuEvent | None, ttl: float | None = None) -> Job:
         now = monotonic()
         return Job(fence, now, now + self._options.timeout, ttl)
 
     def _start_load(self, request_id: str, load: Load) -> None:
         job = self._job(self._shard.fence() if self._shard.fences_loads else None)
         if sum(stalled.future.running() for stalled in self._stalled_loads) >= LOAD_THREADS:
+            # No thread is free to run it, so it fails at once.
             job.deadline = 0
         prompt = self._prompts[load.prompt]
         weights = self._weights.identity(load.adapter)
@@ -187,7 +191,7 @@ class Worker:
         self._may_wait = False
         ended = {}
         for request_id, load in self._loads.items():
-            if load.held is not None:
+            if load.is_given_up:
                 missing = self._pages(load.transfer)[load.job.loaded :]
                 ended[request_id] = LoadResult(missing, is_late=True, is_stalled=bool(load.held))
             elif load.future.done():
@@ -200,13 +204,12 @@ class Worker:
 
     def report(self) -> Report:
         report = self._report
-        for stalled in (self._stalled_loads, self._stalled_saves):
-            for task in [task for task in stalled if task.future.done()]:
-                stalled.remove(task)
-                report.released += task.held or ()
+        self._release_ended(self._stalled_loads)
+        self._release_ended(self._stalled_saves)
         self._give_up_late_loads()
         for number in [number for number, save in self._saves.items() if save.future.done()]:
-            report.saves.append((number, self._saves.pop(number).future.result()))
+            save = self._saves.pop(number)
+            report.saves.append((number, save.future.result()))
         shard = self._shard
         for adapter, (step, naming) in list(self._names.items()):
             if naming.done():
@@ -228,10 +231,15 @@ class Worker:
         self._report = Report()
         return report
 
+    def _release_ended(self, stalled: list[_Task[T]]) -> None:
+        for task in [task for task in stalled if task.future.done()]:
+            stalled.remove(task)
+            self._report.released += task.held
+
     def _give_up_late_loads(self) -> None:
         """The scheduler reserves their pages no later than it learns that they have failed."""
         for load in self._loads.values():
-            if load.held is None and not load.future.done() and self._is_late(load):
+            if not load.is_given_up and not load.future.done() and self._is_late(load):
                 self._give_up(load, self._stalled_loads)
                 self._late_at = monotonic()
                 if load.future.cancelled():
@@ -247,15 +255,15 @@ class Worker:
         one.
         """
         job = load.job
-        if job.began == math.inf:
+        if job.began is None:
             return job.created < self._late_at or monotonic() > job.deadline
         pages = sum(len(run.pages) for run in self._shard.own_runs(load.transfer.runs))
         allowed = max(self._options.patience, job.awaited / max(1, pages) * load.transfer.seconds)
         return monotonic() > min(job.began + allowed, job.deadline + _GRACE_SECONDS)
 
-    def _give_up(self, task: _Task[Any], stalled: list[_Task[Any]]) -> None:
+    def _give_up(self, task: _Task[T], stalled: list[_Task[T]]) -> None:
         task.job.is_abandoned = True
-        task.held = []
+        task.is_given_up = True
         if not task.future.cancel():
             task.held = task.job.using
             stalled.append(task)
@@ -322,7 +330,8 @@ class Worker:
         began = monotonic()
         blocks = 0
         try:
-            if not (naming := self._shard.naming(weights)):
+            naming = self._shard.naming(weights)
+            if not naming:
                 return 0
             job.keys = with_handles(prompt.keys[: save.blocks], prompt.handles)
             with self._save_meter.timing(job):
