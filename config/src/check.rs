@@ -6,8 +6,9 @@ mod cluster;
 mod encoding;
 mod outbound;
 mod policy;
+mod switches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use crate::problem::{Origin, Problem, Warning};
@@ -52,12 +53,17 @@ pub(crate) fn strategy(
     problems.into_iter().next()
 }
 
-/// Returns warnings for settings that are valid but questionable.
-pub(crate) fn warnings_for(loaded: &Loaded) -> Vec<Warning> {
-    let mut warnings = Vec::new();
-    encoding::add_warnings(loaded, &mut warnings);
-    cluster::add_warnings(loaded, &mut warnings);
-    warnings
+/// Returns warnings for settings that are valid but questionable. `chosen` has the paths of those that the operator has set.
+pub(crate) fn warnings_for(loaded: &Loaded, chosen: &BTreeSet<String>) -> Vec<Warning> {
+    let origins = loaded
+        .origins
+        .iter()
+        .filter(|(path, _)| chosen.contains(*path));
+    let without_switch =
+        origins.filter_map(|(path, origin)| switches::warning(loaded, path, origin));
+    without_switch
+        .chain(cluster::plain_bulk_warning(loaded))
+        .collect()
 }
 
 fn problem(loaded: &Loaded, key: &str, code: &'static str, reason: String, hint: &str) -> Problem {

@@ -16,6 +16,7 @@ mod cluster;
 mod database;
 mod embedding;
 mod encoding;
+mod extension;
 mod hardware;
 mod insight;
 mod listeners;
@@ -32,6 +33,7 @@ pub use embedding::EmbeddingSettings;
 pub use encoding::{
     BlockEncoding, CodecLevel, ERROR_PPM_DEFAULT, EncodingSettings, ServiceStorage,
 };
+pub use extension::{LifecycleSettings, MembershipSettings};
 pub use hardware::HardwareSettings;
 pub use insight::InsightSettings;
 pub use listeners::{

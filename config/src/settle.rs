@@ -25,6 +25,17 @@ pub struct Loaded {
     pub shape: ShapeHints,
 }
 
+impl Loaded {
+    pub(crate) fn is_set(&self, path: &str) -> bool {
+        self.origins.contains_key(path)
+    }
+
+    /// Whether the node loads a model's folder.
+    pub(crate) fn has_weights(&self) -> bool {
+        self.is_set("model.folder") || self.is_set("model.embedding_folder")
+    }
+}
+
 /// Model dimensions from the `kv_cache` section; a loaded model uses its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShapeHints {
@@ -58,7 +69,12 @@ pub(crate) fn resolve(mut collector: Collector) -> Result<Loaded, ConfigError> {
     derive_budgets(&mut loaded, collector.memory_limit_bytes);
     derive(&mut loaded);
     crate::address::derive(&mut loaded);
-    let advice = crate::check::warnings_for(&loaded);
+    let chosen = collector
+        .given
+        .iter()
+        .filter(|given| given.layer >= Layer::File(0));
+    let chosen = chosen.map(|given| given.target.path()).collect();
+    let advice = crate::check::warnings_for(&loaded, &chosen);
     loaded.warnings.extend(advice);
     if collector.problems.is_empty() {
         collector.problems = crate::check::check(&loaded, &collector.policies);
@@ -177,7 +193,7 @@ fn apply(loaded: &mut Loaded, given: &Given) {
             let mut prompts = settings.prompts().service(name);
             let service = settings.services.entry(name.clone()).or_default();
             let set = (key.set)(service, &mut prompts, &given.value);
-            settings.persistence.prompts.set_service(name, prompts);
+            settings.extension_mut().prompts.set_service(name, prompts);
             set
         }
         Named::Target => {
@@ -311,27 +327,13 @@ const TOKENS_USEFUL_MIN: u64 = 512;
 
 /// Derives the default budgets from the memory limit and from what the node stores.
 fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
+    // The size of the weights is not known yet.
+    let fills_limit = loaded.settings.hardware().dedicated && !loaded.has_weights();
     let settings = &mut loaded.settings;
     let is_set = |path: &str| loaded.origins.contains_key(path);
     let fitting_bytes = limit_bytes
         .filter(|_| !is_set("cache.bytes_max"))
         .map(crate::memory::default_budget_bytes);
-    // The size of the weights is not known yet.
-    let has_weights = is_set("model.folder") || is_set("model.embedding_folder");
-    let fills_limit = settings.hardware().dedicated && !has_weights;
-    if settings.hardware().dedicated && has_weights && !is_set("cache.bytes_max") {
-        loaded.warnings.push(Warning {
-            code: "config.no_effect",
-            key: "node.dedicated".to_owned(),
-            origin: loaded
-                .origins
-                .get("node.dedicated")
-                .cloned()
-                .unwrap_or(Origin::Default),
-            message: "does not raise the budget of a node that loads a model's folder".to_owned(),
-            hint: Some("set cache.bytes_max to the memory that the model leaves".to_owned()),
-        });
-    }
     let cache = &mut settings.cache;
     if let Some(bytes) = fitting_bytes.filter(|_| fills_limit) {
         cache.bytes_max = bytes;

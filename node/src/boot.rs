@@ -117,7 +117,7 @@ async fn start_actors(
         let watcher = Arc::clone(reports);
         plan.watcher = Some(watcher);
     }
-    let path = settings.persistence.memory_path.clone();
+    let path = settings.lifecycle().memory_path.clone();
     let open = tokio::task::spawn_blocking(move || {
         let limit = memory::limit_bytes();
         let folder = path.map(|path| MemoryFolder::open(&path, &plan, &gpus, limit));

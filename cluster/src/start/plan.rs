@@ -154,7 +154,7 @@ fn rdma(settings: &HardwareSettings) -> Option<RdmaOptions> {
 }
 
 fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
-    let (settings, persistence) = (&all.cluster, &all.persistence);
+    let settings = &all.cluster;
     let certs = settings.certs.clone()?;
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let wide = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
@@ -195,11 +195,10 @@ fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
             ..BlockOptions::default()
         },
         directory_bytes_max: settings.directory_bytes_max,
-        forget_after_ms: u64::try_from(persistence.forget_members_after.as_millis())
-            .unwrap_or(u64::MAX),
-        is_blocks_only: persistence.blocks_only,
-        shrinks_on_stop: persistence.shrink_on_stop,
-        is_persistent: persistence.enabled || persistence.memory_path.is_some(),
+        forget_after_ms: u64::try_from(all.forget_members_after().as_millis()).unwrap_or(u64::MAX),
+        is_blocks_only: all.membership().blocks_only,
+        shrinks_on_stop: all.membership().shrink_on_stop,
+        is_persistent: all.persistence.enabled || all.lifecycle().memory_path.is_some(),
         has_local_socket: false,
     })
 }

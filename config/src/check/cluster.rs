@@ -15,40 +15,20 @@ pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Warns about cluster settings that are valid but questionable.
-pub(super) fn add_warnings(loaded: &Loaded, warnings: &mut Vec<Warning>) {
+/// Warns if blocks travel unprotected beyond this machine.
+pub(super) fn plain_bulk_warning(loaded: &Loaded) -> Option<Warning> {
+    const KEY: &str = "cluster.bulk_plain";
     let cluster = &loaded.settings.cluster;
-    let mut warn = |code: &'static str, key: &str, message: &str, hint: &str| {
-        warnings.push(Warning {
-            code,
-            key: key.to_owned(),
-            origin: loaded.origins.get(key).cloned().unwrap_or(Origin::Default),
-            message: message.to_owned(),
-            hint: Some(hint.to_owned()),
-        });
-    };
-    if !cluster.is_member() {
-        // These two are errors, not warnings.
-        let errors = ["cluster.found", "cluster.join"];
-        let of_members = |key: &&String| {
-            key.starts_with("cluster.") && !errors.contains(&key.as_str()) || *key == "node.data"
-        };
-        for key in loaded.origins.keys().filter(of_members) {
-            warn(
-                "config.no_effect",
-                key,
-                "has no effect: without cluster.certs the node runs standalone, in memory",
-                "set cluster.certs, or remove this setting",
-            );
-        }
-    } else if cluster.bulk_plain && !cluster.bulk_bind.ip().is_loopback() {
-        warn(
-            "config.plain_bulk",
-            "cluster.bulk_plain",
-            "blocks travel without TLS, so anyone who can reach cluster.bulk_bind can read and forge them",
-            "remove this setting unless only the nodes can reach that network",
-        );
-    }
+    let is_exposed =
+        cluster.is_member() && cluster.bulk_plain && !cluster.bulk_bind.ip().is_loopback();
+    let message = "blocks travel without TLS, so anyone who can reach cluster.bulk_bind can read and forge them";
+    is_exposed.then(|| Warning {
+        code: "config.plain_bulk",
+        key: KEY.to_owned(),
+        origin: loaded.origins.get(KEY).cloned().unwrap_or(Origin::Default),
+        message: message.to_owned(),
+        hint: Some("remove this setting unless only the nodes can reach that network".to_owned()),
+    })
 }
 
 /// Reports a contradiction under the first of `keys` that was set explicitly, or else under the first key.
@@ -141,7 +121,7 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
         ("service_doors.open", settings.service_doors.open),
     ];
     for (key, is_set) in of_full_members {
-        if is_set && settings.persistence.blocks_only {
+        if is_set && settings.membership().blocks_only {
             let reason = format!(
                 "cannot be used with {key}, which needs a member that votes and holds entries"
             );

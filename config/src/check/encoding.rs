@@ -1,8 +1,7 @@
-//! Validates compression and quantization settings against each service's error limit. An unreachable target is an error, and a
-//! setting without effect is a warning.
+//! Validates compression and quantization settings against each service's error limit. An unreachable target is an error.
 
 use super::problem;
-use crate::problem::{Origin, Problem, Warning};
+use crate::problem::Problem;
 use crate::settings::{
     CodecLevel, KvDtype, ServiceStorage, Settings, Strategy, StrategyOptions, share,
 };
@@ -220,45 +219,15 @@ fn best_lossy(dtype: KvDtype, accepted_ppm: u32) -> f64 {
     ratios.fold(best_exact(dtype), f64::min)
 }
 
-/// Warns about settings that have no effect.
-pub(super) fn add_warnings(loaded: &Loaded, warnings: &mut Vec<Warning>) {
-    let settings = &loaded.settings;
-    let mut warn_no_effect = |key: &str, message: &str| {
-        // Only explicitly set keys get a warning.
-        if let Some(origin) = loaded.origins.get(key) {
-            warnings.push(warning(key, origin, message));
-        }
-    };
-    let not_quantized = "has no effect: it applies only to quantized blocks (`quantize`, or the strategy `quantized`)";
-    let raw = "has no effect: the blocks it applies to are stored raw (see `compress`, or the strategy `compressed`)";
-    let none_ahead =
-        "has no effect: read-ahead is off on this node (cache.prefetch, cache.prefetch_blocks)";
-    for section in sections(settings) {
-        if !section.any_service(ServiceStorage::uses_error_bound) {
-            warn_no_effect(&format!("{}.{BITS}", section.path), not_quantized);
-            if !section.any_service(ServiceStorage::is_encoded) {
-                warn_no_effect(&format!("{}.{RATIO}", section.path), raw);
-            }
-        }
-    }
-    for service in settings.services.keys() {
-        if !settings.storage(service).uses_error_bound() {
-            warn_no_effect(&format!("services.{service}.error_max"), not_quantized);
-        }
-        if settings.node_storage().prefetch_blocks() == 0 {
-            warn_no_effect(&format!("services.{service}.prefetch_blocks"), none_ahead);
-        }
-    }
-}
-
-fn warning(key: &str, origin: &Origin, message: &str) -> Warning {
-    Warning {
-        code: "config.no_effect",
-        key: key.to_owned(),
-        origin: origin.clone(),
-        message: message.to_owned(),
-        hint: None,
-    }
+/// Whether the encoding options in the section at `path` apply to a service whose storage satisfies `predicate`.
+pub(super) fn applies_to_any(
+    settings: &Settings,
+    path: &str,
+    predicate: fn(&ServiceStorage) -> bool,
+) -> bool {
+    sections(settings)
+        .iter()
+        .any(|section| section.path == path && section.any_service(predicate))
 }
 
 #[cfg(test)]

@@ -67,13 +67,13 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cluster.blocks_only",
         Kind::Flag,
-        persistence.blocks_only,
+        extension.membership.blocks_only,
         "Hold only blocks: the member never votes or holds entries, and is removed after five minutes down."
     ),
     setting!(
         "cluster.shrink_on_stop",
         Kind::Flag,
-        persistence.shrink_on_stop,
+        extension.membership.shrink_on_stop,
         "Members that stop pass on the votes and slots that the others would miss, even if only one stays. Equal on all nodes."
     ),
     setting!(
@@ -109,25 +109,25 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cluster.rdma",
         Kind::Flag,
-        persistence.hardware.rdma,
+        extension.hardware.rdma,
         "Read blocks from other nodes by RDMA, without encryption; for isolated networks only. TCP is used where that fails."
     ),
     setting!(
         "cluster.rdma_devices",
         Kind::Names,
-        persistence.hardware.rdma_devices,
+        extension.hardware.rdma_devices,
         "RDMA devices to use, such as mlx5_0. Default: all with an active port."
     ),
     setting!(
         "cluster.rdma_gid_index",
         Kind::Count { min: 0, max: 255 },
-        persistence.hardware.rdma_gid_index,
+        extension.hardware.rdma_gid_index,
         "Index of the source address in each port's GID table. Default: that of a routable RoCE v2 address."
     ),
     setting!(
         "cluster.rdma_traffic_class",
         Kind::Count { min: 0, max: 255 },
-        persistence.hardware.rdma_traffic_class,
+        extension.hardware.rdma_traffic_class,
         "Traffic class of RoCE packets: DSCP times four, plus ECN."
     ),
     Key {
@@ -143,7 +143,7 @@ pub(super) const KEYS: &[Key] = &[
                 limit.map_or(Value::Absent, Value::Bytes)
             },
             set: |settings, value| {
-                settings.persistence.hardware.rdma_bytes_per_second =
+                settings.extension_mut().hardware.rdma_bytes_per_second =
                     Option::<ByteCount>::from_value(value)?.map(|bytes| bytes.0);
                 Some(())
             },

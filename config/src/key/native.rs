@@ -34,6 +34,21 @@ pub(super) const COMPRESSION_RATIO: Kind = Kind::Ratio {
 
 /// Defines a setting whose conversion follows from the type of its field.
 macro_rules! setting {
+    ($path:literal, $kind:expr, extension.$($field:ident).+, $doc:literal) => {
+        Key {
+            path: $path,
+            kind: $kind,
+            doc: $doc,
+            meaning: Meaning::Setting {
+                get: |settings| Plain::to_value(&settings.extension().$($field).+),
+                set: |settings, value| {
+                    settings.extension_mut().$($field).+ = Plain::from_value(value)?;
+                    Some(())
+                },
+            },
+            secret: false,
+        }
+    };
     ($path:literal, $kind:expr, $($field:ident).+, $doc:literal) => {
         Key {
             path: $path,
@@ -106,14 +121,14 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "node.dedicated",
         Kind::Flag,
-        persistence.hardware.dedicated,
+        extension.hardware.dedicated,
         "The node has its container's or machine's memory to itself, so cache.bytes_max defaults to all that fits, \
          unless the node loads a model's folder."
     ),
     setting!(
         "node.numa",
         Kind::Flag,
-        persistence.hardware.numa,
+        extension.hardware.numa,
         "Run on the cores, and so use the memory, that are nearest to the node's GPUs, or else to its RDMA devices."
     ),
     setting!(
@@ -233,7 +248,7 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cache.verify_in_background",
         Kind::Flag,
-        persistence.hardware.verify_in_background,
+        extension.hardware.verify_in_background,
         "Verify the blocks that a GPU loads from this node's memory after the load, at a limited rate, and not during it."
     ),
     bytes!(
@@ -273,25 +288,25 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cache.retention_is_hint",
         Kind::Flag,
-        persistence.prompts.retention_is_hint,
+        extension.prompts.retention_is_hint,
         "A duration in `prompt_cache_retention` guarantees nothing; only marks keep a prompt."
     ),
     setting!(
         "cache.clear_keeps_work",
         Kind::Flag,
-        persistence.clear_keeps_work,
+        extension.lifecycle.clear_keeps_work,
         "Clearing a service drops only what can be computed again, unless the request asks for all."
     ),
     setting!(
         "cache.explain_misses",
         Kind::Flag,
-        persistence.insight.explain_misses,
+        extension.insight.explain_misses,
         "Find the reason for each missed token, and the hit rate at other capacities."
     ),
     setting!(
         "cache.memory_path",
         Kind::Path,
-        persistence.memory_path,
+        extension.lifecycle.memory_path,
         "Folder on tmpfs or hugetlbfs, one for each node. It holds the blocks in memory, which then outlast a clean restart."
     ),
     setting!(
@@ -369,7 +384,7 @@ pub(super) const KEYS: &[Key] = &[
         "model.threads",
         count(1_024),
         model.threads,
-        "Compute threads. Default: all cores."
+        "Compute threads. Default: all cores, or fewer under a tight memory limit."
     ),
     setting!(
         "model.servers",
@@ -386,19 +401,19 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "model.upgrade_salts",
         Kind::Flag,
-        persistence.prompts.upgrade_salts,
+        extension.prompts.upgrade_salts,
         "Charge and clear the servers' blocks also for services that an earlier release created; their prompts miss once."
     ),
     setting!(
         "model.embedding_folder",
         Kind::Path,
-        persistence.embedding.folder,
+        extension.embedding.folder,
         "BERT sentence model for the Detector's semantic route: a directory, or org/name on the hub."
     ),
     setting!(
         "model.embedding_name",
         Kind::Text,
-        persistence.embedding.name,
+        extension.embedding.name,
         "An embedding model of model.servers, to use instead of model.embedding_folder."
     ),
     setting!(
@@ -604,7 +619,7 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "log.trace_target",
         Kind::Text,
-        persistence.insight.trace_target,
+        extension.insight.trace_target,
         "An outbound target that receives the spans of sampled traces, by OTLP over HTTP."
     ),
 ];

@@ -18,6 +18,6 @@ impl Settings {
     /// The source of sentence embeddings.
     #[must_use]
     pub const fn embedding(&self) -> &EmbeddingSettings {
-        &self.persistence.embedding
+        &self.extension().embedding
     }
 }

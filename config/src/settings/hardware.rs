@@ -43,6 +43,6 @@ impl Settings {
     /// The use of RDMA devices, NUMA nodes and GPUs.
     #[must_use]
     pub const fn hardware(&self) -> &HardwareSettings {
-        &self.persistence.hardware
+        &self.extension().hardware
     }
 }

@@ -25,6 +25,6 @@ impl Settings {
     /// What the node reports about requests.
     #[must_use]
     pub const fn insight(&self) -> &InsightSettings {
-        &self.persistence.insight
+        &self.extension().insight
     }
 }

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{EmbeddingSettings, Settings};
+use super::Settings;
+use super::extension::Extension;
 
 /// The disk tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,26 +22,11 @@ pub struct PersistenceSettings {
     pub drain: bool,
     /// The disk tier's configured size limit, if any.
     pub bytes_max: Option<u64>,
-    /// `cluster.forget_after`. It is here because programs build [`super::ClusterSettings`] field by field, so that cannot gain one.
+    /// The released place of [`Settings::forget_members_after`].
     pub forget_members_after: Duration,
-    /// Here for the same reason, instead of in [`super::ModelSettings`]; see [`Settings::embedding`].
-    pub(crate) embedding: EmbeddingSettings,
-    /// Likewise; see [`Settings::hardware`].
-    pub(crate) hardware: super::HardwareSettings,
-    /// Likewise; see [`Settings::insight`].
-    pub(crate) insight: super::InsightSettings,
-    /// Likewise; see [`Settings::prompts`].
-    pub(crate) prompts: super::PromptSettings,
-    /// `cache.remote_read_ahead`, likewise.
+    /// The released place of [`Settings::remote_read_ahead`].
     pub remote_read_ahead: bool,
-    /// `cache.clear_keeps_work`, likewise.
-    pub clear_keeps_work: bool,
-    /// `cache.memory_path`, likewise.
-    pub memory_path: Option<PathBuf>,
-    /// `cluster.blocks_only`, likewise.
-    pub blocks_only: bool,
-    /// `cluster.shrink_on_stop`, likewise.
-    pub shrink_on_stop: bool,
+    pub(super) extension: Extension,
 }
 
 impl Default for PersistenceSettings {
@@ -53,15 +39,8 @@ impl Default for PersistenceSettings {
             drain: true,
             bytes_max: None,
             forget_members_after: Duration::from_hours(24),
-            embedding: EmbeddingSettings::default(),
-            hardware: super::HardwareSettings::default(),
-            insight: super::InsightSettings::default(),
-            prompts: super::PromptSettings::default(),
             remote_read_ahead: false,
-            clear_keeps_work: false,
-            memory_path: None,
-            blocks_only: false,
-            shrink_on_stop: false,
+            extension: Extension::default(),
         }
     }
 }

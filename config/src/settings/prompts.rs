@@ -45,6 +45,6 @@ impl Settings {
     /// How the prompts of services are kept and charged.
     #[must_use]
     pub const fn prompts(&self) -> &PromptSettings {
-        &self.persistence.prompts
+        &self.extension().prompts
     }
 }

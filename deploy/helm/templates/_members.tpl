@@ -11,6 +11,10 @@
 {{- $_ = mergeOverwrite $member.settings (dict "limits" (dict "drain_timeout" "60s")) }}
 {{- $_ = set $member "terminationGracePeriodSeconds" (add $member.terminationGracePeriodSeconds 50) }}
 {{- end }}
+{{- if not (dig "persistence" "enabled" true $member.settings) }}
+{{- /* The chart's default would cause a warning. */}}
+{{- $_ = unset $member.settings.persistence "drain" }}
+{{- end }}
 {{- $_ = set $member "component" "full" }}
 {{- include "ultrakv.completed" $member }}
 {{- end }}
@@ -22,7 +26,7 @@
 {{- $_ = set $voter "resources" (include "ultrakv.voterResources" . | fromYaml) }}
 {{- $settings := .settings }}
 {{- $_ = set $settings "cache" (omit ($settings.cache | default dict) "bytes_max" "gpu_bytes_max" "device" "use_cuda" "memory_path") }}
-{{- $_ = set $settings "cluster" (omit ($settings.cluster | default dict) "rdma") }}
+{{- $_ = set $settings "cluster" (omit ($settings.cluster | default dict) "rdma" "rdma_devices" "rdma_gid_index" "rdma_traffic_class" "rdma_bytes_per_second") }}
 {{- if (.blocks | default dict).disks }}
 {{- $_ = unset ($settings.persistence | default dict) "bytes_max" }}
 {{- end }}

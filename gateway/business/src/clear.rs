@@ -64,7 +64,7 @@ pub async fn clear(
     deadline: Deadline,
 ) -> Result<Cleared, Problem> {
     let cluster = tasks.records().cluster();
-    let scope = scope.unwrap_or(match settings.persistence.clear_keeps_work {
+    let scope = scope.unwrap_or(match settings.lifecycle().clear_keeps_work {
         true => ClearScope::Computed,
         false => ClearScope::All,
     });

@@ -17,11 +17,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(600);
 /// Runs the schedule, if it is enabled, until the node stops.
 pub(crate) fn start(backups: Backups, stopping: CancellationToken) {
     let settings = &backups.settings.backup;
-    if !settings.enabled {
-        return;
-    }
-    if settings.target.is_none() {
-        tracing::warn!("backup.enabled is set, but backup.target is not: no backups are made");
+    if !settings.enabled || settings.target.is_none() {
         return;
     }
     describe_counter!(SCHEDULED, "Scheduled backups, by outcome");

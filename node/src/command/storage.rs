@@ -32,7 +32,7 @@ pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
             })
         }
         FreeMemory(_) => {
-            let Some(path) = &settings.persistence.memory_path else {
+            let Some(path) = &settings.lifecycle().memory_path else {
                 let failure = Failure::new(Status::Usage, "the settings have no cache.memory_path");
                 return Err(failure
                     .code("memory_path_unset")

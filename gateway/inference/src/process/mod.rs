@@ -166,7 +166,7 @@ impl Processor {
             .set_explains_misses(settings.insight().explain_misses);
         cluster
             .prefetch()
-            .set_reads_ahead(settings.persistence.remote_read_ahead);
+            .set_reads_ahead(settings.remote_read_ahead());
         Ok(Self::from_parts(
             Arc::new(cluster),
             model,

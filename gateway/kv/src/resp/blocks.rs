@@ -72,7 +72,7 @@ pub(super) async fn run(
         }
         "flushdb" | "flushall" => {
             check_flush(arguments)?;
-            if scope.state.settings.persistence.clear_keeps_work {
+            if scope.state.settings.lifecycle().clear_keeps_work {
                 let cleared = cluster.clear_computed(service, scope.deadline).await;
                 return cleared.map(|_report| Reply::OK).map_err(failed);
             }

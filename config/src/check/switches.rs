@@ -1,0 +1,307 @@
+//! Warns about every setting that has no effect because its switch is off.
+
+#[cfg(test)]
+mod tests;
+
+use super::encoding::applies_to_any;
+use crate::key::{self, Meaning};
+use crate::problem::{Origin, Warning};
+use crate::settings::{Devices, ModelSource, ServiceStorage, Settings, Strategy};
+use crate::settle::Loaded;
+use crate::value::Value;
+
+/// A condition that some keys need in order to have an effect.
+struct Switch {
+    /// The paths of those keys. A `*` stands for any text.
+    keys: &'static [&'static str],
+    is_on: fn(&Context<'_>) -> bool,
+    /// The warning's text, which follows the key.
+    message: &'static str,
+    hint: &'static str,
+}
+
+/// A key that the operator has set, and all settings.
+struct Context<'a> {
+    path: &'a str,
+    settings: &'a Settings,
+    loaded: &'a Loaded,
+}
+
+/// A key gets the warning of the first of its switches that is off.
+const SWITCHES: &[Switch] = &[
+    Switch {
+        keys: &[
+            "cluster.*",
+            "limits.drain_timeout",
+            "cache.remote_read_ahead",
+        ],
+        is_on: |it| it.settings.cluster.is_member(),
+        message: "has no effect: without cluster.certs the node runs standalone",
+        hint: "set cluster.certs, or remove this setting",
+    },
+    Switch {
+        keys: &["node.data"],
+        is_on: |it| it.settings.cluster.is_member() || it.settings.persistence.enabled,
+        message: "keeps no data: the node runs standalone, in memory",
+        hint: "set persistence.enabled=true or cluster.certs, or remove this setting",
+    },
+    Switch {
+        keys: &["node.dedicated"],
+        is_on: |it| !it.loaded.has_weights() || it.loaded.is_set("cache.bytes_max"),
+        message: "does not raise the budget of a node that loads a model's folder",
+        hint: "set cache.bytes_max to the memory that the model leaves",
+    },
+    Switch {
+        keys: &["cluster.rdma_*"],
+        is_on: |it| it.settings.hardware().rdma,
+        message: "has no effect: RDMA is off",
+        hint: "set cluster.rdma=true, or remove this setting",
+    },
+    Switch {
+        keys: &["persistence.*"],
+        is_on: |it| it.settings.persistence.enabled,
+        message: "has no effect: the disk tier is off",
+        hint: "set persistence.enabled=true, or remove this setting",
+    },
+    Switch {
+        keys: &["persistence.stripe"],
+        is_on: |it| it.settings.persistence.block_paths.len() > 1,
+        message: "has no effect: the blocks are in one folder",
+        hint: "list several folders in persistence.block_paths, or remove this setting",
+    },
+    Switch {
+        keys: &["persistence.drain"],
+        is_on: |it| it.settings.cluster.is_member(),
+        message: "has no effect: a standalone node is never drained",
+        hint: "set cluster.certs, or remove this setting",
+    },
+    Switch {
+        keys: &["backup.target"],
+        is_on: |it| it.loaded.is_set("backup.enabled"),
+        message: "makes no backups by itself",
+        hint: "set backup.enabled=true for a schedule, or backup.enabled=false if you request each backup yourself",
+    },
+    Switch {
+        keys: &["backup.interval", "backup.blocks"],
+        is_on: |it| it.settings.backup.enabled,
+        message: "has no effect: scheduled backups are off",
+        hint: "set backup.enabled=true, or remove this setting",
+    },
+    Switch {
+        keys: &["backup.retention", "backup.keep"],
+        is_on: |it| it.loaded.is_set("backup.enabled"),
+        message: "deletes no archives by itself",
+        hint: "set backup.enabled=true for a schedule, or backup.enabled=false if you request each backup yourself",
+    },
+    Switch {
+        keys: &["backup.enabled", "backup.retention", "backup.keep"],
+        is_on: |it| it.settings.backup.target.is_some(),
+        message: "has no effect: without backup.target no backups are made",
+        hint: "set backup.target to a folder or to s3://BUCKET/PREFIX",
+    },
+    Switch {
+        keys: &["binary.socket"],
+        is_on: |it| it.settings.binary.local,
+        message: "has no effect: the Unix socket is off",
+        hint: "set binary.local=true, or remove this setting",
+    },
+    Switch {
+        keys: &["resp.*"],
+        is_on: |it| it.settings.resp.bind.is_some(),
+        message: "has no effect: the Redis listener is off",
+        hint: "set resp.bind, or remove this setting",
+    },
+    Switch {
+        keys: &["services.*.resp_values"],
+        // A member also runs the commands that other members forward.
+        is_on: |it| it.settings.resp.bind.is_some() || it.settings.cluster.is_member(),
+        message: "has no effect: the Redis listener is off",
+        hint: "set resp.bind, or remove this setting",
+    },
+    Switch {
+        keys: &[
+            "service_doors.*",
+            "services.*.port",
+            "services.*.webhook",
+            "limits.service_rate",
+            "model.embedding_*",
+        ],
+        is_on: |it| it.settings.service_doors.open,
+        message: "has no effect: the business services are off",
+        hint: "start with --services (service_doors.open=true), or remove this setting",
+    },
+    Switch {
+        keys: &[
+            "limits.service_rate",
+            "limits.engine_rate",
+            "limits.block_rate",
+            "limits.admin_rate",
+            "services.*.rate",
+        ],
+        is_on: |it| it.settings.limits.rates,
+        message: "has no effect: rate limits are off",
+        hint: "set limits.rates=true, or remove this setting",
+    },
+    Switch {
+        keys: &["limits.proof_rate"],
+        is_on: |it| it.settings.auth.asks_proof(),
+        message: "has no effect: clients need not authenticate",
+        hint: "set auth.token_file, or remove this setting",
+    },
+    Switch {
+        keys: &["auth.jwt_claim", "auth.jwt_scopes"],
+        is_on: |it| it.settings.auth.jwt_keys.is_some(),
+        message: "has no effect: JWTs are not accepted",
+        hint: "set auth.jwt_keys, or remove this setting",
+    },
+    Switch {
+        keys: &["audit.*"],
+        is_on: |it| it.settings.audit.file.is_some(),
+        message: "has no effect: audit records go to the node's log",
+        hint: "set audit.file, or remove this setting",
+    },
+    Switch {
+        keys: &["model.server_salt", "model.upgrade_salts"],
+        is_on: |it| !it.settings.model.servers.is_empty(),
+        message: "has no effect: the node has no model servers",
+        hint: "set model.servers, or remove this setting",
+    },
+    Switch {
+        keys: &["model.seed", "model.threads"],
+        is_on: |it| it.settings.model.servers.is_empty(),
+        message: "has no effect: with model.servers the node runs no model itself",
+        hint: "remove this setting",
+    },
+    Switch {
+        keys: &["model.seed"],
+        is_on: |it| matches!(it.settings.model.source, ModelSource::Reference { .. }),
+        message: "has no effect: the weights come from model.folder",
+        hint: "remove this setting",
+    },
+    Switch {
+        keys: &["process.response_ttl", "services.*.response_ttl"],
+        // The business services also use it for their own results.
+        is_on: |it| it.settings.process.response_cache || it.settings.service_doors.open,
+        message: "has no effect: responses are not cached",
+        hint: "set process.response_cache=true, or remove this setting",
+    },
+    Switch {
+        keys: &[
+            "cache.gpu_bytes_max",
+            "cache.pin_memory",
+            "cache.verify_in_background",
+        ],
+        is_on: |it| may_use_gpus(it.settings),
+        message: "has no effect: the GPUs are off",
+        hint: "check cache.enabled, cache.device, cache.use_cuda and cache.devices",
+    },
+    Switch {
+        keys: &["cache.prefetch_blocks"],
+        is_on: |it| it.settings.cache.prefetch,
+        message: "has no effect: prefetching is off",
+        hint: "set cache.prefetch=true, or remove this setting",
+    },
+    Switch {
+        keys: &["cache.remote_read_ahead", "services.*.prefetch_blocks"],
+        is_on: |it| it.settings.node_storage().prefetch_blocks() > 0,
+        message: "has no effect: read-ahead is off on this node",
+        hint: "check cache.enabled, cache.prefetch and cache.prefetch_blocks",
+    },
+    Switch {
+        keys: &["cache.shrink"],
+        is_on: |it| uses_adaptive(it.settings),
+        message: "has no effect: it applies only to the strategy `adaptive`",
+        hint: "set cache.strategy=adaptive, or remove this setting",
+    },
+    Switch {
+        keys: &["cache.quantization_bits", "services.*.quantization_bits"],
+        is_on: |it| applies_to_any(it.settings, it.section(), ServiceStorage::uses_error_bound),
+        message: "has no effect: it applies only to quantized blocks",
+        hint: "set `quantize` or the strategy `quantized`, or remove this setting",
+    },
+    Switch {
+        keys: &["services.*.error_max"],
+        is_on: |it| it.settings.storage(it.service()).uses_error_bound(),
+        message: "has no effect: it applies only to quantized blocks",
+        hint: "set `quantize` or the strategy `quantized`, or remove this setting",
+    },
+    Switch {
+        keys: &["cache.compression_ratio", "services.*.compression_ratio"],
+        is_on: |it| applies_to_any(it.settings, it.section(), may_encode),
+        message: "has no effect: the blocks it applies to are stored raw",
+        hint: "set `compress` or the strategy `compressed`, or remove this setting",
+    },
+];
+
+/// Returns the warning for a key that the operator has set, if it lacks a switch.
+pub(super) fn warning(loaded: &Loaded, path: &str, origin: &Origin) -> Option<Warning> {
+    let context = Context {
+        path,
+        settings: &loaded.settings,
+        loaded,
+    };
+    let mut switches = SWITCHES
+        .iter()
+        .filter(|switch| switch.keys.iter().any(|pattern| matches(pattern, path)));
+    let off = switches.find(|switch| !(switch.is_on)(&context))?;
+    if context.stays_off() {
+        return None;
+    }
+    Some(Warning {
+        code: "config.no_effect",
+        key: path.to_owned(),
+        origin: origin.clone(),
+        message: off.message.to_owned(),
+        hint: Some(off.hint.to_owned()),
+    })
+}
+
+impl Context<'_> {
+    /// Whether the key turns off what is off by default, as `backup.enabled: false` does. Nothing is then ignored.
+    fn stays_off(&self) -> bool {
+        let Some(Meaning::Setting { get, .. }) = key::find(self.path).map(|key| &key.meaning)
+        else {
+            return false;
+        };
+        let value = get(self.settings);
+        let is_off = value == Value::Flag(false) || value.text().is_none();
+        is_off && value == get(&Settings::default())
+    }
+
+    /// The key's path without its last name, such as `services.bul`.
+    fn section(&self) -> &str {
+        self.path
+            .rsplit_once('.')
+            .map_or(self.path, |(section, _)| section)
+    }
+
+    fn service(&self) -> &str {
+        self.section().trim_start_matches("services.")
+    }
+}
+
+fn matches(pattern: &str, path: &str) -> bool {
+    match pattern.split_once('*') {
+        Some((start, end)) => path
+            .strip_prefix(start)
+            .is_some_and(|rest| rest.ends_with(end)),
+        None => pattern == path,
+    }
+}
+
+fn may_use_gpus(settings: &Settings) -> bool {
+    let cache = &settings.cache;
+    let is_off =
+        !cache.enabled || cache.use_cuda == Some(false) || cache.device.eq_ignore_ascii_case("cpu");
+    let is_requested = cache.use_cuda == Some(true) || !cache.device.eq_ignore_ascii_case("auto");
+    !is_off && (is_requested || cache.devices == Devices::Auto)
+}
+
+fn uses_adaptive(settings: &Settings) -> bool {
+    let mut strategies = settings.services.values().filter_map(|it| it.strategy);
+    settings.cache.strategy == Strategy::Adaptive || strategies.any(|it| it == Strategy::Adaptive)
+}
+
+fn may_encode(storage: &ServiceStorage) -> bool {
+    storage.uses_error_bound() || storage.is_encoded()
+}
