@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use harfrust::{Direction, FontRef, ShapeOptions, ShaperData, UnicodeBuffer};
 use krilla::text::Font;
-use ttf_parser::{Face, GlyphId};
+use skrifa::charmap::Charmap;
+use skrifa::instance::{LocationRef, Size};
+use skrifa::metrics::GlyphMetrics;
+use skrifa::{GlyphId, MetadataProvider as _};
 
 use crate::export::block::{Block, Span, TextStyle, walk};
 use crate::export::document::Document;
@@ -20,7 +23,8 @@ const HEBREW: &[u8] = include_bytes!("../../../fonts/NotoSansHebrew-Regular.ttf"
 
 /// A loaded font face.
 pub(crate) struct Typeface {
-    face: Face<'static>,
+    characters: Charmap<'static>,
+    metrics: GlyphMetrics<'static>,
     /// The same face as a font of the PDF writer.
     pub(crate) font: Font,
     units_per_em: f32,
@@ -80,23 +84,23 @@ impl Typeface {
             format: "pdf",
             reason: reason.to_owned(),
         };
-        let face = Face::parse(bytes, 0).map_err(|error| failed(&error.to_string()))?;
         let font =
             Font::new(bytes.into(), 0).ok_or_else(|| failed("a bundled font failed to load"))?;
-        let units_per_em = f32::from(face.units_per_em());
         let tables = FontRef::new(bytes).map_err(|error| failed(&error.to_string()))?;
+        let overall = tables.metrics(Size::unscaled(), LocationRef::default());
         Ok(Self {
-            face,
+            characters: tables.charmap(),
+            metrics: tables.glyph_metrics(Size::unscaled(), LocationRef::default()),
             font,
-            units_per_em,
+            units_per_em: f32::from(overall.units_per_em),
             shaping: ShaperData::new(&tables),
             tables,
         })
     }
 
     fn glyph(&self, letter: char) -> Option<(GlyphId, f32)> {
-        let glyph = self.face.glyph_index(letter)?;
-        let advance = f32::from(self.face.glyph_hor_advance(glyph)?);
+        let glyph = self.characters.map(letter)?;
+        let advance = self.metrics.advance_width(glyph)?;
         Some((glyph, advance / self.units_per_em))
     }
 }
@@ -177,7 +181,7 @@ impl Fonts {
             let (id, advance) = self.face(style).glyph(letter)?;
             Some(Glyph {
                 style,
-                id: u32::from(id.0),
+                id: id.to_u32(),
                 advance,
                 offset: [0.0; 2],
                 source: [0; 2],
