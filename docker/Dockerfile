@@ -47,6 +47,8 @@ RUN command -v python3 || { apt-get update && apt-get install -y --no-install-re
 WORKDIR /src
 COPY . .
 RUN python3 -I python/notices.py >THIRD-PARTY-NOTICES.txt
+# For `ultrakv --version`, because the context has no git repository.
+ARG BUILD_COMMIT
 RUN cargo build --release --locked -p ultrakv-node --bin ultrakv
 
 FROM runtime AS node

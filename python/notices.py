@@ -1,6 +1,7 @@
-"""Prints the licence notices of the third-party code in the `ultrakv` binary, for this machine's platform. Needs cargo."""
+"""Prints the licence notices of the third-party code in the `ultrakv` binary, for this machine or `CARGO_BUILD_TARGET`. Needs cargo."""
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -66,7 +67,7 @@ def bundled(packages: list[Package]) -> Iterator[tuple[str, str]]:
 
 def components() -> Iterator[tuple[str, str]]:
     """Each with one of its texts."""
-    host = run("rustc", "--print", "host-tuple").strip()
+    host = os.environ.get("CARGO_BUILD_TARGET") or run("rustc", "--print", "host-tuple").strip()
     packages = json.loads(run("cargo", "metadata", "--quiet", "--locked", "--format-version=1", f"--filter-platform={host}"))["packages"]
     # The graph of `cargo metadata` has the features of the whole workspace and its tests, and so too many packages.
     tree = run("cargo", "tree", "--quiet", "--locked", "--package=ultrakv-node", "--edges=normal,no-proc-macro", "--prefix=none")

@@ -54,7 +54,7 @@ Exit status:
 #[derive(Debug, Parser)]
 #[command(
     name = "ultrakv",
-    version,
+    version = crate::version::DISPLAYED,
     arg_required_else_help = true,
     subcommand_required = true,
     after_long_help = EXIT_STATUS,

@@ -21,10 +21,7 @@ use ultrakv_model::{Encoder, Engine, EngineOptions, ModelSource};
 
 use crate::exit::{Failure, Status};
 use crate::hub::{self, Part};
-use crate::{memory, shutdown};
-
-/// The version of this binary.
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+use crate::{memory, shutdown, version};
 
 /// A running node.
 pub(crate) struct Running {
@@ -44,7 +41,7 @@ pub(crate) async fn boot(
     recorded: PrometheusHandle,
 ) -> Result<Running, Failure> {
     let held = ultrakv_gateway::hold(&loaded.settings).map_err(|error| gateway_failure(&error))?;
-    let cluster_plan = ClusterPlan::from_settings(&loaded.settings, VERSION);
+    let cluster_plan = ClusterPlan::from_settings(&loaded.settings, version::RECORDED);
     let cluster_plan = cluster_plan.advertising(&loaded.settings, held.http());
     let clock = Clock::machine();
     cluster_plan

@@ -20,6 +20,7 @@ mod progress;
 mod settings;
 mod shutdown;
 mod telemetry;
+mod version;
 
 use std::process::ExitCode;
 

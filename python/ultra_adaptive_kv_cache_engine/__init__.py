@@ -7,6 +7,7 @@ The cache, the model and every setting live in the node; this package asks it ov
     print(answer["result"], answer["cache_hit"])
 """
 
+from ._version import __version__
 from .base import BaseKVCache, CachedBlock
 from .config import CacheStrategy, KVCacheConfig
 from .engine import ConfigurationReport, ProcessAnswer, ProcessMetadata, UltraAdaptiveKVCacheEngine
@@ -25,4 +26,3 @@ __all__ = [
     "ProcessMetadata",
     "UltraAdaptiveKVCacheEngine",
 ]
-__version__ = "0.1.1"

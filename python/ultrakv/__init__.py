@@ -1,5 +1,6 @@
 """Stores and loads chains of K/V blocks in an UltraKV cluster."""
 
+from ._version import __commit__, __version__
 from .client import Client, Namespace
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
 from .gpu import GpuPages, GpuTensor
@@ -18,4 +19,6 @@ __all__ = [
     "RequestError",
     "UltraKVError",
     "UnavailableError",
+    "__commit__",
+    "__version__",
 ]

@@ -1,5 +1,6 @@
 """The distributions install from a wheel and from a git URL, and the node comes with its third-party notices."""
 
+import json
 import os
 import re
 import shutil
@@ -9,33 +10,59 @@ from pathlib import Path
 
 import notices
 import pytest
+import ultrakv
 from harness import common, testbed
 
 PIP = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--no-cache-dir"]
 OFFLINE = ["--no-index", "--no-deps", "--no-build-isolation"]
 
 
-def test_a_wheel_built_from_a_git_url_has_both_packages(tmp_path):
-    repository, site = tmp_path / "repository", tmp_path / "site"
-    shutil.copytree(testbed.PACKAGE, repository / "python", ignore=shutil.ignore_patterns("__pycache__"))
+def test_each_commit_of_a_git_url_is_a_new_version_of_both_packages(tmp_path):
+    repository = tmp_path / "repository"
+    shutil.copytree(testbed.PACKAGE, repository / "python", symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+    (repository / "node").mkdir()
+    (repository / "node/Cargo.toml").touch()
+    (repository / "Cargo.toml").write_text('[workspace.package]\nversion = "7.8.9"\n')
     git = ["git", "-C", repository, "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
     for command in (["init"], ["add", "."], ["commit", "--message=Test"]):
         common.output(*git, *command)
-    common.output(*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, f"git+file://{repository}#subdirectory=python")
-    (wheel,) = tmp_path.glob("ultra_adaptive_kv_cache_engine-*-py3-none-any.whl")
-    common.output(*PIP, "install", *OFFLINE, "--target", site, wheel)
-    script = "import ultra_adaptive_kv_cache_engine, ultrakv; print(ultrakv.__file__)"
-    imported = subprocess.check_output([sys.executable, "-c", script], env=os.environ | {"PYTHONPATH": str(site)}, text=True)
-    assert imported.startswith(str(site))
+    commit = common.output(*git, "rev-parse", "HEAD")[:8]
+    build = [*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, f"git+file://{repository}#subdirectory=python"]
+    common.output(*build)
+    assert (tmp_path / f"ultra_adaptive_kv_cache_engine-7.8.9+g{commit}-py3-none-any.whl").exists()
+
+    common.output(*git, "tag", "--no-sign", "v7.8.9")
+    common.output(*build)
+    site = tmp_path / "site"
+    common.output(*PIP, "install", *OFFLINE, "--target", site, tmp_path / "ultra_adaptive_kv_cache_engine-7.8.9-py3-none-any.whl")
+    script = "import ultra_adaptive_kv_cache_engine as first, ultrakv; print(first.__version__, ultrakv.__version__, ultrakv.__commit__)"
+    printed = subprocess.check_output([sys.executable, "-c", script], env=os.environ | {"PYTHONPATH": str(site)}, text=True)
+    assert printed.split() == ["7.8.9", "7.8.9", commit]
     for name in ("ultrakv/py.typed", "ultrakv/vllm/__init__.py", "ultra_adaptive_kv_cache_engine/py.typed"):
         assert (site / name).exists()
+
+
+def test_the_python_folder_builds_without_its_checkout(tmp_path):
+    shutil.copytree(testbed.PACKAGE, tmp_path / "client", ignore=shutil.ignore_patterns("__pycache__"))
+    common.output(*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, tmp_path / "client")
+    assert list(tmp_path.glob("ultra_adaptive_kv_cache_engine-*.whl"))
+
+
+def test_the_node_shows_the_clients_version_and_its_commit(binary):
+    shown = common.output(binary, "--version").strip().removeprefix("ultrakv ")
+    version, commit = re.fullmatch(r"(\S+) \(([0-9a-f]{8})\)", shown).groups()
+    assert version == ultrakv.__version__
+    with testbed.start_node(binary) as node:
+        assert common.output(binary, "cluster", "status", "--admin", f"http://{node.admin}").count(shown) == 2
+        status = json.loads(node.get("/status", "admin")[1])["cluster"]
+        assert [(it["version"], it["commit"]) for it in (status, *status["members"])] == [(version, commit)] * 2
 
 
 @pytest.mark.parametrize("has_node", [False, True])
 def test_the_wheels_named_ultrakv_have_the_client_and_one_has_the_node(binary, tmp_path, has_node):
     environment = os.environ | {"WHEEL_BINARY": str(binary) if has_node else ""}
     subprocess.run([*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, common.ROOT], env=environment, check=True)
-    version = subprocess.check_output([binary, "--version"], text=True).split()[1]
+    version = ultrakv._version.distribution_version()
     (wheel,) = tmp_path.glob(f"ultrakv-{version}-py3-none-{'manylinux_2_*' if has_node else 'any'}.whl")
     common.output(*PIP, "install", *OFFLINE, "--target", tmp_path / "site", wheel)
     assert all((tmp_path / "site" / name / "py.typed").exists() for name in ("ultrakv", "ultra_adaptive_kv_cache_engine"))

@@ -81,7 +81,7 @@ impl ReportSource {
             node_id,
             boot_id: self.boot,
             name: self.name.clone(),
-            version: self.version.clone(),
+            version: super::status::split_version(&self.version).0.to_owned(),
             uptime_ms: self.clock.unix().0.saturating_sub(self.started.0),
             tenure_held: self.tenures.cell().is_held(),
             applied_index: self.consensus.applied_index(),

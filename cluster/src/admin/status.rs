@@ -4,7 +4,7 @@
 
 use std::sync::atomic::Ordering;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use ultrakv_actors::clock::UnixMs;
 use ultrakv_actors::{ActorState, BootId};
 use ultrakv_cluster_protocol::metadata::{Addresses, MemberCapacity, MemberState, SlotCounts};
@@ -27,7 +27,8 @@ pub struct ClusterStatus {
     pub boot_id: BootId,
     /// This node's configured name.
     pub node_name: String,
-    /// The version of this node's binary.
+    /// The version of this node's binary, which may end with `+` and its commit.
+    #[serde(flatten, serialize_with = "version_and_commit")]
     pub version: String,
     /// The cluster's name in its certificates; `None` on a node without certificates.
     pub cluster: Option<String>,
@@ -67,6 +68,19 @@ pub struct ClusterStatus {
     pub persistence: Persistence,
 }
 
+/// Splits a recorded version into its number and its commit. Releases before 0.2.0 record no commit.
+pub(super) fn split_version(recorded: &str) -> (&str, Option<&str>) {
+    match recorded.split_once('+') {
+        Some((version, commit)) => (version, Some(commit)),
+        None => (recorded, None),
+    }
+}
+
+fn version_and_commit<S: Serializer>(recorded: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    let (version, commit) = split_version(recorded);
+    serializer.collect_map([("version", Some(version)), ("commit", commit)])
+}
+
 /// One node of the cluster.
 #[derive(Clone, Debug, Serialize)]
 pub struct Member {
@@ -76,7 +90,8 @@ pub struct Member {
     pub boot_id: BootId,
     /// The member's configured name.
     pub name: String,
-    /// The version of the member's binary.
+    /// The version of the member's binary, which may end with `+` and its commit.
+    #[serde(flatten, serialize_with = "version_and_commit")]
     pub version: String,
     /// The member's Raft role.
     pub role: Role,

@@ -14,7 +14,7 @@ pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
     | ForceNewCluster(arguments)
     | FreeMemory(arguments)) = command;
     let settings = settings::load(&arguments.settings)?.settings;
-    let plan = ClusterPlan::from_settings(&settings, env!("CARGO_PKG_VERSION"));
+    let plan = ClusterPlan::from_settings(&settings, crate::version::RECORDED);
     let (folders, clock) = (Folders::from_settings(&settings), Clock::machine());
     match command {
         Salvage(_) => {

@@ -540,3 +540,14 @@ fn every_chapter_of_the_book_is_in_its_contents() {
         .collect();
     assert_none("chapters missing from docs/README.md", &found);
 }
+
+#[test]
+fn the_chart_and_the_changelog_have_the_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    let chart = fs::read_to_string(root().join("deploy/helm/Chart.yaml")).expect("the chart");
+    let changelog = fs::read_to_string(root().join("CHANGELOG.md")).expect("the changelog");
+    assert!(chart.contains(&format!(
+        "\nversion: {version}\nappVersion: \"{version}\"\n"
+    )));
+    assert!(changelog.contains(&format!("\n## {version}")));
+}

@@ -135,7 +135,7 @@ pub(super) fn status(status: &Value) -> Vec<Vec<String>> {
             "node",
             format!("{} ({})", text("/node_name"), text("/node_id")),
         ),
-        row("version", text("/version")),
+        row("version", version(status)),
         row("revision", text("/revision")),
         row("quorum", quorum),
         row("slots owned here", text("/slots_owned")),
@@ -161,12 +161,21 @@ pub(super) fn members(status: &Value) -> Vec<Vec<String>> {
             text("/node_id"),
             role,
             text("/state"),
-            text("/version"),
+            version(member),
             text("/capacity/shards"),
             budget.map_or_else(|| "-".to_owned(), format::bytes),
         ]
     };
     members.into_iter().flatten().map(line).collect()
+}
+
+/// A node's version, and its commit if it reports one.
+fn version(node: &Value) -> String {
+    let version = plain(node.get("version").unwrap_or(&Value::Null));
+    match node.get("commit").and_then(Value::as_str) {
+        Some(commit) => format!("{version} ({commit})"),
+        None => version,
+    }
 }
 
 fn plain(value: &Value) -> String {

@@ -27,7 +27,7 @@ pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
 
 fn lines(report: &RdmaReport) -> Vec<String> {
     let problem = |reason: &String| format!("PROBLEM: {reason}");
-    let mut lines = vec![format!("ultrakv {}", env!("CARGO_PKG_VERSION"))];
+    let mut lines = vec![format!("ultrakv {}", crate::version::DISPLAYED)];
     lines.extend(report.problem.as_ref().map(problem));
     for device in &report.devices {
         lines.push(format!("{}: {}", device.name, device.description));

@@ -1,0 +1,1 @@
+../ultrakv/_version.py
