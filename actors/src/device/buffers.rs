@@ -10,7 +10,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use ultrakv_gpu::HostArena;
 
-use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping};
+use super::mapping::{MappedSlice, Mapping, huge_page_bytes};
+
+/// Large buffers are multiples of this, the usual size of a huge page.
+const STEP_BYTES: usize = 2 << 20;
 
 /// The buffers that are not in use. Together with those in use, they never take more than was once in use at the same time.
 #[derive(Clone, Default)]
@@ -33,7 +36,7 @@ impl Pages {
     fn new(capacity: usize) -> io::Result<Self> {
         let size = u64::try_from(capacity).map_err(io::Error::other)?;
         let mapping = Arc::new(Mapping::new(size)?);
-        mapping.advise_huge(0..capacity, capacity >= HUGE_PAGE_BYTES);
+        mapping.advise_huge(0..capacity, capacity >= huge_page_bytes());
         let bytes = MappedSlice::new(Arc::clone(&mapping), 0, size).map_err(io::Error::other)?;
         let pins = HostArena::new(mapping.addresses(), move |_| {
             let _owned = &mapping;
@@ -53,9 +56,9 @@ impl BufferPool {
     /// # Errors
     /// If the system refuses the memory.
     pub fn take(&self, len: usize) -> io::Result<Buffer> {
-        let capacity = match len < HUGE_PAGE_BYTES {
+        let capacity = match len < STEP_BYTES {
             true => len.next_power_of_two().max(64 << 10),
-            false => len.next_multiple_of(HUGE_PAGE_BYTES),
+            false => len.next_multiple_of(STEP_BYTES),
         };
         let mut idle = self.0.lock();
         let fits = |it: &Pages| (capacity..=2 * capacity).contains(&it.capacity());

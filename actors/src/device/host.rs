@@ -12,13 +12,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use ultrakv_gpu::{HostArena, PIN_BYTES};
 
-use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping, system_page_bytes};
+use super::mapping::{MappedSlice, Mapping, huge_page_bytes, system_page_bytes};
 use super::{Device, Memory, TierError};
 use crate::plan::GROWTH_MAX;
 
-/// In this much of an arena's start, only a huge page that will be filled is requested. So the unused part of one is at most a sixteenth
-/// of the arena.
-const SMALL_PAGES_BYTES: usize = 16 * HUGE_PAGE_BYTES;
+/// Among this many huge pages at an arena's start, only one that will be filled is requested. So the unused part of a huge page is at most
+/// a sixteenth of the arena.
+const HUGE_PAGES_ON_DEMAND: usize = 16;
 
 /// A device backed by host memory.
 #[derive(Clone, Copy, Debug)]
@@ -44,10 +44,16 @@ impl Device for HostDevice {
         let all = mapping.range(0, size_bytes)?;
         // An arena that fills the budget alone must not exceed it by the rest of a huge page.
         let budget = mapping.range(0, size_bytes / GROWTH_MAX)?.end;
+        let huge_bytes = huge_page_bytes();
         let is_paged_huge = usize::try_from(self.page_bytes)
-            .is_ok_and(|bytes| bytes.is_multiple_of(HUGE_PAGE_BYTES));
-        let first = if is_paged_huge { 0 } else { SMALL_PAGES_BYTES };
-        let mut huge = first..budget - budget % HUGE_PAGE_BYTES;
+            .unwrap_or(0)
+            .is_multiple_of(huge_bytes);
+        let first = if is_paged_huge {
+            0
+        } else {
+            HUGE_PAGES_ON_DEMAND * huge_bytes
+        };
+        let mut huge = first..budget - budget % huge_bytes;
         // Some kernels use huge pages by default.
         mapping.advise_huge(all, false);
         if huge.is_empty() || !mapping.advise_huge(huge.clone(), true) {
@@ -67,6 +73,7 @@ impl Device for HostDevice {
             pins: HostArena::new(mapping.addresses(), may_pin),
             mapping,
             page_bytes,
+            huge_bytes,
             residency,
         }))
     }
@@ -77,6 +84,7 @@ struct HostMemory {
     mapping: Arc<Mapping>,
     /// The operating system's page size.
     page_bytes: usize,
+    huge_bytes: usize,
     residency: Arc<Mutex<Residency>>,
     pins: HostArena,
 }
@@ -89,7 +97,7 @@ struct Residency {
     pages: u64,
     /// The range of the arena's bytes that get huge pages when they are first written.
     huge: Range<usize>,
-    /// The bytes before this one get huge pages too, although they are within [`SMALL_PAGES_BYTES`].
+    /// The bytes before this one get huge pages too, although they are within [`HUGE_PAGES_ON_DEMAND`].
     expected: usize,
     /// Where the last huge page that was written ends.
     huge_written: usize,
@@ -144,10 +152,10 @@ impl HostMemory {
         let mut residency = self.residency.lock();
         let is_huge = |at: usize| at < residency.expected || residency.huge.contains(&at);
         if is_huge(range.start) {
-            range.start -= range.start % HUGE_PAGE_BYTES;
+            range.start -= range.start % self.huge_bytes;
         }
         if is_huge(range.end - 1) {
-            range.end = range.end.next_multiple_of(HUGE_PAGE_BYTES);
+            range.end = range.end.next_multiple_of(self.huge_bytes);
         }
         residency.huge_written = residency
             .huge_written
@@ -235,7 +243,7 @@ impl Memory for HostMemory {
     fn expect_writes(&self, end: u64) {
         let mut residency = self.residency.lock();
         let end = usize::try_from(end).unwrap_or(0).min(residency.huge.start);
-        let whole = residency.expected..end - end % HUGE_PAGE_BYTES;
+        let whole = residency.expected..end - end % self.huge_bytes;
         if !whole.is_empty() && residency.discarded.is_empty() {
             residency.expected = whole.end;
             self.mapping.advise_huge(whole, true);

@@ -17,7 +17,12 @@ use rustix::fs::MemfdFlags;
 
 use super::{TierError, check_range};
 
-pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// The size of a transparent huge page, which replaces one page of 8-byte table entries: 2 MiB with pages of 4 KiB, and 512 MiB with
+/// pages of 64 KiB.
+pub(super) fn huge_page_bytes() -> usize {
+    let page_bytes = system_page_bytes();
+    page_bytes / 8 * page_bytes
+}
 
 /// The size of the operating system's pages.
 pub(super) fn system_page_bytes() -> usize {
@@ -38,7 +43,8 @@ pub(super) struct Mapping {
 
 impl Mapping {
     /// Creates a mapping: anonymous, or of a memfd under strict overcommit, where the kernel would charge all of an anonymous mapping and
-    /// refuse it. It charges a memfd by the page. The mapping is aligned to a huge page, and takes no memory until it is written.
+    /// refuse it. It charges a memfd by the page. The mapping is aligned to a huge page if one fits, and takes no memory until it is
+    /// written.
     pub(super) fn new(size_bytes: u64) -> io::Result<Self> {
         let policy = std::fs::read("/proc/sys/vm/overcommit_memory");
         Self::with_backing(size_bytes, policy.is_ok_and(|it| it.starts_with(b"2")))
@@ -46,7 +52,12 @@ impl Mapping {
 
     fn with_backing(size_bytes: u64, is_file: bool) -> io::Result<Self> {
         let len = usize::try_from(size_bytes).map_err(io::Error::other)?;
-        let len = len.saturating_add(HUGE_PAGE_BYTES);
+        let alignment = if len < huge_page_bytes() {
+            system_page_bytes()
+        } else {
+            huge_page_bytes()
+        };
+        let len = len.saturating_add(alignment);
         let mut options = MmapOptions::new();
         let options = options.len(len).no_reserve_swap();
         let map = if is_file {
@@ -60,7 +71,7 @@ impl Mapping {
         map.advise(Advice::DontDump)?;
         let address = map.as_ptr().addr();
         Ok(Self {
-            start: address.next_multiple_of(HUGE_PAGE_BYTES) - address,
+            start: address.next_multiple_of(alignment) - address,
             map,
             size_bytes,
             is_file,

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::mapping::HUGE_PAGE_BYTES;
 use super::{Memory, TierError};
 
 /// The reader count that marks a writer's exclusive claim.
@@ -105,7 +104,8 @@ impl Region {
         let (region, discards) = (Arc::clone(self), *self.discards.read());
         let (memory, start, len) = self.locate(pages);
         let memory = Arc::clone(memory);
-        let step = u64::try_from(HUGE_PAGE_BYTES).unwrap_or(u64::MAX);
+        // A discard waits for one step at most.
+        let step: u64 = 2 << 20;
         move || {
             for offset in (0..len.div_ceil(step)).rev().map(|index| index * step) {
                 let now = region.discards.read();
