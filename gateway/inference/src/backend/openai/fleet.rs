@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -18,14 +18,12 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::engine::{Engine, Half, RANK_HEADER};
 use super::health::Health;
 use super::listing::{LIST_TIMEOUT, Listed, Listing, list_models};
-use super::router::{Address, Load, Loads};
+use super::router::{Address, Load, Loads, SERVERS_MAX};
 use super::weights::Epoch;
 use crate::process::ModelOutput;
 
 /// The pause before the servers are asked for their models on behalf of requests, which bounds how often that happens.
 const LIST_PAUSE: Duration = Duration::from_millis(100);
-/// The limit on the model servers that one host name resolves to, and on those that operators add or drain.
-pub(super) const SERVERS_MAX: usize = 256;
 /// How many failed DNS lookups a host's addresses are kept through. After that they may belong to another machine.
 const FAILED_LOOKUPS_MAX: u32 = 3;
 /// The set-up of a running engine is read again after this many listings.
@@ -273,6 +271,25 @@ struct Group {
     /// The addresses that the target's host name last resolved to. If there are several, each is a model server.
     addresses: Mutex<Vec<SocketAddr>>,
     failed_lookups: AtomicU32,
+    /// How many addresses of the last lookup were beyond the limit.
+    unused_addresses: AtomicUsize,
+}
+
+impl Group {
+    /// Drops the addresses beyond the limit, and warns whenever their number changes.
+    fn limit(&self, addresses: &mut Vec<SocketAddr>) {
+        let unused = addresses.len().saturating_sub(SERVERS_MAX);
+        addresses.truncate(SERVERS_MAX);
+        let before = self.unused_addresses.swap(unused, Ordering::Relaxed);
+        if unused > 0 && unused != before {
+            tracing::warn!(
+                name = self.target.name(),
+                unused,
+                limit = SERVERS_MAX,
+                "a host name has too many model servers, so some get no requests"
+            );
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -297,6 +314,7 @@ impl Fleet {
                 is_prefill: name != entry,
                 addresses: Mutex::default(),
                 failed_lookups: AtomicU32::new(0),
+                unused_addresses: AtomicUsize::new(0),
             });
         }
         let fleet = Self {
@@ -408,7 +426,7 @@ impl Fleet {
     pub(super) async fn resolve(&self) {
         let resolve = async |group: &Group| {
             let mut found = group.target.addresses().await;
-            found.truncate(SERVERS_MAX);
+            group.limit(&mut found);
             if !found.is_empty()
                 || group.failed_lookups.fetch_add(1, Ordering::Relaxed) >= FAILED_LOOKUPS_MAX
             {

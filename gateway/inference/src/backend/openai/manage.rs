@@ -13,8 +13,10 @@ use ultrakv_gateway_core::problem::Problem;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Servers;
-use super::fleet::{Override, Overrides, SERVERS_MAX, Server, ServerReport};
+use super::fleet::{Override, Overrides, Server, ServerReport};
 
+/// The limit on the model servers that operators add or drain.
+const OVERRIDES_MAX: usize = 256;
 const OVERRIDES_EVERY: Duration = Duration::from_secs(1);
 const DISCOVER_EVERY: Duration = Duration::from_secs(5);
 /// The entry with the [`Overrides`] as JSON. Its name has the format's version.
@@ -159,7 +161,7 @@ impl Servers {
             }
             overrides.insert(server.id.clone(), Override { added, draining });
             overrides.retain(|_, it| it.added || it.draining);
-            if overrides.len() <= SERVERS_MAX {
+            if overrides.len() <= OVERRIDES_MAX {
                 return Ok(());
             }
             Err(Problem::bad_request(

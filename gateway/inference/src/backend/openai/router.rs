@@ -30,7 +30,7 @@ const DIGESTS_MAX: (usize, usize) = (1 << 15, 1 << 19);
 const PENALTY_MS: u64 = 2_000;
 const PENALTIES_MAX: u64 = 16;
 /// Each data-parallel rank counts as a server.
-const SERVERS_MAX: usize = 4_096;
+pub(super) const SERVERS_MAX: usize = 4_096;
 /// The most routing events that the log keeps for other nodes to fetch.
 const EVENTS_MAX: usize = 8_192;
 
@@ -371,7 +371,7 @@ impl Router {
     pub(super) fn apply(&mut self, event: Event, is_own: bool) {
         match &event {
             Event::Sent(address, prompt) => {
-                if self.servers.len() < SERVERS_MAX {
+                if self.servers.len() < SERVERS_MAX || self.servers.contains_key(&address.server) {
                     let server = self.servers.entry(address.server).or_default();
                     server.cache.add(prompt, address.host);
                 }
