@@ -9,6 +9,7 @@
 pub mod cluster;
 pub mod endpoint;
 pub mod http;
+mod launch;
 pub mod process;
 
 use std::collections::BTreeMap;
@@ -16,12 +17,14 @@ use std::fs;
 use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+
+use self::launch::{LOG, Launched};
 
 #[doc(hidden)]
 #[deprecated = "earlier names; use the current ones"]
@@ -109,7 +112,7 @@ fn build(release: bool) -> Result<()> {
 
 /// A running node, killed when dropped. It ends by itself when this process is gone: its standard input closes then.
 pub struct Node {
-    child: Child,
+    process: Launched,
     folder: tempfile::TempDir,
     http: SocketAddr,
     admin: SocketAddr,
@@ -127,64 +130,24 @@ impl Node {
         let announce = folder.path().join("announce.json");
         let file = folder.path().join("node.yaml");
         fs::write(&file, config).context("writing the node's configuration")?;
-        let log = fs::File::create(folder.path().join("node.log")).context("the node's log")?;
-        let mut command = Command::new(binary()?);
-        without_own_variables(&mut command);
-        let mut child = command
-            .arg("start")
-            .arg("--config")
-            .arg(&file)
-            .args([
-                "--http",
-                "127.0.0.1:0",
-                "--admin",
-                "127.0.0.1:0",
-                "--announce",
-            ])
-            .arg(&announce)
-            .arg("--stop-with-stdin")
-            .envs(variables.iter().copied())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .context("starting the node")?;
-        let started = Instant::now();
-        loop {
-            if let Ok(text) = fs::read_to_string(&announce) {
-                let announced: serde_json::Value =
-                    serde_json::from_str(&text).context("the announce file")?;
-                let address = |listener: &str| -> Result<SocketAddr> {
-                    let text = announced.get(listener).and_then(serde_json::Value::as_str);
-                    Ok(text
-                        .with_context(|| format!("no {listener} announced"))?
-                        .parse()?)
-                };
-                let (http, admin) = (address("http")?, address("admin")?);
-                let services = announced
-                    .get("services")
-                    .and_then(serde_json::Value::as_object);
-                let services = services.into_iter().flatten();
-                let services = services.map(|(name, listener)| -> Result<(String, SocketAddr)> {
-                    let listener = listener.as_str().context("a service's door")?;
-                    Ok((name.clone(), listener.parse()?))
-                });
-                return Ok(Self {
-                    services: services.collect::<Result<_>>()?,
-                    child,
-                    folder,
-                    http,
-                    admin,
-                });
-            }
-            let ended = child.try_wait().context("asking for the node's status")?;
-            if ended.is_some() || started.elapsed() > READY_WITHIN {
-                let _already_gone = child.kill();
-                let log = fs::read_to_string(folder.path().join("node.log")).unwrap_or_default();
-                bail!("the node did not become ready ({ended:?}):\n{log}");
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
+        let mut process = Launched::start(Command::new(binary()?), folder.path(), |command| {
+            command.arg("--config").arg(&file);
+            command.args(["--http", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
+            command.arg("--announce").arg(&announce);
+            command.envs(variables.iter().copied());
+        })?;
+        let text = process.wait_for("become ready", || fs::read_to_string(&announce).ok())?;
+        let mut announced: serde_json::Map<_, _> =
+            serde_json::from_str(&text).context("the announce file")?;
+        let mut take = |field: &str| announced.remove(field).unwrap_or_default();
+        let services: Option<_> = serde_json::from_value(take("services"))?;
+        Ok(Self {
+            http: serde_json::from_value(take("http"))?,
+            admin: serde_json::from_value(take("admin"))?,
+            services: services.unwrap_or_default(),
+            process,
+            folder,
+        })
     }
 
     /// The URL of a path on the main HTTP listener.
@@ -220,12 +183,12 @@ impl Node {
     /// The process id.
     #[must_use]
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.pid()
     }
 
     /// Whether the process still runs.
     pub fn is_alive(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
+        matches!(self.process.exit_status(), Ok(None))
     }
 
     /// The current resident memory of the process, in bytes.
@@ -246,7 +209,7 @@ impl Node {
     /// # Errors
     /// When the log cannot be read.
     pub fn log(&self) -> io::Result<String> {
-        fs::read_to_string(self.folder.path().join("node.log"))
+        fs::read_to_string(self.folder.path().join(LOG))
     }
 
     /// Sends SIGTERM and waits until the node has exited.
@@ -277,26 +240,7 @@ impl Node {
     /// # Errors
     /// When it still runs after `limit`.
     pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus> {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait()? {
-                return Ok(status);
-            }
-            if started.elapsed() > limit {
-                bail!(
-                    "still running {limit:?} after it was told to stop:\n{}",
-                    self.log()?
-                );
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _already_gone = self.child.kill();
-        let _reaped = self.child.wait();
+        self.process.wait_for_exit(limit)
     }
 }
 

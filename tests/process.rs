@@ -6,18 +6,17 @@ use std::fs;
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::ExitStatus;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::endpoint::{ADMIN_PORT, HTTP_PORT, NodeEndpoint};
 use crate::http::HttpClient;
-use crate::{READY_WITHIN, binary, without_own_variables};
+use crate::launch::{LOG, Launched, log_end};
+use crate::{STOPPED_WITHIN, binary};
 
 #[doc(hidden)]
 #[deprecated = "use `REQUEST_TIMEOUT`"]
@@ -31,23 +30,17 @@ pub const ADMIN_TOKEN: &str = "chaos-admin-token-0002";
 pub const AGENTS_TOKEN: &str = "chaos-agents-token-0003";
 /// The port of the Business Agents listener, if service listeners are enabled.
 pub const AGENTS_PORT: u16 = 8004;
-/// The maximum number of polls of a process; at [`POLL_INTERVAL`] intervals, three minutes.
-const POLLS_MAX: u32 = 9_000;
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The timeout of one request to a node: a busy node's status lists thousands of slots, in megabytes.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// How much of a log an error shows: the end.
-const LOG_BYTES_SHOWN: usize = 8_000;
 
-/// A node process, running or not. It is killed on drop, and exits by itself when this process is gone, because its stdin closes;
-/// if it is paused at that time, the kernel resumes its orphaned process group.
+/// A node process, running or not. It is killed on drop, and exits by itself when this process is gone.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     folder: PathBuf,
     endpoint: NodeEndpoint,
     arguments: Vec<String>,
-    child: Option<Child>,
+    child: Option<Launched>,
     is_paused: bool,
 }
 
@@ -133,7 +126,7 @@ impl Process {
     /// The node's process id, while it runs.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.child.as_ref().map(Launched::pid)
     }
 
     /// Returns the node process's exit status if it exited by itself; `None` while it runs, or if it was stopped through this handle.
@@ -144,7 +137,7 @@ impl Process {
         let Some(child) = &mut self.child else {
             return Ok(None);
         };
-        let ended = child.try_wait()?;
+        let ended = child.exit_status()?;
         if ended.is_some() {
             self.child = None;
         }
@@ -168,28 +161,16 @@ impl Process {
         if self.child.is_some() {
             bail!("{} runs already", self.name);
         }
-        let mut command = self.endpoint.command(&binary()?);
-        without_own_variables(&mut command);
-        let log = fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.folder.join("node.log"))?;
+        let command = self.endpoint.command(&binary()?);
         let tokens = self.folder.join("tokens");
-        command
-            .arg("start")
-            .args(["--http", &self.endpoint.address(HTTP_PORT).to_string()])
-            .args(["--admin", &self.endpoint.address(ADMIN_PORT).to_string()])
-            .arg("--set")
-            .arg(format!("auth.token_file={}", tokens.display()))
-            .args(&self.arguments)
-            // Our end of its standard input closes with us, however we end.
-            .arg("--stop-with-stdin")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .process_group(0)
-            .current_dir(self.data());
-        self.child = Some(command.spawn().context("starting the node")?);
+        let child = Launched::start(command, &self.folder, |command| {
+            command.args(["--http", &self.address(HTTP_PORT).to_string()]);
+            command.args(["--admin", &self.address(ADMIN_PORT).to_string()]);
+            command.args(["--set", &format!("auth.token_file={}", tokens.display())]);
+            command.args(&self.arguments);
+            command.current_dir(self.data());
+        })?;
+        self.child = Some(child);
         self.is_paused = false;
         Ok(())
     }
@@ -199,26 +180,21 @@ impl Process {
     /// # Errors
     /// If the process exits or does not become ready.
     pub fn wait_ready(&mut self) -> Result<()> {
-        let began = Instant::now();
-        while began.elapsed() < READY_WITHIN {
-            if self.is_ready() {
-                return Ok(());
-            }
-            if let Some(ended) = self.running()?.try_wait()? {
-                self.child = None;
-                bail!("{} ended ({ended}):\n{}", self.name, self.log_end());
-            }
-            thread::sleep(POLL_INTERVAL);
+        let admin = self.client(ADMIN_PORT, None);
+        let ready = self
+            .running()?
+            .wait_for("become ready", || is_ready(&admin).then_some(()));
+        if ready.is_err() {
+            // Forgets a process that has exited, so that it can be started again.
+            self.ended()?;
         }
-        bail!("{} did not become ready:\n{}", self.name, self.log_end())
+        ready
     }
 
     /// Whether `/readyz` currently succeeds.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        let client = self.client(ADMIN_PORT, None);
-        let response = client.call("GET", "/readyz", &[], b"");
-        response.is_ok_and(|response| response.status == 200)
+        is_ready(&self.client(ADMIN_PORT, None))
     }
 
     fn client(&self, port: u16, token: Option<&str>) -> HttpClient {
@@ -250,18 +226,13 @@ impl Process {
     /// The process's log, across all restarts.
     #[must_use]
     pub fn log(&self) -> String {
-        fs::read_to_string(self.folder.join("node.log")).unwrap_or_default()
+        fs::read_to_string(self.folder.join(LOG)).unwrap_or_default()
     }
 
     /// The end of the node process's log.
     #[must_use]
     pub fn log_end(&self) -> String {
-        let log = self.log();
-        let mut from = log.len().saturating_sub(LOG_BYTES_SHOWN);
-        while !log.is_char_boundary(from) {
-            from += 1;
-        }
-        log.get(from..).unwrap_or_default().to_owned()
+        log_end(&self.folder)
     }
 
     /// Kills the node process with SIGKILL.
@@ -329,7 +300,7 @@ impl Process {
         self.endpoint.data.clone().unwrap_or_else(own)
     }
 
-    fn running(&mut self) -> Result<&mut Child> {
+    fn running(&mut self) -> Result<&mut Launched> {
         let name = &self.name;
         self.child
             .as_mut()
@@ -337,8 +308,7 @@ impl Process {
     }
 
     fn signal(&mut self, signal: Signal) -> Result<()> {
-        let child = self.running()?;
-        kill_process(Pid::from_child(child), signal).context("sending a signal")
+        self.running()?.signal(signal)
     }
 
     /// Waits until the node process has exited, for whatever reason.
@@ -346,39 +316,24 @@ impl Process {
     /// # Errors
     /// If it is not running, or does not exit.
     pub fn wait_gone(&mut self) -> Result<ExitStatus> {
-        for _ in 0..POLLS_MAX {
-            if let Some(ended) = self.running()?.try_wait()? {
-                self.child = None;
-                return Ok(ended);
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-        bail!("{} does not end:\n{}", self.name, self.log_end())
+        let status = self.running()?.wait_for_exit(STOPPED_WITHIN)?;
+        self.child = None;
+        Ok(status)
     }
 
     fn wait_state(&mut self, expected: impl Fn(char) -> bool) -> Result<()> {
-        let path = format!("/proc/{}/stat", self.running()?.id());
-        for _ in 0..POLLS_MAX {
-            let text = fs::read_to_string(&path).context("the process's state")?;
+        let child = self.running()?;
+        let path = format!("/proc/{}/stat", child.pid());
+        child.wait_for("change its state", || {
+            let text = fs::read_to_string(&path).ok()?;
             // The state follows the process name, which may contain any character.
-            let state = text
-                .rsplit(')')
-                .next()
-                .and_then(|rest| rest.trim().chars().next());
-            if state.is_some_and(&expected) {
-                return Ok(());
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-        bail!("the state of {} does not change", self.name)
+            let (_, fields) = text.rsplit_once(')')?;
+            fields.trim_start().starts_with(&expected).then_some(())
+        })
     }
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            let _already_gone = child.kill();
-            let _reaped = child.wait();
-        }
-    }
+fn is_ready(admin: &HttpClient) -> bool {
+    let response = admin.call("GET", "/readyz", &[], b"");
+    response.is_ok_and(|response| response.status == 200)
 }
