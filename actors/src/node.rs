@@ -124,7 +124,6 @@ impl Node {
         if plan.devices.is_empty() {
             return Err(StartError::NoDevice);
         }
-        telemetry::describe();
         let boot_id = BootId::draw(&plan.entropy)?;
         let tree = Tree::new(plan.clock.clone());
         let context = SupervisorContext {

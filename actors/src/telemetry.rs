@@ -3,8 +3,6 @@
 //! A handle is looked up once, and each update is then one atomic operation. Metrics never influence decisions: a node without a
 //! recorder behaves the same.
 
-use metrics::Unit;
-
 #[doc(hidden)]
 #[deprecated = "use `REPLICATION_MESSAGES_DROPPED`"]
 pub use self::REPLICATION_MESSAGES_DROPPED as NOTES_LOST;
@@ -99,128 +97,6 @@ pub const CODEC_FAILURES: &str = "ultrakv_codec_failures_total";
 pub const CODEC_SECONDS: &str = "ultrakv_codec_seconds";
 /// Histogram: seconds from a call on the cache handle to its response. Labels: `operation`.
 pub const REQUEST_SECONDS: &str = "ultrakv_request_seconds";
-
-/// Each counter with its help text.
-const COUNTERS: &[(&str, &str)] = &[
-    (BLOCK_HITS, "Block lookups that hit"),
-    (BLOCK_MISSES, "Block lookups that missed"),
-    (
-        BLOCK_BUSY,
-        "Time for which block reads and writes held the shard",
-    ),
-    (BLOCKS_STORED, "Blocks stored"),
-    (
-        BLOCKS_NOT_ADMITTED,
-        "Blocks declined by the admission policy",
-    ),
-    (BLOCKS_EVICTED, "Blocks evicted"),
-    (BLOCKS_SHRUNK, "Blocks shrunk instead of evicted"),
-    (SHRUNK_BYTES, "Bytes freed by shrinking blocks"),
-    (BLOCKS_EXPIRED, "Blocks expired"),
-    (ENTRY_HITS, "Entry lookups that hit"),
-    (ENTRY_MISSES, "Entry lookups that missed"),
-    (BUSY, "Requests rejected because too many were in flight"),
-    (
-        REPLICATION_MESSAGES_DROPPED,
-        "Messages from other nodes dropped because the shard's queue was full",
-    ),
-    (TIER_ERRORS, "Device errors"),
-    (RESTARTS, "Actor restarts"),
-    (PREFETCH_BLOCKS, "Prefetched blocks, by outcome"),
-    (PREFETCH_BYTES, "Bytes prefetched and stored"),
-    (PREFETCH_WASTED_BYTES, "Bytes prefetched and never used"),
-    (
-        PREFETCH_POLLUTED,
-        "Blocks evicted by unused prefetched blocks and then requested again",
-    ),
-    (
-        PREFETCH_MISSED,
-        "Remote blocks that requests needed and that had not been prefetched",
-    ),
-    (
-        CODEC_BLOCKS,
-        "Blocks stored, by codec and by the reason for that codec",
-    ),
-    (CODEC_BYTES, "Bytes encoded and decoded"),
-    (
-        CODEC_REFUSED,
-        "Blocks refused because their codec is coarser than the reader accepts",
-    ),
-    (CODEC_FAILURES, "Stored blocks that could not be decoded"),
-];
-
-/// Each gauge with its unit and help text.
-const GAUGES: &[(&str, Unit, &str)] = &[
-    (BLOCKS, Unit::Count, "Blocks in the cache"),
-    (
-        BYTES_USED,
-        Unit::Bytes,
-        "Bytes in use by blocks and entries",
-    ),
-    (BYTES_BUDGET, Unit::Bytes, "Memory budget in bytes"),
-    (BYTES_RESIDENT, Unit::Bytes, "Resident memory of the arenas"),
-    (PAYLOAD_BYTES, Unit::Bytes, "Bytes of block payloads"),
-    (
-        BLOCKS_SCATTERED,
-        Unit::Count,
-        "Blocks stored in non-contiguous pages",
-    ),
-    (TOKENS_USED, Unit::Count, "Tokens in cached blocks"),
-    (ENTRIES, Unit::Count, "Entries in the cache"),
-    (LEASES, Unit::Count, "Open read leases"),
-    (PERMITS_USED, Unit::Count, "Requests in flight"),
-    (
-        PREFETCH_ACCURACY,
-        Unit::Count,
-        "Share of prefetched blocks that were used",
-    ),
-    (
-        PREFETCH_COVERAGE,
-        Unit::Count,
-        "Share of needed remote blocks that were prefetched",
-    ),
-    (
-        PREFETCH_TIMELINESS,
-        Unit::Count,
-        "Share of used prefetched blocks that arrived in time",
-    ),
-    (
-        PREFETCH_AT_RISK_BYTES,
-        Unit::Bytes,
-        "Prefetched bytes in flight or not yet used",
-    ),
-    (
-        PREFETCH_ALLOWANCE_BYTES,
-        Unit::Bytes,
-        "Limit on prefetched bytes in flight or not yet used",
-    ),
-    (
-        PREFETCH_IN_FLIGHT_BYTES,
-        Unit::Bytes,
-        "Prefetched bytes in flight",
-    ),
-    (
-        CODEC_RATIO,
-        Unit::Count,
-        "Ratio of stored to unencoded bytes over all blocks written",
-    ),
-];
-
-/// Registers the metrics' descriptions with the recorder. Called once per node.
-pub(crate) fn describe() {
-    for (name, text) in COUNTERS {
-        metrics::describe_counter!(*name, *text);
-    }
-    for (name, unit, text) in GAUGES {
-        metrics::describe_gauge!(*name, *unit, *text);
-    }
-    metrics::describe_histogram!(REQUEST_SECONDS, Unit::Seconds, "Request latency");
-    metrics::describe_histogram!(
-        CODEC_SECONDS,
-        Unit::Seconds,
-        "Time spent encoding and decoding"
-    );
-}
 
 /// Counts an actor restart.
 pub(crate) fn restarted(kind: &'static str) {

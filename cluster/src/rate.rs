@@ -121,7 +121,6 @@ impl Rates {
         callers: Callers,
         entropy: &Entropy,
     ) -> Result<Self, EntropyError> {
-        metrics::describe_counter!(LOANS, "Requests to borrow rate-limit tokens, by outcome");
         let seed = u64::from_le_bytes(entropy.draw()?);
         let inner = Inner {
             clock: consensus.clock().clone(),

@@ -10,7 +10,7 @@ mod usage;
 
 use std::time::Duration;
 
-use metrics::{counter, describe_counter, describe_gauge, gauge};
+use metrics::{counter, gauge};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -85,11 +85,6 @@ impl Database {
         error: watch::Sender<Option<String>>,
     ) -> Option<Self> {
         let (url, audit) = settings.database.url.as_ref().zip(audit)?;
-        describe_gauge!(UP, "1 if the last attempt to use the database succeeded.");
-        describe_counter!(
-            DATABASE_LOST,
-            "Records that were dropped before they reached the database, by kind."
-        );
         gauge!(UP).set(0.0);
         count_lost("audit", 0);
         count_lost("usage", 0);

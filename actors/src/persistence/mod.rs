@@ -142,7 +142,6 @@ impl Disk {
         clock: Clock,
     ) -> Result<Self, OpenError> {
         // If the folder cannot be used, these values remain and show the tier as not ready.
-        meters::describe();
         meters::publish(&Report::default());
         let mut plan = TierPlan::default();
         plan.bytes_max = settings

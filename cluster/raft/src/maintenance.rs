@@ -67,10 +67,6 @@ impl Inner {
         let every = self.timing.election_max / 8;
         let mut known_vote = None;
         let mut voted_us = 0;
-        metrics::describe_gauge!(
-            SLACK_GAUGE,
-            "What is added to failure timeouts while this node or a peer is slow"
-        );
         loop {
             let due_us = clock.boot_us() + micros(every);
             tokio::time::sleep(every).await;

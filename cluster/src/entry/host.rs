@@ -161,7 +161,6 @@ impl EntryHost {
     /// Creates a host for a node's shards. No replica runs in them before [`EntryHost::admit`].
     #[must_use]
     pub fn new(plan: HostPlan, links: HostLinks) -> Self {
-        telemetry::describe();
         let cache = &links.cache;
         let shards: Vec<u16> = (0..SLOT_COUNT)
             .map(|slot| u16::try_from(cache.box_shard(EntryBox(slot))).unwrap_or(u16::MAX))

@@ -139,7 +139,6 @@ impl EntryRouter {
     pub fn new(host: &EntryHost) -> Self {
         let seconds = |operation: &'static str| histogram!(telemetry::REQUEST_SECONDS, "operation" => operation);
         let shared = Arc::clone(host.shared());
-        metrics::describe_counter!(RETRIES, "Entry requests that were retried");
         Self {
             inner: Arc::new(Inner {
                 clock: shared.links.clock.clone(),

@@ -52,11 +52,6 @@ impl Monitor {
         let mut slow_checks = 0_u32;
         let mut quiet_until = self.clock.deadline(Duration::ZERO);
         let mut near = BTreeSet::new();
-        metrics::describe_gauge!(
-            "ultrakv_cluster_limit_used",
-            "How much of a cluster's limit is in use"
-        );
-        metrics::describe_gauge!("ultrakv_cluster_limit_max", "The size of a cluster's limit");
         loop {
             self.check_limits(&mut near);
             tokio::time::sleep(CHECK_EVERY).await;

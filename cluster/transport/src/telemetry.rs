@@ -1,8 +1,6 @@
 //! The names and handles of the transports' metrics. A node without a recorder behaves the same.
 
-use std::sync::Once;
-
-use metrics::{Counter, Gauge, Unit};
+use metrics::{Counter, Gauge};
 
 /// Counter: requests sent or served. Labels: `lane` (the transport), `direction` (`out`, `in`).
 const REQUESTS: &str = "ultrakv_lane_requests_total";
@@ -23,33 +21,6 @@ const RDMA_BYTES: &str = "ultrakv_rdma_bytes_total";
 /// Counter: RDMA tests and transfers that failed.
 const RDMA_FAILURES: &str = "ultrakv_rdma_failures_total";
 
-/// Registers the metrics' descriptions, once per process.
-fn describe() {
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        for (name, text) in [
-            (REQUESTS, "Requests sent to peers or answered for them"),
-            (
-                REQUESTS_FAILED,
-                "Requests between nodes that ended without an answer",
-            ),
-            (FRAMES_REFUSED, "Frames from peers that were refused"),
-            (
-                HANDSHAKES_FAILED,
-                "Connections that were refused or never finished",
-            ),
-            (
-                POSTS_DROPPED,
-                "One-way messages to peers that were dropped for lack of queue space or a connection",
-            ),
-        ] {
-            metrics::describe_counter!(name, text);
-        }
-        metrics::describe_counter!(BYTES, Unit::Bytes, "Bytes of whole frames between nodes");
-        metrics::describe_gauge!(CONNECTIONS, "Open connections between nodes");
-    });
-}
-
 /// The metrics of one transport, looked up once.
 pub(super) struct TransportMetrics {
     transport: &'static str,
@@ -64,7 +35,6 @@ pub(super) struct TransportMetrics {
 
 impl TransportMetrics {
     pub(super) fn new(transport: &'static str) -> Self {
-        describe();
         Self {
             transport,
             requests_out: metrics::counter!(REQUESTS, "lane" => transport, "direction" => "out"),
@@ -109,8 +79,6 @@ pub(super) struct RdmaMetrics {
 
 impl RdmaMetrics {
     pub(super) fn new() -> Self {
-        metrics::describe_counter!(RDMA_BYTES, Unit::Bytes, "Bytes read by RDMA between nodes");
-        metrics::describe_counter!(RDMA_FAILURES, "RDMA tests and transfers that failed");
         Self {
             bytes_out: metrics::counter!(RDMA_BYTES, "direction" => "out"),
             bytes_in: metrics::counter!(RDMA_BYTES, "direction" => "in"),

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use metrics::{counter, describe_counter};
+use metrics::counter;
 use tokio_util::sync::CancellationToken;
 
 use super::BackupError;
@@ -20,7 +20,6 @@ pub(crate) fn start(backups: Backups, stopping: CancellationToken) {
     if !settings.enabled || settings.target.is_none() {
         return;
     }
-    describe_counter!(SCHEDULED, "Scheduled backups, by outcome");
     for outcome in ["done", "failed"] {
         counter!(SCHEDULED, "outcome" => outcome).increment(0);
     }

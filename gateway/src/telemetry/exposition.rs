@@ -10,6 +10,8 @@ use std::fmt::Write;
 
 use ultrakv_gateway_inference::stats::float;
 
+use super::catalog;
+
 /// The media type of the Prometheus text format.
 pub(crate) const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -52,23 +54,23 @@ impl Exposition {
     }
 
     /// Writes a counter family with one sample.
-    pub(crate) fn counter(&mut self, name: &str, help: &str, value: f64) {
-        self.counters(name, help, &[(&[], value)]);
+    pub(crate) fn counter(&mut self, name: &str, value: f64) {
+        self.counters(name, &[(&[], value)]);
     }
 
     /// Writes a counter family.
-    pub(crate) fn counters(&mut self, name: &str, help: &str, samples: &[(Labels<'_>, f64)]) {
-        self.family(name, help, Kind::Counter, samples);
+    pub(crate) fn counters(&mut self, name: &str, samples: &[(Labels<'_>, f64)]) {
+        self.family(name, Kind::Counter, samples);
     }
 
     /// Writes a gauge family with one sample.
-    pub(crate) fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        self.gauges(name, help, &[(&[], value)]);
+    pub(crate) fn gauge(&mut self, name: &str, value: f64) {
+        self.gauges(name, &[(&[], value)]);
     }
 
     /// Writes a gauge family.
-    pub(crate) fn gauges(&mut self, name: &str, help: &str, samples: &[(Labels<'_>, f64)]) {
-        self.family(name, help, Kind::Gauge, samples);
+    pub(crate) fn gauges(&mut self, name: &str, samples: &[(Labels<'_>, f64)]) {
+        self.family(name, Kind::Gauge, samples);
     }
 
     /// Writes a histogram family from cumulative buckets, each with its upper bound, and their sum and count.
@@ -78,7 +80,6 @@ impl Exposition {
     pub(crate) fn histogram(
         &mut self,
         name: &str,
-        help: &str,
         buckets: &[(f64, u64)],
         sum: f64,
         count: u64,
@@ -91,10 +92,8 @@ impl Exposition {
         };
         let bucket = format!("{name}_bucket");
         let is_new = match kind {
-            Kind::Summary => {
-                !self.families.contains(name) && self.head(&bucket, help, Kind::Untyped)
-            }
-            _ => self.head(name, help, kind),
+            Kind::Summary => !self.families.contains(name) && self.head(&bucket, Kind::Untyped),
+            _ => self.head(name, kind),
         };
         if !is_new {
             return;
@@ -104,7 +103,7 @@ impl Exposition {
         }
         self.sample(&bucket, &[("le", "+Inf")], float(count));
         // For a histogram, the header was already written, so this does nothing.
-        self.head(name, help, kind);
+        self.head(name, kind);
         for (quantile, value) in quantiles {
             self.sample(name, &[("quantile", quantile)], *value);
         }
@@ -117,8 +116,8 @@ impl Exposition {
         self.text
     }
 
-    fn family(&mut self, name: &str, help: &str, kind: Kind, samples: &[(Labels<'_>, f64)]) {
-        if !self.head(name, help, kind) {
+    fn family(&mut self, name: &str, kind: Kind, samples: &[(Labels<'_>, f64)]) {
+        if !self.head(name, kind) {
             return;
         }
         for (labels, value) in samples {
@@ -127,7 +126,7 @@ impl Exposition {
     }
 
     /// Writes a family's HELP and TYPE lines. Returns false if the text already has the family.
-    fn head(&mut self, name: &str, help: &str, kind: Kind) -> bool {
+    fn head(&mut self, name: &str, kind: Kind) -> bool {
         if !self.families.insert(name.to_owned()) {
             return false;
         }
@@ -138,9 +137,11 @@ impl Exposition {
             Kind::Summary => "summary",
             Kind::Untyped => "untyped",
         };
-        let help = help.replace('\\', "\\\\").replace('\n', "\\n");
         // Writing to a String cannot fail.
-        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        if let Some(help) = catalog::help(name.trim_end_matches("_bucket")) {
+            let _ = writeln!(self.text, "# HELP {name} {help}");
+        }
+        let _ = writeln!(self.text, "# TYPE {name} {kind}");
         true
     }
 
@@ -171,24 +172,20 @@ mod tests {
     #[test]
     fn families_have_heads_and_labels_are_escaped() {
         let mut exposition = Exposition::over("# TYPE recorded_total counter\nrecorded_total 1");
-        exposition.counter("recorded_total", "Recorded already.", 2.0);
-        exposition.counter("a_total", "What a is.", 3.0);
-        exposition.gauges(
-            "b",
-            "Two\nlines.",
-            &[(&[("x", "1"), ("y", "a\"b\\c\n")], 0.25)],
-        );
+        exposition.counter("recorded_total", 2.0);
+        exposition.counter("system_requests_total", 3.0);
+        exposition.gauges("b", &[(&[("x", "1"), ("y", "a\"b\\c\n")], 0.25)]);
         let buckets = [(0.25, 1), (1.0, 2)];
-        exposition.histogram("c_seconds", "Time.", &buckets, 1.5, 2, &[]);
-        exposition.histogram("d_seconds", "Time.", &[], 1.5, 2, &[("0.5", 0.1)]);
+        exposition.histogram("c_seconds", &buckets, 1.5, 2, &[]);
+        exposition.histogram("d_seconds", &[], 1.5, 2, &[("0.5", 0.1)]);
         let expected = "# TYPE recorded_total counter\nrecorded_total 1\n\
-            # HELP a_total What a is.\n# TYPE a_total counter\na_total 3\n\
-            # HELP b Two\\nlines.\n# TYPE b gauge\nb{x=\"1\",y=\"a\\\"b\\\\c\\n\"} 0.25\n\
-            # HELP c_seconds Time.\n# TYPE c_seconds histogram\n\
+            # HELP system_requests_total Inference requests.\n# TYPE system_requests_total counter\nsystem_requests_total 3\n\
+            # TYPE b gauge\nb{x=\"1\",y=\"a\\\"b\\\\c\\n\"} 0.25\n\
+            # TYPE c_seconds histogram\n\
             c_seconds_bucket{le=\"0.25\"} 1\nc_seconds_bucket{le=\"1\"} 2\nc_seconds_bucket{le=\"+Inf\"} 2\n\
             c_seconds_sum 1.5\nc_seconds_count 2\n\
-            # HELP d_seconds_bucket Time.\n# TYPE d_seconds_bucket untyped\nd_seconds_bucket{le=\"+Inf\"} 2\n\
-            # HELP d_seconds Time.\n# TYPE d_seconds summary\nd_seconds{quantile=\"0.5\"} 0.1\n\
+            # TYPE d_seconds_bucket untyped\nd_seconds_bucket{le=\"+Inf\"} 2\n\
+            # TYPE d_seconds summary\nd_seconds{quantile=\"0.5\"} 0.1\n\
             d_seconds_sum 1.5\nd_seconds_count 2\n";
         assert_eq!(exposition.finish(), expected);
     }

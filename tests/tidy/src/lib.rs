@@ -5,6 +5,7 @@
 
 mod error_codes;
 mod features;
+mod metrics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -228,6 +229,26 @@ fn files(extension: &str) -> Vec<PathBuf> {
     walk(&root(), extension, &mut found);
     found.sort();
     found
+}
+
+/// The path and text of each source file of the product, without its tests.
+fn product_sources() -> Vec<(String, String)> {
+    let is_product = |path: &String| {
+        !["test", "examples/", "chaos/"]
+            .iter()
+            .any(|it| path.contains(it))
+    };
+    let read = |path: String| {
+        let mut text = fs::read_to_string(root().join(&path)).expect("the source is readable");
+        text.truncate(text.find("#[cfg(test)]\nmod tests {").unwrap_or(text.len()));
+        (path, text)
+    };
+    files("rs")
+        .iter()
+        .map(|path| shown(path))
+        .filter(is_product)
+        .map(read)
+        .collect()
 }
 
 fn manifest(member: &str) -> toml::Table {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use metrics::{counter, describe_counter, describe_gauge, gauge};
+use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use ultrakv_actors::{BootId, Deadline, DomainTag, Journal};
@@ -84,9 +84,6 @@ impl EntryLog {
         member: Option<NodeId>,
         new_id: BootId,
     ) -> Self {
-        describe_gauge!(READY, "1 if the entry log can be written and keeps up");
-        describe_gauge!(KIBIBYTES, "Size of the entry log");
-        describe_counter!(ERRORS, "Failed writes of the entry log, and damaged files");
         if id.is_none() {
             image.apply(&LogRecord::Start(new_id, member));
         }

@@ -11,13 +11,6 @@ const REPLICAS: &str = "ultrakv_slot_replicas";
 /// Gauge: slots that are being copied into the shard. Labels: `shard`.
 const JOINING: &str = "ultrakv_slots_joining";
 
-/// Registers the metrics' descriptions.
-pub(super) fn describe() {
-    metrics::describe_counter!(PROPOSALS, "Slot changes proposed by replicas");
-    metrics::describe_gauge!(REPLICAS, "Slot replicas in use");
-    metrics::describe_gauge!(JOINING, "Slots that are being copied");
-}
-
 /// Returns the metric label for a proposal's reason.
 pub(super) const fn label(why: ProposalReason) -> &'static str {
     match why {
