@@ -67,7 +67,7 @@ impl Summary {
 }
 
 pub(crate) fn prefix<const N: usize>(bytes: &[u8]) -> [u8; N] {
-    bytes.first_chunk().copied().unwrap_or([0; N])
+    bytes.first_chunk().copied().debug_unwrap_or([0; N])
 }
 
 #[derive(Debug, Default)]
@@ -154,6 +154,10 @@ impl Index {
             first_ordinal: self.next_ordinal,
             ..Segment::default()
         };
+        debug_assert!(
+            !self.segments.contains_key(&number),
+            "segments have unique numbers"
+        );
         self.segments.insert(number, segment);
         self.order.push_back(number);
     }
@@ -204,9 +208,14 @@ impl Index {
 
     /// Appends a row to the newest segment. Its key must not be in the index.
     pub(crate) fn push(&mut self, position: Position, summary: Option<Summary>) {
+        debug_assert!(
+            summary.is_none_or(|it| self.find(&it.key).is_none()),
+            "a key has one row"
+        );
         let Some(segment) = self.segments.get_mut(&position.segment) else {
             return;
         };
+        debug_assert_eq!(segment.rows.len(), index(position.row), "rows have no gaps");
         segment.rows.push(summary);
         self.next_ordinal += 1;
         let Some(summary) = summary else {
@@ -216,7 +225,10 @@ impl Index {
         segment.expires_unix_ms = segment.expires_unix_ms.min(summary.expires_unix_ms);
         self.blocks += 1;
         let (table, hash) = locate(&summary.key);
-        let rehash = |at: &Position| row(&self.segments, *at).map_or(0, |row| locate(&row.key).1);
+        let rehash = |at: &Position| {
+            let hash = row(&self.segments, *at).map(|row| locate(&row.key).1);
+            hash.debug_unwrap_or(0)
+        };
         if let Some(table) = self.tables.get_mut(table) {
             table.insert_unique(hash, position, rehash);
         }
@@ -238,10 +250,10 @@ impl Index {
         if let Some(at) = self.order.iter().position(|it| *it == number) {
             self.order.remove(at);
         }
-        self.bytes -= self
-            .segments
-            .remove(&number)
-            .map_or(0, |removed| removed.bytes);
+        if let Some(removed) = self.segments.remove(&number) {
+            debug_assert_eq!(removed.live_rows, 0, "no key refers to a removed segment");
+            self.bytes -= removed.bytes;
+        }
     }
 
     /// The blocks of a segment.

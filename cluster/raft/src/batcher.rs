@@ -149,7 +149,7 @@ impl Waiting {
             .control
             .pop_front()
             .or_else(|| self.records.pop_front())?;
-        self.bytes = self.bytes.saturating_sub(item.bytes);
+        self.bytes = self.bytes.checked_sub(item.bytes).debug_unwrap_or(0);
         Some(item)
     }
 

@@ -140,6 +140,10 @@ impl<M: Machine> Applied<M> {
         reason = "the library's error; boxing it would only move it"
     )]
     fn apply(&mut self, entry: Entry) -> Result<Outcome, StorageError> {
+        debug_assert!(
+            self.last.is_none_or(|last| last.index < entry.log_id.index),
+            "no entry is applied twice"
+        );
         let outcome = match entry.payload {
             EntryPayload::Blank => Outcome::default(),
             EntryPayload::Normal(batch) => {

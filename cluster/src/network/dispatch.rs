@@ -5,6 +5,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use tokio::sync::Semaphore;
@@ -22,12 +23,13 @@ use ultrakv_cluster_transport::{BulkTransport, QuicTransport, trace};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
-use super::routing::{self, RouterHandler};
+use super::routing::RouterHandler;
+use super::subject::Subject;
 use crate::backup;
 use crate::block::BlockService;
 use crate::entry::{EntryHost, EntryRouter};
 use crate::membership::ReconcilerShared;
-use crate::prompt::{self, Prompts};
+use crate::prompt::Prompts;
 use crate::rate::Rates;
 
 /// Sends to other nodes: block bytes over the bulk transport, entries over its link if one is open, and everything else over QUIC.
@@ -146,6 +148,23 @@ impl fmt::Debug for Handlers {
     }
 }
 
+fn started<T>(handler: &OnceLock<T>) -> Result<&T, Refused> {
+    handler.get().ok_or_else(not_ready)
+}
+
+/// A handler that has started, and has not stopped.
+fn running<T: ?Sized>(handler: &OnceLock<Weak<T>>) -> Result<Arc<T>, Refused> {
+    started(handler)?.upgrade().ok_or_else(not_ready)
+}
+
+const fn response_with(header: Bytes, payload: Bytes) -> PeerMessage {
+    PeerMessage {
+        kind: Kind::Answer,
+        header,
+        payload,
+    }
+}
+
 fn not_ready() -> Refused {
     Refused {
         code: "node_starting".to_owned(),
@@ -169,57 +188,29 @@ impl Handlers {
         request: PeerMessage,
         payload: Option<Payload<'_>>,
     ) -> Result<Gathered, Refused> {
-        let response = match request.kind {
-            Kind::RaftAppend | Kind::RaftVote | Kind::Forward => {
-                let consensus = self.consensus.get().ok_or_else(not_ready)?;
-                consensus.serve(peer, request).await
-            }
-            Kind::Tenure => {
-                let tenures = self.tenures.get().ok_or_else(not_ready)?;
-                tenures.serve(peer, &request).await
-            }
-            Kind::Entry => {
-                let (entries, _) = self.entries.get().ok_or_else(not_ready)?;
+        let subject = Subject::of(&request).ok_or_else(|| misplaced(request.kind))?;
+        let response = match subject {
+            Subject::Raft => started(&self.consensus)?.serve(peer, request).await,
+            Subject::Tenure => started(&self.tenures)?.serve(peer, &request).await,
+            Subject::Entries => {
+                let (entries, _) = started(&self.entries)?;
                 entries.serve_entry(peer, request).await
             }
-            // Only a backup's requests have a payload.
-            Kind::BlockRead if !request.payload.is_empty() => {
-                let node = self
-                    .backup
-                    .get()
-                    .and_then(Weak::upgrade)
-                    .ok_or_else(not_ready)?;
+            Subject::Blocks => return started(&self.blocks)?.respond(peer, request, payload).await,
+            Subject::Backup => {
+                let node = running(&self.backup)?;
                 backup::serve(&node, &request).await
             }
-            Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk => {
-                let blocks = self.blocks.get().ok_or_else(not_ready)?;
-                return blocks.respond(peer, request, payload).await;
+            Subject::Router => {
+                let router = running(&self.router)?;
+                let payload = router(request.payload).await;
+                Ok(response_with(request.header, payload))
             }
-            Kind::Rate if [routing::HEADER, prompt::HEADER].contains(&&*request.header) => {
-                let payload = if request.header == routing::HEADER {
-                    let router = self.router.get().and_then(Weak::upgrade);
-                    router.ok_or_else(not_ready)?(request.payload).await
-                } else {
-                    let prompts = self.prompts.get().and_then(Weak::upgrade);
-                    prompts
-                        .ok_or_else(not_ready)?
-                        .respond(request.payload)
-                        .await
-                };
-                let (kind, header) = (Kind::Answer, request.header);
-                Ok(PeerMessage {
-                    kind,
-                    header,
-                    payload,
-                })
+            Subject::Prompts => {
+                let payload = running(&self.prompts)?.respond(request.payload).await;
+                Ok(response_with(request.header, payload))
             }
-            Kind::Rate => self.rates.get().ok_or_else(not_ready)?.serve(&request),
-            kind @ (Kind::Hello
-            | Kind::RaftSnapshot
-            | Kind::Answer
-            | Kind::Refusal
-            | Kind::EntryNote
-            | Kind::Mesh) => Err(misplaced(kind)),
+            Subject::RateLoan => started(&self.rates)?.serve(&request),
         };
         response.map(Gathered::from)
     }
@@ -300,7 +291,7 @@ impl Responder for Handlers {
                 (Kind::Mesh, _, Some(mesh)) => mesh.accept(peer, first, stream).await,
                 (kind, ..) => {
                     if let Ok(refusal) =
-                        PeerMessage::new(Kind::Refusal, &misplaced(kind), bytes::Bytes::new())
+                        PeerMessage::new(Kind::Refusal, &misplaced(kind), Bytes::new())
                     {
                         // A peer that is gone needs no refusal.
                         drop(stream.send(refusal).await);

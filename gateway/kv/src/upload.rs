@@ -243,9 +243,9 @@ impl<'a> Upload<'a> {
         self.checksum = is_checked.then(Checksum::default);
         while let Some(block) = self.blocks.get(self.current) {
             let is_fast = self.share.is_some();
-            let until = block
-                .length
-                .min(block.received + if is_fast { STRIDE_BYTES } else { 1 });
+            // A fast sender must deliver a stride in time, and a slow one any byte.
+            let step = if is_fast { STRIDE_BYTES } else { 1 };
+            let until = block.length.min(block.received + step);
             let is_last = until == block.length;
             let wait = match is_fast {
                 true => self.stride_ends.saturating_duration_since(Instant::now()),

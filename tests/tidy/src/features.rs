@@ -26,8 +26,8 @@ fn dependencies(selection: &[&str]) -> BTreeSet<String> {
 fn testing_one_crate_compiles_no_dependency_again() {
     let (whole, mut found) = (dependencies(&["--workspace"]), Vec::new());
     for (member, _) in ALLOWED_DEPENDENCIES {
-        // These have no tests, or must run before anything large is compiled.
-        if ["gpu/test-driver", "tests/features", "tests/tidy"].contains(member) {
+        // These have no tests or dependencies, or must run before anything large is compiled.
+        if ["base", "gpu/test-driver", "tests/features", "tests/tidy"].contains(member) {
             continue;
         }
         let table = manifest(member);

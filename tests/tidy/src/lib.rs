@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 
 const LINES_MAX: usize = 700;
 
-/// Each crate's folder, and the workspace crates that it may depend on.
+/// Each crate's folder, and the workspace crates that it may depend on besides `base`.
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
+    ("base", ""),
     ("cache", ""),
     ("config", ""),
     ("model", "cache"),
@@ -115,6 +116,11 @@ struct Pure {
 }
 
 const PURE: &[Pure] = &[
+    Pure {
+        folder: "base",
+        dependencies: &[],
+        banned: &["std::io"],
+    },
     Pure {
         folder: "cache",
         dependencies: &[
@@ -298,6 +304,7 @@ fn crates_import_only_crates_below_them() {
     for (member, below) in ALLOWED_DEPENDENCIES {
         for name in keys(&manifest(member), "dependencies") {
             if let Some(target) = name.strip_prefix("ultrakv-")
+                && target != "base"
                 && !below.split(' ').any(|allowed| allowed == target)
             {
                 found.push(format!("{member} -> {target}"));
@@ -330,7 +337,7 @@ fn pure_crates_name_nothing_that_does_io() {
     let mut found = Vec::new();
     for pure in PURE {
         for name in keys(&manifest(pure.folder), "dependencies") {
-            if !pure.dependencies.contains(&name.as_str()) {
+            if name != "ultrakv-base" && !pure.dependencies.contains(&name.as_str()) {
                 found.push(format!("{name} in {}", pure.folder));
             }
         }

@@ -69,7 +69,7 @@ impl Row {
 
     #[inline]
     fn in_row(&self) -> usize {
-        (self.state >> STATE_LEN_SHIFT & 7).try_into().unwrap_or(0)
+        to_usize(self.state >> STATE_LEN_SHIFT & 7)
     }
 
     #[inline]

@@ -99,7 +99,7 @@ impl State {
             version: self.view.core.version,
             number: 0,
             // Encoding plain values in memory cannot fail, and an empty result is refused when it is read.
-            core: rmp_serde::to_vec(&self.view.core).unwrap_or_default(),
+            core: rmp_serde::to_vec(&self.view.core).debug_unwrap_or_default(),
             cut: 0,
             slots: directory.map(|_| Arc::clone(&self.view.core.slots)),
             piece: 0,

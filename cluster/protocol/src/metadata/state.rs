@@ -275,7 +275,10 @@ impl State {
     fn step(&mut self, index: u64, command: &Command) -> Outcome {
         let core = &mut self.view.core;
         if let Command::Found(found) = command {
-            return self.found(*found);
+            return match core.founded {
+                None => self.found(*found),
+                Some(current) => self.set_directory_limit(current, *found),
+            };
         }
         if core.founded.is_none() {
             return Outcome::Refused(Refusal::NotFounded);
@@ -302,20 +305,26 @@ impl State {
         }
     }
 
+    /// In a cluster that exists, [`Command::Found`] sets the directory's limit.
+    fn set_directory_limit(&mut self, current: Found, wanted: Found) -> Outcome {
+        let core = &mut self.view.core;
+        let is_new_limit = current.cluster == wanted.cluster
+            && current.directory_bytes_max != wanted.directory_bytes_max
+            && core.version.min(wanted.version) >= BRANCHES_SINCE;
+        if !is_new_limit {
+            return Outcome::Refused(Refusal::FoundedAlready);
+        }
+        core.founded = Some(Found {
+            directory_bytes_max: wanted.directory_bytes_max,
+            ..current
+        });
+        core.revision += 1;
+        self.limit_directory();
+        Outcome::Applied(Done::Set)
+    }
+
     fn found(&mut self, found: Found) -> Outcome {
         let core = &mut self.view.core;
-        if let Some(first) = &mut core.founded {
-            let is_new_limit = first.cluster == found.cluster
-                && first.directory_bytes_max != found.directory_bytes_max
-                && core.version.min(found.version) >= BRANCHES_SINCE;
-            if !is_new_limit {
-                return Outcome::Refused(Refusal::FoundedAlready);
-            }
-            first.directory_bytes_max = found.directory_bytes_max;
-            core.revision += 1;
-            self.limit_directory();
-            return Outcome::Applied(Done::Set);
-        }
         if found.version == 0 {
             return Outcome::Refused(Refusal::VersionNotSpoken {
                 version: found.version,

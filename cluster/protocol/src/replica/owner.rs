@@ -135,7 +135,7 @@ impl Recent {
             let Some(oldest) = self.writes.pop_front() else {
                 break;
             };
-            self.bytes = self.bytes.saturating_sub(oldest.bytes());
+            self.bytes = self.bytes.checked_sub(oldest.bytes()).debug_unwrap_or(0);
         }
     }
 

@@ -241,8 +241,9 @@ impl List {
             let record = next.record(now);
             store.apply(&record.key, &record.change, record.version, now)?;
         }
+        debug_assert_eq!(next.seq(), self.committed.next(), "writes commit in order");
         self.committed = next.seq();
-        self.bytes = self.bytes.saturating_sub(next.bytes());
+        self.bytes = self.bytes.checked_sub(next.bytes()).debug_unwrap_or(0);
         Ok(self.prepared.pop_front())
     }
 

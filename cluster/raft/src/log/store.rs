@@ -439,6 +439,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        debug_assert!(self.purged <= Some(log_id), "the purge point only advances");
         let from = index_after(self.purged);
         let last = self.last.map_or(0, |last| last.index);
         let sealed = seal(KEY_PURGED, &log_id).map_err(write_error)?;

@@ -50,7 +50,7 @@ impl CachedEntries {
 
     fn pop_front(&mut self) {
         if let Some(first) = self.entries.pop_front() {
-            self.bytes = self.bytes.saturating_sub(bytes(&first));
+            self.bytes = self.bytes.checked_sub(bytes(&first)).debug_unwrap_or(0);
         }
     }
 }

@@ -20,7 +20,7 @@ use super::load::window_length;
 use super::locate::Placement;
 use super::namespace::Request;
 use super::receive::{ClientInput, Incomplete, Input};
-use super::store::{NOT_STORED, Store, outcome_of_block};
+use super::store::{Outcome, Store};
 use crate::upload::{Upload, UploadPart};
 
 /// How many lookups, and how many rounds, a node remembers. Eight engines begin some hundreds in a second.
@@ -94,7 +94,7 @@ enum Command {
     /// Receive your next items into these blocks, and return them.
     Fill(UploadPart, oneshot::Sender<UploadPart>),
     /// The round has ended, with these outcomes of whole blocks.
-    End(Vec<u8>),
+    End(Vec<Outcome>),
 }
 
 impl Joins {
@@ -133,10 +133,10 @@ pub(super) async fn store_part(
     shared: &Shared,
     request: &Request,
     input: &mut ClientInput<'_>,
-) -> Result<Vec<u8>, Problem> {
+) -> Result<Vec<Outcome>, Problem> {
     let mut outcomes = Vec::new();
     while let items @ [first, ..] = input.unread()
-        && outcomes.last() != Some(&NOT_STORED)
+        && outcomes.last() != Some(&Outcome::NotStored)
         && let Some(key) = request.join_key(first.position() / request.parts)
     {
         input.ready(first).await?;
@@ -169,7 +169,7 @@ async fn follow(
     key: JoinKey,
     input: &mut ClientInput<'_>,
     mut inbox: mpsc::Receiver<Command>,
-) -> Result<Vec<u8>, Problem> {
+) -> Result<Vec<Outcome>, Problem> {
     let state = &shared.state;
     let wait = state.clock.remaining(request.deadline) / WAIT_DIVISOR;
     let mut command = match tokio::time::timeout(wait, inbox.recv()).await {
@@ -183,7 +183,7 @@ async fn follow(
         let (part, reply) = match command {
             Some(Command::Fill(part, reply)) => (part, reply),
             Some(Command::End(outcomes)) => return Ok(outcomes),
-            None => return Ok(vec![NOT_STORED]),
+            None => return Ok(vec![Outcome::NotStored]),
         };
         let mut upload = Upload::from_part(state, &request.domain, part, request.deadline);
         let (run, _) = input.unread().split_at(upload.len());
@@ -209,8 +209,8 @@ async fn lead(shared: &Shared, request: &Request, offers: Vec<Offer>) -> Result<
     let mut store = Store::new(&shared.state, request);
     let result = store.store(&mut writers, &items).await;
     let mut outcomes = store.into_outcomes();
-    outcomes.resize(items.len(), NOT_STORED);
-    let outcomes = Vec::from_iter(outcomes.chunks(offers.len()).map(outcome_of_block));
+    outcomes.resize(items.len(), Outcome::NotStored);
+    let outcomes = Vec::from_iter(outcomes.chunks(offers.len()).map(Outcome::of_parts));
     for offer in &offers {
         drop(offer.commands.send(Command::End(outcomes.clone())).await);
     }

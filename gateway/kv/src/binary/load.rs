@@ -11,6 +11,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, Kind};
 
 use super::namespace::Request;
+use super::region::ON_SOCKET;
 use super::session::Session;
 use super::socket::Socket;
 use crate::blocks::verify_with;
@@ -40,12 +41,23 @@ impl Request {
     /// The read of these blocks of the request's chain.
     pub(super) fn read_of<'a>(&'a self, items: &'a [ReadItem]) -> ReadRequest<'a> {
         let mut read = ReadRequest::new(&self.domain, self.addresses(), items, self.deadline);
-        read.count_use = match self.used_by_transfer() {
-            None => CountUse::OwnBlocks,
-            Some([]) => CountUse::AlreadyCounted,
-            Some(used) => CountUse::Transfer(used),
-        };
+        read.count_use = self.count_use();
         read
+    }
+
+    /// Eviction must see one use of a chain, however many loads and ranks its transfer takes. So the load that begins a transfer counts
+    /// the rest of the chain, and the others count nothing.
+    fn count_use(&self) -> CountUse<'_> {
+        let is_in_transfer = (self.has_handle || self.parts > 1) && self.attachments.is_empty();
+        let first = match self.items.first() {
+            Some(item) if is_in_transfer => item.position(),
+            _ => return CountUse::OwnBlocks,
+        };
+        if self.part == 0 && self.resolved.begins_transfer(first) {
+            let rest = self.resolved.addresses.get(first..);
+            return rest.map_or(CountUse::OwnBlocks, CountUse::Transfer);
+        }
+        CountUse::AlreadyCounted
     }
 }
 
@@ -56,11 +68,9 @@ impl Session {
             Some(region) => region.load(&self.shared.state, request).await?,
             None => self.load_to_host(request).await?,
         };
-        // A request has fewer items than that.
-        Ok(u32::try_from(loaded)
-            .unwrap_or(u32::MAX)
-            .to_le_bytes()
-            .to_vec())
+        // A request counts its items in 32 bits.
+        let loaded = u32::try_from(loaded).debug_unwrap_or_default();
+        Ok(loaded.to_le_bytes().to_vec())
     }
 
     async fn load_to_host(&mut self, request: &Request) -> Result<usize, Problem> {
@@ -69,7 +79,7 @@ impl Session {
         let wanted = request.read_items();
         let mut read = request.read_of(&wanted);
         read.window_bytes = window_bytes_max().min(cluster.cache().bytes_max() / 32);
-        if request.items.iter().any(|item| item.region == 0) {
+        if request.items.iter().any(|item| item.region == ON_SOCKET) {
             read.destination = Destination::Socket;
         }
         let bytes = request.items.iter().map(|item| item.length);
@@ -82,6 +92,7 @@ impl Session {
             let window = blocks.into_iter().zip(&mut items).collect();
             loaded += self.send_window(request, window, is_streamed).await?;
             if loaded < end {
+                // A block was damaged, and a prefix ends at its first gap.
                 break;
             }
         }
@@ -98,14 +109,16 @@ impl Session {
         let shared = Arc::clone(&self.shared);
         let mut sending = SendReservation::new(&shared.sending_bytes);
         let mut group = Group::default();
-        let mut sent = Ok(0);
+        let mut sent_blocks = 0;
         let mut sent_bytes = 0;
-        for (count, (block, (item, wanted))) in (1..).zip(blocks) {
+        let mut refusal = None;
+        for (block, (item, wanted)) in blocks {
             let address = wanted.address;
             let block = block.lease;
             let header = block.header;
             if header.payload_bytes > item.length {
-                sent = Err(too_small(item, header.payload_bytes));
+                // The blocks before this one are still sent.
+                refusal = Some(too_small(item, header.payload_bytes));
                 break;
             }
             if let Some(mut range) = self.regions.segments(item, &request.segments)? {
@@ -122,17 +135,18 @@ impl Session {
             if !request.is_grouped {
                 group.queue(&mut self.socket);
             }
-            sent = Ok(count);
+            sent_blocks += 1;
             sent_bytes += header.payload_bytes;
         }
         group.queue(&mut self.socket);
         request.count(Kind::Load.name(), sent_bytes);
         if sending.own_bytes > 0 {
+            // Queued blocks stay leased, so slow readers must not hold much of the cache.
             let urgent_bytes = shared.state.cluster.cache().bytes_max() / 4;
             let is_urgent = || shared.sending_bytes.load(Ordering::Relaxed) > urgent_bytes;
             self.socket.flush(is_urgent).await?;
         }
-        sent
+        refusal.map_or(Ok(sent_blocks), Err)
     }
 }
 

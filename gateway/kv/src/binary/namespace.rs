@@ -245,17 +245,6 @@ impl Request {
         }
     }
 
-    /// For a load by a handle or of a part, the addresses that it counts as used: the rest of the chain if it begins a transfer, and
-    /// else none. Eviction thus sees one request, however many loads and ranks the transfer takes.
-    pub(super) fn used_by_transfer(&self) -> Option<&[BlockAddress]> {
-        let is_of_chain = (self.has_handle || self.parts > 1) && self.attachments.is_empty();
-        let first = self.items.first().filter(|_| is_of_chain)?.position();
-        match self.part == 0 && self.resolved.begins_transfer(first) {
-            true => self.resolved.addresses.get(first..),
-            false => Some(&[]),
-        }
-    }
-
     /// The address of the block that a request's item names, and the chain before that block.
     pub(super) fn block_of(&self, item: &Item) -> Option<(BlockAddress, &[BlockAddress])> {
         let chain = self.addresses().get(..=item.position())?;

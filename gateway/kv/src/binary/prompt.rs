@@ -11,7 +11,7 @@ use ultrakv_wire::client::{Item, Kind};
 
 use super::locate::Placement;
 use super::namespace::Request;
-use super::store::{NOT_STORED, STORED};
+use super::store::Outcome;
 
 /// Version 2 adds `engine`, `prefix` and `reserve`.
 pub(super) const OPTIONS_VERSION: u32 = 2;
@@ -141,7 +141,7 @@ impl Request {
         cluster: &ClusterHandle,
         node: Option<NodeId>,
         items: &[Item],
-        outcomes: &[u8],
+        outcomes: &[Outcome],
     ) {
         if !cluster.prompts().explains_misses() {
             return;
@@ -150,9 +150,13 @@ impl Request {
         let ends_block = |item: &Item| (item.position() + 1).is_multiple_of(self.parts);
         let parts = if self.is_joined() { self.parts } else { 1 };
         let new = items.iter().zip(outcomes);
-        let new = new.map(|(item, outcome)| u64::from(ends_block(item) && *outcome == STORED));
+        let new =
+            new.map(|(item, outcome)| u64::from(ends_block(item) && *outcome == Outcome::Stored));
         let new_blocks = new.sum();
-        let stored = outcomes.iter().take_while(|it| **it != NOT_STORED).count();
+        let stored = outcomes
+            .iter()
+            .take_while(|it| **it != Outcome::NotStored)
+            .count();
         let (stored, declined) = items.split_at(stored.min(items.len()));
         for (items, node) in [(stored, node), (declined, None)] {
             let Some(first) = items.iter().find(|item| ends_block(item)) else {

@@ -5,12 +5,14 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, VERSION};
 
 use super::load::{window_bytes_max, window_length};
+use super::region::ON_SOCKET;
 use super::session::Session;
 use crate::upload::{STRIDE_BYTES, Upload};
 
 /// The most blocks that are reserved and committed together. Such a run is also limited to a 32nd of the cache's budget, and to one
 /// upload stride from the socket or one window from shared memory.
 const RUN_BLOCKS_MAX: usize = 64;
+const CHECKSUM_BYTES: u64 = 8;
 
 /// The source of a store's bytes: one client, or the writers of all parts of a chain.
 pub(super) trait Input: Send {
@@ -99,7 +101,7 @@ impl<'a> ClientInput<'a> {
         let session = &mut *self.session;
         let stall = session.shared.state.settings.limits.header_timeout;
         let is_needed = upload.settled().is_none();
-        if item.region == 0 {
+        if item.region == ON_SOCKET {
             upload.receive(&mut session.socket, true, stall).await?;
         }
         let mut checksum = None;
@@ -107,7 +109,7 @@ impl<'a> ClientInput<'a> {
             let bytes = upload.wait_for(session.socket.read_array()).await?;
             checksum = Some(u64::from_le_bytes(bytes));
         }
-        if item.region != 0 && !is_needed {
+        if item.region != ON_SOCKET && !is_needed {
             return Ok(());
         }
         if let Some(mut range) = session.regions.range(item)? {
@@ -125,9 +127,10 @@ impl<'a> ClientInput<'a> {
     fn bytes_on_socket(&self, item: &Item) -> u64 {
         let session = &self.session;
         match item.region {
-            0 => item.length + 8,
+            ON_SOCKET => item.length + CHECKSUM_BYTES,
             region if session.version > VERSION || session.gpu_region(region).is_some() => 0,
-            _ => 8,
+            // In version 1, the client also sends the checksum of a block in shared memory.
+            _ => CHECKSUM_BYTES,
         }
     }
 }

@@ -24,6 +24,8 @@ use ultrakv_wire::client::Item;
 
 use crate::upload::Source;
 
+/// The region number of an item whose bytes travel on the socket.
+pub(super) const ON_SOCKET: u32 = 0;
 const REGION_BYTES_MAX: u64 = 64 << 30;
 const CONNECTION_REGIONS_MAX: usize = 64;
 const NODE_REGIONS_MAX: usize = 256;
@@ -101,7 +103,7 @@ impl Regions {
         let file = file.ok_or_else(|| {
             invalid("no file descriptor came with the frame; only the Unix socket carries them")
         })?;
-        if number == 0 || self.0.contains_key(&number) {
+        if number == ON_SOCKET || self.0.contains_key(&number) {
             return Err(invalid(format!(
                 "the region number {number} is reserved or in use"
             )));
@@ -138,7 +140,7 @@ impl Regions {
         item: &Item,
         segments: &'a [Segment],
     ) -> Result<Option<Range<'a>>, Problem> {
-        if item.region == 0 {
+        if item.region == ON_SOCKET {
             return Ok(None);
         }
         let range = self.0.get(&item.region).and_then(|region| {

@@ -19,14 +19,29 @@ use crate::KvState;
 use crate::blocks::check_block;
 use crate::upload::Upload;
 
-// The outcomes of a block, as the response gives them.
-pub(super) const STORED: u8 = 0;
-const KNOWN: u8 = 1;
-pub(super) const NOT_STORED: u8 = 2;
+/// What became of a block that a client offered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Stored,
+    /// The cache had it already.
+    Known,
+    NotStored,
+}
 
-/// The outcome of a block, from those of its parts. The last part is stored last and evicted first, so it decides.
-pub(super) fn outcome_of_block(parts: &[u8]) -> u8 {
-    parts.last().copied().unwrap_or(NOT_STORED)
+impl Outcome {
+    /// The outcome of a block, from those of its parts. The last part is stored last and evicted first, so it decides.
+    pub(super) fn of_parts(parts: &[Self]) -> Self {
+        parts.last().copied().unwrap_or(Self::NotStored)
+    }
+
+    /// Its byte in the response.
+    const fn encode(self) -> u8 {
+        match self {
+            Self::Stored => 0,
+            Self::Known => 1,
+            Self::NotStored => 2,
+        }
+    }
 }
 
 impl Session {
@@ -43,14 +58,15 @@ impl Session {
             let stored = store.store(&mut input, &request.items).await;
             stored.map(|()| store.into_outcomes())
         };
+        // The bytes that have arrived are charged even if the store has failed.
         let unread_bytes = bytes_of(input.unread());
         request.count(Kind::Store.name(), bytes_of(&request.items) - unread_bytes);
         let mut outcomes = outcomes?;
         input.skip_unread().await?;
         request.count(Kind::Store.name(), unread_bytes);
-        outcomes.resize(request.items.len(), NOT_STORED);
+        outcomes.resize(request.items.len(), Outcome::NotStored);
         request.hint(state).await;
-        Ok(outcomes)
+        Ok(outcomes.into_iter().map(Outcome::encode).collect())
     }
 }
 
@@ -59,7 +75,7 @@ pub(super) struct Store<'a> {
     state: &'a KvState,
     request: &'a Request,
     /// The outcomes of the leading items.
-    outcomes: Vec<u8>,
+    outcomes: Vec<Outcome>,
     /// The chain that ends with the previous attachment. It is extended, and not built anew for each.
     attached: Vec<BlockAddress>,
 }
@@ -81,7 +97,7 @@ impl<'a> Store<'a> {
     }
 
     /// The outcomes of the leading items. The others were not stored.
-    pub(super) fn into_outcomes(self) -> Vec<u8> {
+    pub(super) fn into_outcomes(self) -> Vec<Outcome> {
         self.outcomes
     }
 
@@ -97,7 +113,7 @@ impl<'a> Store<'a> {
         {
             match self.open_branch(first).await {
                 Ok(writer) => self.store_branch(input, writer, rest).await?,
-                Err(error) => return declined(error.into()),
+                Err(error) => return ignore_if_declined(error.into()),
             }
         }
         Ok(())
@@ -105,7 +121,7 @@ impl<'a> Store<'a> {
 
     /// Blocks behind a gap could never be part of a prefix.
     fn has_gap(&self) -> bool {
-        self.outcomes.last() == Some(&NOT_STORED)
+        self.outcomes.last() == Some(&Outcome::NotStored)
     }
 
     /// Chooses the node for the blocks from `first` on.
@@ -180,13 +196,14 @@ impl<'a> Store<'a> {
                 None => receive_run(self.state, self.request, input, Some(writer), run).await?,
             };
             let Some(received) = received else {
-                self.outcomes.push(NOT_STORED);
+                self.outcomes.push(Outcome::NotStored);
                 break;
             };
             items = items.split_at(received.upload.len()).1;
-            match received.upload.may_overlap() && received.result.is_ok() {
-                true => uncommitted = Some(received),
-                false => self.commit(received, writer).await?,
+            if received.upload.may_overlap() && received.result.is_ok() {
+                uncommitted = Some(received);
+            } else {
+                self.commit(received, writer).await?;
             }
         }
         match uncommitted {
@@ -210,15 +227,21 @@ impl<'a> Store<'a> {
             false => run.upload.commit_run(writer, whole).await,
         };
         run.result.map_err(|incomplete| incomplete.problem)?;
-        let committed = committed.or_else(|error| declined(error).map(|()| Vec::new()))?;
+        let committed = match committed {
+            Ok(committed) => committed,
+            Err(error) => {
+                ignore_if_declined(error)?;
+                Vec::new()
+            }
+        };
         let end = self.outcomes.len() + whole;
         let stored = committed.into_iter().map_while(|stored| match stored {
-            Stored::Copies(_) => Some(STORED),
-            Stored::Known => Some(KNOWN),
+            Stored::Copies(_) => Some(Outcome::Stored),
+            Stored::Known => Some(Outcome::Known),
             Stored::NotAdmitted => None,
         });
         self.outcomes.extend(stored);
-        self.outcomes.resize(end, NOT_STORED);
+        self.outcomes.resize(end, Outcome::NotStored);
         Ok(())
     }
 }
@@ -237,7 +260,7 @@ async fn receive_run<'a>(
     let begun = Upload::begin_run(state, &request.domain, writer, puts, request.deadline);
     let mut upload = match begun.await {
         Ok(upload) => upload,
-        Err(error) => return declined(error).map(|()| None),
+        Err(error) => return ignore_if_declined(error).map(|()| None),
     };
     let (accepted, _) = run.split_at(upload.len());
     let result = input.fill(&mut upload, accepted).await;
@@ -283,7 +306,7 @@ fn check_lengths(request: &Request, length_max: u64) -> Result<(), Problem> {
 }
 
 /// Returns `Ok` if a write was declined because the cache is full, over quota or busy, and the error otherwise.
-fn declined(error: PutError) -> Result<(), Problem> {
+fn ignore_if_declined(error: PutError) -> Result<(), Problem> {
     match error {
         PutError::Refused(PutRefusal::NoRoom | PutRefusal::Quota)
         | PutError::Request(RequestError::Busy) => Ok(()),

@@ -9,10 +9,9 @@ use ultrakv_cluster::{EntryCall, EntryError, EntryReply, OnlyIf};
 
 use super::command::Command;
 use super::data::strings::Set;
-use super::error::failed;
+use super::error::{ErrorKind, failed};
 use super::memory::Budget;
 use super::service::Service;
-use super::snapshot::wrong_type;
 use super::value::is_plain;
 use super::{Outcome, Reply, Scope, owner};
 
@@ -41,6 +40,10 @@ pub(super) fn call_of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Ca
     }))
 }
 
+const fn is_read((_, operation): &Call) -> bool {
+    matches!(operation, EntryCall::Get)
+}
+
 #[derive(Default)]
 pub(super) struct Batch {
     calls: Vec<Call>,
@@ -53,21 +56,33 @@ impl Batch {
         self.commands.is_empty()
     }
 
-    /// Adds a command with its call, or returns both if the batch must run first. An empty batch takes any.
-    pub(super) fn push(&mut self, (call, command): (Call, Command)) -> Option<(Call, Command)> {
-        let is_read = matches!(call.1, EntryCall::Get);
-        let first = self.calls.first();
-        let is_alike = first.is_none_or(|(_, first)| matches!(first, EntryCall::Get) == is_read);
-        // Names of one client tend to differ at their ends.
-        let is_same = |name: &Bytes| name.last() == call.0.last() && *name == call.0;
-        let same = self.calls.iter().position(|(name, _)| is_same(name));
-        if !is_alike || self.commands.len() >= CALLS_MAX || (same.is_some() && !is_read) {
-            return Some((call, command));
+    /// Whether a call can join the batch, or the batch must run first. An empty batch accepts any.
+    pub(super) fn accepts(&self, call: &Call) -> bool {
+        let Some(first) = self.calls.first() else {
+            return true;
+        };
+        let is_second_write = !is_read(call) && self.index_of_key(call).is_some();
+        is_read(call) == is_read(first) && !is_second_write && self.commands.len() < CALLS_MAX
+    }
+
+    /// Adds a command with its call, which the batch must accept.
+    pub(super) fn push(&mut self, call: Call, command: Command) {
+        debug_assert!(self.accepts(&call));
+        if is_read(&call)
+            && let Some(index) = self.index_of_key(&call)
+        {
+            self.commands.push((index, command));
+            return;
         }
-        self.commands
-            .push((same.unwrap_or(self.calls.len()), command));
-        self.calls.extend(same.is_none().then_some(call));
-        None
+        self.commands.push((self.calls.len(), command));
+        self.calls.push(call);
+    }
+
+    fn index_of_key(&self, (key, _): &Call) -> Option<usize> {
+        // The keys of one client tend to differ at their ends.
+        self.calls
+            .iter()
+            .position(|(other, _)| other.last() == key.last() && other == key)
     }
 
     /// Runs the calls, and passes each reply to `sink` in order.
@@ -77,28 +92,32 @@ impl Batch {
         budget: &mut Budget,
         sink: &mut (dyn FnMut(Reply) + Send),
     ) {
-        let (service, mut lookups) = (scope.service, (0, 0));
+        let service = scope.service;
+        let mut hits = 0;
+        let mut misses = 0;
         let results = service
             .entries
             .run_all(&scope.domain, &self.calls, scope.deadline)
             .await;
         self.calls.clear();
         for (index, command) in self.commands.drain(..) {
-            let result = results.get(index).unwrap_or(&Err(EntryError::Unavailable));
+            let result = results
+                .get(index)
+                .debug_unwrap_or(&Err(EntryError::Unavailable));
             let reply = match result {
                 Ok(EntryReply::Found(found))
                     if found.as_ref().is_none_or(|it| is_plain(&it.value)) =>
                 {
-                    *if found.is_some() {
-                        &mut lookups.0
-                    } else {
-                        &mut lookups.1
-                    } += 1;
+                    match found {
+                        Some(_) => hits += 1,
+                        None => misses += 1,
+                    }
                     match command.name {
                         "exists" => Reply::flag(found.is_some()),
                         _ => Reply::optional(found.as_ref().map(|it| it.value.clone())),
                     }
                 }
+                // The key may be locked or have another type, which only the general path handles.
                 Ok(EntryReply::Found(_)) | Err(EntryError::Conflict { version: Some(_) }) => {
                     let reply = Box::pin(owner::run_one(scope, &command, budget)).await;
                     sink(reply.unwrap_or_else(|error| error));
@@ -113,8 +132,8 @@ impl Batch {
             let held = budget.add_soon(reply.held_bytes()).await;
             sink(held.err().unwrap_or(reply));
         }
-        service.hits.add(lookups.0);
-        service.misses.add(lookups.1);
+        service.hits.add(hits);
+        service.misses.add(misses);
     }
 }
 
@@ -125,41 +144,73 @@ pub(super) async fn several_keys(
     command: &Command,
     budget: &mut Budget,
 ) -> Outcome {
-    let (entries, arguments) = (&scope.service.entries, command.arguments());
+    let entries = &scope.service.entries;
+    let arguments = command.arguments();
+    let action = KeyAction::of(command)?;
     let is_upgraded = entries.has_appends();
-    let (single, width, is_atomic) = match command.name {
-        "mget" => ("get", 1, is_upgraded),
-        "exists" => ("exists", 1, is_upgraded),
-        "mset" => (
-            "set",
-            command.pairs(0).map(|_| 2)?,
-            entries.has_guards() && arguments.len() > 2,
-        ),
-        _ => (
-            "del",
-            1,
-            is_upgraded || entries.has_guards() && arguments.len() <= CALLS_MAX,
-        ),
+    let is_atomic = match action {
+        KeyAction::Get | KeyAction::Exists => is_upgraded,
+        KeyAction::Set => entries.has_guards() && arguments.len() > action.arguments_per_key(),
+        KeyAction::Delete => is_upgraded || entries.has_guards() && arguments.len() <= CALLS_MAX,
     };
     if is_atomic {
-        let is_beyond_limits = |text: &str| {
-            !is_upgraded && text.starts_with("ERR transaction_too_large")
-                || single == "del" && text.starts_with("OOM")
+        let outcome = owner::run_one(scope, command, budget).await;
+        let (Ok(reply) | Err(reply)) = &outcome;
+        let can_split = match reply.error_kind() {
+            Some(ErrorKind::TransactionTooLarge) => !is_upgraded,
+            Some(ErrorKind::OutOfMemory) => action == KeyAction::Delete,
+            _ => false,
         };
-        match owner::run_one(scope, command, budget).await {
-            Ok(Reply::Error(text)) | Err(Reply::Error(text)) if is_beyond_limits(&text) => {}
-            outcome => return outcome,
+        if !can_split {
+            return outcome;
         }
     }
-    if arguments.len() > width {
+    let each = arguments.chunks(action.arguments_per_key());
+    if each.len() > 1 {
         report_split(scope.service, command.name);
     }
-    let replies = key_by_key(scope, single, arguments.chunks(width), budget).await?;
-    Ok(if single == "set" {
-        Reply::OK
-    } else {
-        combine(command.name, replies)
+    let replies = key_by_key(scope, action.command(), each, budget).await?;
+    Ok(match action {
+        KeyAction::Set => Reply::OK,
+        _ => combine(command.name, replies),
     })
+}
+
+/// What a command on several keys does to each.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyAction {
+    Get,
+    Exists,
+    Set,
+    Delete,
+}
+
+impl KeyAction {
+    /// Fails if a key of `MSET` lacks its value.
+    fn of(command: &Command) -> Outcome<Self> {
+        match command.name {
+            "mget" => Ok(Self::Get),
+            "exists" => Ok(Self::Exists),
+            "mset" => command.pairs(0).map(|_| Self::Set),
+            _ => Ok(Self::Delete),
+        }
+    }
+
+    const fn command(self) -> &'static str {
+        match self {
+            Self::Get => "get",
+            Self::Exists => "exists",
+            Self::Set => "set",
+            Self::Delete => "del",
+        }
+    }
+
+    const fn arguments_per_key(self) -> usize {
+        match self {
+            Self::Set => 2,
+            _ => 1,
+        }
+    }
 }
 
 /// Counts a command that is not atomic, and logs ever fewer of them.
@@ -207,10 +258,10 @@ pub(super) async fn key_by_key(
             replies.push(owner::run_one(scope, &command, budget).await?);
             continue;
         };
-        if let Some(next) = batch.push((call, command)) {
+        if !batch.accepts(&call) {
             run_into(&mut batch, scope, budget, &mut replies).await?;
-            batch.push(next);
         }
+        batch.push(call, command);
     }
     run_into(&mut batch, scope, budget, &mut replies).await?;
     Ok(replies)
@@ -223,11 +274,11 @@ async fn run_into(
     replies: &mut Vec<Reply>,
 ) -> Outcome<()> {
     let mut error = None;
-    let mut sink = |reply: Reply| match reply {
+    let mut sink = |reply: Reply| match reply.error_kind() {
         // Only `MGET` can meet a key of another type.
-        Reply::Error(_) if reply == wrong_type() => replies.push(Reply::Null),
-        Reply::Error(_) => error = Some(reply),
-        _ => replies.push(reply),
+        Some(ErrorKind::WrongType) => replies.push(Reply::Null),
+        Some(_) => error = Some(reply),
+        None => replies.push(reply),
     };
     batch.run(scope, budget, &mut sink).await;
     error.map_or(Ok(()), Err)

@@ -9,6 +9,45 @@ use super::Reply;
 /// The maximum bytes of a client's arguments that an error echoes.
 const SHOWN_BYTES_MAX: usize = 128;
 
+/// An error's line, which starts with its class, such as `ERR`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ErrorReply {
+    pub(super) kind: ErrorKind,
+    pub(super) line: String,
+}
+
+/// The errors that a command can recover from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ErrorKind {
+    OutOfMemory,
+    TransactionTooLarge,
+    WrongType,
+    Other,
+}
+
+impl Reply {
+    /// An error with this line. The kind is decoded from the line, because that is all that a key's owner sends to another node.
+    pub(super) fn error_line(line: impl Into<String>) -> Self {
+        let line = line.into();
+        let kind = match line.split_once(' ') {
+            Some(("OOM", _)) => ErrorKind::OutOfMemory,
+            Some(("WRONGTYPE", _)) => ErrorKind::WrongType,
+            Some(("ERR", text)) if text.starts_with("transaction_too_large:") => {
+                ErrorKind::TransactionTooLarge
+            }
+            _ => ErrorKind::Other,
+        };
+        Self::Error(ErrorReply { kind, line })
+    }
+
+    pub(super) const fn error_kind(&self) -> Option<ErrorKind> {
+        match self {
+            Self::Error(error) => Some(error.kind),
+            _ => None,
+        }
+    }
+}
+
 /// Formats an UltraKV error as `CLASS code: detail; hint`.
 pub(super) fn failed(problem: impl Into<Problem>) -> Reply {
     let problem: Problem = problem.into();
@@ -20,7 +59,7 @@ pub(super) fn failed(problem: impl Into<Problem>) -> Reply {
     };
     let body = problem.body(None);
     let (code, detail, hint) = (body.code, body.detail, body.hint);
-    Reply::Error(format!("{class} {code}: {detail}; {hint}"))
+    Reply::error_line(format!("{class} {code}: {detail}; {hint}"))
 }
 
 /// Returns the error for a known command that is not supported in this context, which `context` describes.

@@ -42,7 +42,7 @@ fn put(out: &mut Vec<u8>, reply: &Reply) {
     let (letter, bytes): (u8, &[u8]) = match reply {
         Reply::Status(text) => (b'+', text.as_bytes()),
         Reply::Line(text) => (b'+', text.as_bytes()),
-        Reply::Error(text) => (b'-', text.as_bytes()),
+        Reply::Error(error) => (b'-', error.line.as_bytes()),
         Reply::BigNumber(text) => (b'(', text.as_bytes()),
         Reply::Verbatim(text) => (b'=', text.as_bytes()),
         Reply::Bulk(bytes) => (b'$', bytes),
@@ -85,7 +85,7 @@ fn take(input: &mut Bytes, depth_left: usize) -> Option<Reply> {
     };
     Some(match input.try_get_u8().ok()? {
         b'+' => Reply::Line(text(input)?),
-        b'-' => Reply::Error(text(input)?),
+        b'-' => Reply::error_line(text(input)?),
         b'(' => Reply::BigNumber(text(input)?),
         b'=' => Reply::Verbatim(text(input)?),
         b'$' => Reply::Bulk(bytes(input)?),
@@ -310,8 +310,13 @@ mod tests {
     use super::*;
 
     fn outcomes() -> [Outcome<Ended>; 5] {
-        let texts = [Reply::Line, Reply::Error, Reply::BigNumber, Reply::Verbatim]
-            .map(|it| it("7".to_owned()));
+        let texts = [
+            Reply::Line,
+            Reply::error_line,
+            Reply::BigNumber,
+            Reply::Verbatim,
+        ]
+        .map(|it| it("7".to_owned()));
         let lists = [Reply::Array, Reply::Set, Reply::Map, Reply::Pairs]
             .map(|it| it(vec![Reply::Null, Reply::NullArray]));
         let others = [

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use ultrakv_wire::resp::Output;
 
 use super::collection::take_element;
+use super::error::ErrorReply;
 use super::number::format_float;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -13,8 +14,7 @@ pub(super) enum Reply {
     Status(&'static str),
     /// A simple-string status reply whose text a script chose.
     Line(String),
-    /// An error, starting with its class, such as `ERR`.
-    Error(String),
+    Error(ErrorReply),
     Integer(i64),
     /// A boolean; encoded as an integer in RESP 2.
     Boolean(bool),
@@ -44,7 +44,7 @@ impl Reply {
 
     /// An error of the class `ERR`.
     pub(super) fn error(text: impl Display) -> Self {
-        Self::Error(format!("ERR {text}"))
+        Self::error_line(format!("ERR {text}"))
     }
 
     pub(super) fn text(text: impl Into<String>) -> Self {
@@ -77,9 +77,8 @@ impl Reply {
         match self {
             Self::Bulk(bytes) | Self::Packed(bytes) => bytes.len(),
             Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
-            Self::Verbatim(text) | Self::Line(text) | Self::BigNumber(text) | Self::Error(text) => {
-                text.len()
-            }
+            Self::Verbatim(text) | Self::Line(text) | Self::BigNumber(text) => text.len(),
+            Self::Error(error) => error.line.len(),
             Self::Array(items) | Self::Set(items) | Self::Map(items) | Self::Pairs(items) => items
                 .iter()
                 .map(|it| size_of::<Self>() + it.held_bytes())
@@ -92,7 +91,7 @@ impl Reply {
         match self {
             Self::Status(text) => output.line(b'+', text),
             Self::Line(text) => output.line(b'+', &text.replace(['\r', '\n'], " ")),
-            Self::Error(text) => output.line(b'-', &text.replace(['\r', '\n'], " ")),
+            Self::Error(error) => output.line(b'-', &error.line.replace(['\r', '\n'], " ")),
             Self::Integer(number) => output.number(b':', number),
             Self::Boolean(flag) if is_resp3 => output.line(b'#', if flag { "t" } else { "f" }),
             Self::Boolean(flag) => output.number(b':', i64::from(flag)),

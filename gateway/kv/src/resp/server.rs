@@ -111,9 +111,7 @@ impl Session<'_> {
             None => self.connection.is_resp3,
             Some(Some(version @ (2 | 3))) => version == 3,
             Some(Some(_)) => {
-                return Err(Reply::Error(
-                    "NOPROTO unsupported protocol version".to_owned(),
-                ));
+                return Err(Reply::error_line("NOPROTO unsupported protocol version"));
             }
             Some(None) => {
                 return Err(Reply::error(
@@ -146,7 +144,7 @@ impl Session<'_> {
             let text = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
                 HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and \
                 select the RESP protocol version at the same time";
-            return Err(Reply::Error(text.to_owned()));
+            return Err(Reply::error_line(text));
         }
         (self.name, self.connection.is_resp3) = (name, is_resp3);
         Ok(Reply::fields(vec![

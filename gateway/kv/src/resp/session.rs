@@ -53,6 +53,13 @@ struct WindowAdmission<'a> {
     calls: CallPermits<'a>,
 }
 
+/// What a window has run.
+struct WindowEnd {
+    commands: u32,
+    /// Whether no complete command is left in the input.
+    needs_input: bool,
+}
+
 /// Counts a connection among its service's clients.
 struct Login<'a>(&'a Arc<Service>);
 
@@ -133,9 +140,12 @@ impl<'a> Session<'a> {
     /// Runs groups of pipelined commands until the connection must end; false if the client has disconnected.
     async fn run(&mut self) -> bool {
         let mut needs_input = true;
-        while !self.is_closing && (!needs_input || self.receive().await) {
-            let commands;
-            (commands, needs_input) = self.window().await;
+        while !self.is_closing {
+            if needs_input && !self.receive().await {
+                break;
+            }
+            let window = self.window().await;
+            let commands = window.commands;
             self.shared.commands.increment(u64::from(commands));
             if let Some(Login(service)) = self.login {
                 service.commands.add(u64::from(commands));
@@ -149,7 +159,7 @@ impl<'a> Session<'a> {
                 return false;
             }
             // A flush that waits reads ahead, possibly to the end of the pipeline.
-            needs_input &= self.connection.input.len() == input_bytes;
+            needs_input = window.needs_input && self.connection.input.len() == input_bytes;
             if self.reply_budget.clear() {
                 self.connection.output = ultrakv_wire::resp::Output::default();
             }
@@ -177,14 +187,17 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Runs the commands that have arrived. Returns how many, and whether the input is used up.
-    async fn window(&mut self) -> (u32, bool) {
+    /// Runs the commands that have arrived.
+    async fn window(&mut self) -> WindowEnd {
         let (mut commands, mut needs_input) = (0, false);
         while commands < WINDOW_COMMANDS_MAX
             && self.reply_budget.bytes() < WINDOW_REPLY_BYTES
             && !self.is_closing
-            && !std::mem::take(&mut self.ends_window)
         {
+            if self.ends_window {
+                self.ends_window = false;
+                break;
+            }
             let connection = &mut self.connection;
             let bytes_max = if self.account.is_some() {
                 connection.mark_busy();
@@ -219,7 +232,10 @@ impl<'a> Session<'a> {
         }
         self.run_batch().await;
         self.settle().await;
-        (commands, needs_input)
+        WindowEnd {
+            commands,
+            needs_input,
+        }
     }
 
     async fn command(&mut self, args: Vec<Bytes>) {
@@ -246,7 +262,7 @@ impl<'a> Session<'a> {
         let reply = if is_exec && self.queue.take().is_some() {
             self.watched.clear();
             let text = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
-            Reply::Error(text.to_owned())
+            Reply::error_line(text)
         } else {
             reply
         };
@@ -283,15 +299,17 @@ impl<'a> Session<'a> {
         if command.layout == Keys::Script || command.name == "script" {
             return Box::pin(self.script(command)).await.map(Some);
         }
-        let scope = self.admit(std::slice::from_ref(&command), false).await?;
+        let scope = self
+            .admit(std::slice::from_ref(&command), Verb::Read)
+            .await?;
         let Some(call) = batch::call_of(&command, &scope)? else {
             self.run_batch().await;
             return Box::pin(self.on_entries(&scope, &command)).await.map(Some);
         };
-        if let Some(call) = self.batch.push((call, command)) {
+        if !self.batch.accepts(&call) {
             self.run_batch().await;
-            self.batch.push(call);
         }
+        self.batch.push(call, command);
         Ok(None)
     }
 
@@ -326,7 +344,9 @@ impl<'a> Session<'a> {
     async fn script(&mut self, mut command: Command) -> Outcome {
         let watch = self.shared.state.clock.stopwatch();
         self.run_batch().await;
-        let scope = self.admit(std::slice::from_ref(&command), false).await?;
+        let scope = self
+            .admit(std::slice::from_ref(&command), Verb::Read)
+            .await?;
         script::look_up(&scope, &mut command).await?;
         let outcome = self.on_entries(&scope, &command).await;
         self.ends_window |= watch.elapsed() > WINDOW_SCRIPT_TIME;
@@ -334,12 +354,14 @@ impl<'a> Session<'a> {
     }
 
     async fn on_blocks(&mut self, command: &Command) -> Outcome {
-        let scope = self.admit(std::slice::from_ref(command), false).await?;
+        let scope = self
+            .admit(std::slice::from_ref(command), Verb::Read)
+            .await?;
         blocks::run(&scope, command, &scope.service.name, &mut self.reply_budget).await
     }
 
     async fn stream(&mut self, key: &[u8], length: usize) -> Outcome {
-        let scope = self.admit(&[], true).await?;
+        let scope = self.admit(&[], Verb::Write).await?;
         if let Some(admission) = &mut self.admission {
             // Release the permits: a slow sender must not make other connections wait.
             admission.permits = None;
@@ -381,7 +403,8 @@ impl<'a> Session<'a> {
             "client" => self.client(arguments)?,
             "command" => command::describe(arguments)?,
             "config" if server::is_config_set(command) => {
-                let reply = server::config_set(&self.admit(&[], true).await?, command).await?;
+                let reply =
+                    server::config_set(&self.admit(&[], Verb::Write).await?, command).await?;
                 self.settle().await;
                 reply
             }
@@ -408,10 +431,10 @@ impl<'a> Session<'a> {
         let watched = std::mem::take(&mut self.watched);
         if queue.is_aborted {
             let text = "EXECABORT Transaction discarded because of previous errors.";
-            return Err(Reply::Error(text.to_owned()));
+            return Err(Reply::error_line(text));
         }
         let commands = &mut queue.commands;
-        let scope = self.admit(commands, false).await?;
+        let scope = self.admit(commands, Verb::Read).await?;
         self.ends_window |= commands.iter().any(|it| it.layout == Keys::Script);
         for command in commands.iter_mut() {
             script::look_up(&scope, command).await?;
@@ -443,13 +466,10 @@ impl<'a> Session<'a> {
         Scope::new(&self.shared.state, service, self.database, self.slots).await
     }
 
-    /// Checks the credential and the limits for `commands`. `is_write` requires write access even if none of them writes.
-    async fn admit(&mut self, commands: &[Command], mut is_write: bool) -> Outcome<Scope<'a>> {
-        let mut bytes = 0_usize;
-        for command in commands {
-            is_write |= command.access == Access::Write;
-            bytes += command.bytes();
-        }
+    /// Checks the credential and the limits for `commands`. The client needs the access of `verb`, and write access if a command writes.
+    async fn admit(&mut self, commands: &[Command], verb: Verb) -> Outcome<Scope<'a>> {
+        let is_write = verb == Verb::Write || commands.iter().any(|it| it.access == Access::Write);
+        let bytes = commands.iter().map(Command::bytes).sum();
         let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
         let (shared, verb) = (self.shared, if is_write { Verb::Write } else { Verb::Read });
         let login = self.login.as_ref().ok_or_else(not_authenticated)?.0;
@@ -518,7 +538,9 @@ impl<'a> Session<'a> {
             .admitted
             .add_bytes(u64::try_from(bytes).unwrap_or(0));
         drop((admission.permits, admission.calls));
-        if let (Some(account), 1..) = (&self.account, admission.uncounted) {
+        if let Some(account) = &self.account
+            && admission.uncounted > 0
+        {
             let gate = &self.shared.gate;
             gate.charge_further(account, admission.uncounted).await;
         }
@@ -527,7 +549,7 @@ impl<'a> Session<'a> {
     /// Authenticates with a token. `user` selects the service if the token allows several; `default` selects none.
     pub(super) async fn authenticate(&mut self, user: &[u8], token: &[u8]) -> Outcome<()> {
         let text = "WRONGPASS invalid username-password pair or user is disabled.";
-        let wrong = || Reply::Error(text.to_owned());
+        let wrong = || Reply::error_line(text);
         if user.len() + token.len() > UNAUTHENTICATED_BYTES_MAX {
             return Err(wrong());
         }
@@ -597,5 +619,5 @@ fn authorize<'s>(
 }
 
 fn not_authenticated() -> Reply {
-    Reply::Error("NOAUTH Authentication required.".to_owned())
+    Reply::error_line("NOAUTH Authentication required.")
 }

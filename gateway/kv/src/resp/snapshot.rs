@@ -91,7 +91,7 @@ pub(super) struct Snapshot {
 }
 
 pub(super) fn wrong_type() -> Reply {
-    Reply::Error("WRONGTYPE Operation against a key holding the wrong kind of value".to_owned())
+    Reply::error_line("WRONGTYPE Operation against a key holding the wrong kind of value")
 }
 
 impl Snapshot {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use ultrakv_gateway_core::edge::spans::Span;
+use ultrakv_gateway_core::outbound::Call;
 
 use super::attempt::{AttemptError, Job, Opened, Ticket};
 use super::fleet::Server;
@@ -70,6 +71,13 @@ pub(super) struct Dispatch<'a> {
     rejection: Option<Box<Rejection>>,
 }
 
+/// How an attempt is sent.
+enum Delivery<'a> {
+    /// To a prefiller and a decoder together.
+    Paired,
+    Single(&'a Call),
+}
+
 /// The result of looking for a server.
 enum Found<'a> {
     Server(Ticket<'a>),
@@ -110,12 +118,7 @@ impl<'a> Dispatch<'a> {
         loop {
             match self.next_ticket(running.is_empty()).await {
                 Some(mut ticket) => {
-                    let is_paired = self.job.needs_pair(&ticket.server);
-                    let handed_over = payload.handed_over.as_deref().filter(|_| self.sent == 1);
-                    ticket.is_handed_over = is_paired || handed_over.is_some();
-                    if is_paired && self.sent == 1 {
-                        ticket.reason = "prefilled";
-                    }
+                    let delivery = self.prepare(&mut ticket, payload);
                     if let Some(mut span) = span.take() {
                         span.set("ultrakv.server", ticket.server.name.as_str());
                         span.set("ultrakv.route.reason", ticket.reason);
@@ -124,9 +127,9 @@ impl<'a> Dispatch<'a> {
                     latest = Some(Arc::clone(&ticket.server));
                     let number = self.sent;
                     running.push(async move {
-                        let opened = match is_paired {
-                            true => Box::pin(send_paired(&ticket, payload)).await,
-                            false => ticket.send(handed_over.unwrap_or(&payload.call)).await,
+                        let opened = match delivery {
+                            Delivery::Paired => Box::pin(send_paired(&ticket, payload)).await,
+                            Delivery::Single(call) => ticket.send(call).await,
                         };
                         (number, ticket, opened)
                     });
@@ -148,26 +151,47 @@ impl<'a> Dispatch<'a> {
                 biased;
                 Some((number, ticket, opened)) = running.next() => match opened {
                     Ok(opened) => {
-                        for _needless in number..self.sent {
+                        // The attempts after the winning one were needless.
+                        for _ in number..self.sent {
                             job.servers.retries.lock().count_failed_retry();
                         }
                         return Ok((ticket, opened));
                     }
                     Err(error) => {
-                        let is_final = self.failed(&ticket, error, false);
+                        let may_retry = self.failed(&ticket, error, false);
                         if running.is_empty() {
                             sink.report(UpstreamEvent::Failed);
-                            is_final?;
+                            may_retry?;
                         }
                     }
                 },
-                () = is_silent => if let Some(server) = &latest
-                    && self.suspects.iter().all(|it| it.address != server.address)
-                {
-                    tracing::warn!(server = server.name, "a model server is silent");
-                    self.suspects.push(Arc::clone(server));
+                () = is_silent => if let Some(server) = &latest {
+                    self.suspect_silent(server);
                 },
             }
+        }
+    }
+
+    /// Decides how the latest attempt is sent, and notes that on its ticket.
+    fn prepare<'p>(&self, ticket: &mut Ticket<'_>, payload: &'p Payload) -> Delivery<'p> {
+        let is_first = self.sent == 1;
+        if self.job.needs_pair(&ticket.server) {
+            ticket.is_handed_over = true;
+            if is_first {
+                ticket.reason = "prefilled";
+            }
+            return Delivery::Paired;
+        }
+        // Only the first attempt refers to a prefiller's result.
+        let handed_over = payload.handed_over.as_deref().filter(|_| is_first);
+        ticket.is_handed_over = handed_over.is_some();
+        Delivery::Single(handed_over.unwrap_or(&payload.call))
+    }
+
+    fn suspect_silent(&mut self, server: &Arc<Server>) {
+        if self.suspects.iter().all(|it| it.address != server.address) {
+            tracing::warn!(server = server.name, "a model server is silent");
+            self.suspects.push(Arc::clone(server));
         }
     }
 
@@ -296,8 +320,9 @@ impl<'a> Dispatch<'a> {
                 Found::Away if self.pauses < PAUSES_MAX => {
                     self.pauses += 1;
                     // A server that has just started needs no pause, only a listing.
-                    let has_failed = u32::from(self.pauses > 1 || !self.tried.is_empty());
-                    tokio::time::sleep(PAUSE * self.pauses * has_failed).await;
+                    if self.pauses > 1 || !self.tried.is_empty() {
+                        tokio::time::sleep(PAUSE * self.pauses).await;
+                    }
                     if self.job.candidates().is_empty() {
                         servers.fleet.list_again().await;
                     }
@@ -312,7 +337,10 @@ impl<'a> Dispatch<'a> {
     fn find_second(&mut self) -> Option<Ticket<'a>> {
         let (mut servers, now_ms) = (self.job.candidates(), self.job.now_ms());
         // The only server gets a request again if it has lost requests, as a load balancer does when a server behind it hangs.
-        let is_lost = matches!(servers.as_slice(), [only] if self.pool.has(only) && self.sent_ms < only.health().lost_before_ms);
+        let is_lost = match servers.as_slice() {
+            [only] => self.pool.has(only) && self.sent_ms < only.health().lost_before_ms,
+            _ => false,
+        };
         if !is_lost || self.sent > 1 {
             servers.retain(|it| self.may_try(it) && it.status(now_ms) == Some(Status::Healthy));
         }
@@ -371,7 +399,8 @@ impl<'a> Dispatch<'a> {
             keep_best(&mut servers, |it| (it.status(now_ms).ok_or(()), idle_s(it)));
         }
         let mut ticket = self.job.route(servers)?;
-        ticket.reason = self.reason.replace("failover").unwrap_or(ticket.reason);
+        ticket.reason = self.reason.unwrap_or(ticket.reason);
+        self.reason = Some("failover");
         self.tried.push(Arc::clone(&ticket.server));
         self.sent_ms = self.job.now_ms();
         self.sent += 1;

@@ -239,10 +239,12 @@ impl Server {
     }
 
     pub(super) fn report(&self, load: Load) -> ServerReport {
-        let state = match () {
-            () if self.is_draining() => "draining",
-            () if self.is_down() || self.listing().is_slow => "down",
-            () => "up",
+        let state = if self.is_draining() {
+            "draining"
+        } else if self.is_down() || self.listing().is_slow {
+            "down"
+        } else {
+            "up"
         };
         let models = self
             .listing()

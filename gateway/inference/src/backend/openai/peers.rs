@@ -184,14 +184,16 @@ fn update(router: &Router, mut cursor: Cursor, now_ms: u64) -> Update {
     let mut events = Vec::new();
     let first = router
         .log
-        .partition_point(|(number, ..)| *number < cursor.next_event);
-    for (number, is_own, event) in router.log.range(first..) {
+        .partition_point(|logged| logged.number < cursor.next_event);
+    for logged in router.log.range(first..) {
         if events.len() == PAGE_EVENTS {
             cursor.changes = None;
             break;
         }
-        events.extend((*is_own || cursor.wants_history).then(|| event.clone()));
-        cursor.next_event = number + 1;
+        if logged.is_own || cursor.wants_history {
+            events.push(logged.event.clone());
+        }
+        cursor.next_event = logged.number + 1;
     }
     cursor.wants_history &= cursor.changes.is_none();
     Update {

@@ -39,14 +39,14 @@ impl Job<'_> {
     }
 
     /// Starts a probe of a server that has been silent for half its `timeout`. It ends with the server's last request at the latest.
-    pub(super) fn probe_if_due(&self, server: &Arc<Server>, asks_for_token: bool) {
+    pub(super) fn probe_if_due(&self, server: &Arc<Server>, wants_token: bool) {
         if !server
             .health()
             .take_probe(server.timeout_ms() / 2, self.now_ms())
         {
             return;
         }
-        let body = self.api.probe(&self.model).filter(|_| asks_for_token);
+        let body = self.api.probe(&self.model).filter(|_| wants_token);
         let call = body.map(|it| {
             Call::new(Method::POST, self.api.path(), Deadline::NEVER)
                 .json(&it)
@@ -61,7 +61,7 @@ impl Job<'_> {
 }
 
 #[derive(PartialEq, Eq)]
-enum Answer {
+enum Response {
     Token,
     Full,
 }
@@ -80,7 +80,7 @@ impl Probe {
             };
             tokio::select! {
                 biased;
-                () = self.until_answered(call) => {}
+                () = self.until_response(call) => {}
                 sent_ms = self.until_overtaken(call) => self.server.health().lost_before_ms = sent_ms,
             }
             true
@@ -101,18 +101,18 @@ impl Probe {
         sleep(self.server.target.timeout() / 8 * eighths_of_timeout).await;
     }
 
-    async fn ask(&self, call: &Call) -> Option<Answer> {
+    async fn send(&self, call: &Call) -> Option<Response> {
         let mut reply = self.server.call(call).await.ok()?;
         match reply.status {
-            StatusCode::TOO_MANY_REQUESTS => Some(Answer::Full),
-            StatusCode::SERVICE_UNAVAILABLE => reply.retry_after().map(|_| Answer::Full),
-            status if status.is_success() => reply.next().await.ok()?.map(|_| Answer::Token),
+            StatusCode::TOO_MANY_REQUESTS => Some(Response::Full),
+            StatusCode::SERVICE_UNAVAILABLE => reply.retry_after().map(|_| Response::Full),
+            status if status.is_success() => reply.next().await.ok()?.map(|_| Response::Token),
             _ => None,
         }
     }
 
-    async fn until_answered(&self, call: &Call) {
-        while self.ask(call).await.is_none() {
+    async fn until_response(&self, call: &Call) {
+        while self.send(call).await.is_none() {
             self.pause(1).await;
         }
     }
@@ -122,8 +122,8 @@ impl Probe {
         loop {
             self.pause(3).await;
             let sent_ms = self.routing.now_ms();
-            if timeout(self.server.target.timeout() / 2, self.ask(call)).await
-                == Ok(Some(Answer::Token))
+            if timeout(self.server.target.timeout() / 2, self.send(call)).await
+                == Ok(Some(Response::Token))
             {
                 self.pause(2).await;
                 return sent_ms;

@@ -16,16 +16,20 @@ use super::prefix::{Cache, Match, Prefixes};
 const WORK_WEIGHT: f64 = 3.0;
 /// A further weight of uncached work, added when every server has a queue and a delay hits many requests. It fades with each idle server.
 const SATURATION_WEIGHT: f64 = 16.0;
-/// The cost of loading from the shared cache, in percent of computing: on the machine that computed the prefix, and on another.
-const LOAD_PERCENT: (u64, u64) = (5, 15);
+/// The cost of loading from the shared cache on the machine that computed the prefix, in percent of computing.
+const LOCAL_LOAD_PERCENT: u64 = 5;
+/// The same cost on another machine.
+const REMOTE_LOAD_PERCENT: u64 = 15;
 /// The prefill speed until one is measured: 10 000 tokens a second.
 const BYTES_PER_MS: f64 = 40.0;
 /// The measured prefill time after which a server's own speed counts as much as the average of all servers, in milliseconds.
 const SPEED_EVIDENCE_MS: f64 = 1_000.0;
 /// The approximate number of recent measurements in the moving average of a server's prefill speed.
 const SPEED_SAMPLES: f64 = 64.0;
-/// The most prefix digests per generation of a cache model: for a server (some 200 prompts of 100 KiB) and for the shared cache (3 000).
-const DIGESTS_MAX: (usize, usize) = (1 << 15, 1 << 19);
+/// The most prefix digests per generation of a server's cache model: some 200 prompts of 100 KiB.
+const SERVER_DIGESTS_MAX: usize = 1 << 15;
+/// The same for the shared cache: some 3 000 such prompts.
+const SHARED_DIGESTS_MAX: usize = 1 << 19;
 /// A failed request counts as one in progress for this long, and a server has at most this many of them.
 const PENALTY_MS: u64 = 2_000;
 const PENALTIES_MAX: u64 = 16;
@@ -94,6 +98,24 @@ struct Open {
     sent_ms: u64,
 }
 
+/// A request that waits for its first token.
+#[derive(Debug)]
+struct Prefill {
+    server: u64,
+    work: u64,
+    /// When it stops counting as load. Without streaming, the time of the first token can only be predicted.
+    until_ms: u64,
+}
+
+/// An event that other nodes may fetch.
+#[derive(Debug)]
+pub(super) struct LoggedEvent {
+    pub(super) number: u64,
+    /// Whether it happened on this node.
+    pub(super) is_own: bool,
+    pub(super) event: Event,
+}
+
 #[derive(Debug)]
 struct Server {
     cache: Cache,
@@ -107,7 +129,7 @@ struct Server {
 impl Default for Server {
     fn default() -> Self {
         Self {
-            cache: Cache::new(DIGESTS_MAX.0, u64::MAX),
+            cache: Cache::new(SERVER_DIGESTS_MAX, u64::MAX),
             timed_bytes: 0.0,
             timed_ms: 0.0,
             reports_hits: false,
@@ -123,23 +145,21 @@ pub(super) struct Router {
     open: BTreeMap<u64, Open>,
     /// The number of open requests on each server.
     active: BTreeMap<u64, u32>,
-    /// The server and work of the requests that wait for their first token, and until when that counts. Without streaming, the time
-    /// can only be predicted.
-    pending: BTreeMap<u64, (u64, u64, u64)>,
+    pending: BTreeMap<u64, Prefill>,
     /// For each server, when the last of its failures stops counting.
     penalized_until_ms: BTreeMap<u64, u64>,
     next_request: u64,
     /// The load that each other node puts on the model servers.
     pub(super) peers: BTreeMap<u64, Loads>,
-    /// The latest routing events with their numbers, and whether each is this node's own.
-    pub(super) log: VecDeque<(u64, bool, Event)>,
+    /// The latest routing events.
+    pub(super) log: VecDeque<LoggedEvent>,
 }
 
 impl Default for Router {
     fn default() -> Self {
         Self {
             servers: BTreeMap::new(),
-            shared: Cache::new(DIGESTS_MAX.1, 0),
+            shared: Cache::new(SHARED_DIGESTS_MAX, 0),
             has_connectors: false,
             open: BTreeMap::new(),
             active: BTreeMap::new(),
@@ -181,8 +201,8 @@ impl Router {
     pub(super) fn own_loads(&self, now_ms: u64) -> Loads {
         let load = |(&server, &active)| (server, Load { pending: 0, active });
         let mut loads: Loads = self.active.iter().map(load).collect();
-        for (server, work, until_ms) in self.pending.values() {
-            loads.entry(*server).or_default().pending += work * u64::from(now_ms < *until_ms);
+        for prefill in self.pending.values().filter(|it| now_ms < it.until_ms) {
+            loads.entry(prefill.server).or_default().pending += prefill.work;
         }
         loads
     }
@@ -204,6 +224,18 @@ impl Router {
         ms / bytes
     }
 
+    /// A server's load, in which its recent failures count as active requests.
+    fn penalized_load(&self, server: u64, loads: &Loads, now_ms: u64) -> Load {
+        let mut load = loads.get(&server).copied().unwrap_or_default();
+        if let Some(until_ms) = self.penalized_until_ms.get(&server) {
+            let failures = until_ms.saturating_sub(now_ms).div_ceil(PENALTY_MS);
+            let failures = u32::try_from(failures).debug_unwrap_or_default();
+            load.active = load.active.saturating_add(failures);
+        }
+        load
+    }
+
+    /// Returns the candidate with the lowest cost, which is counted in bytes of prompt to compute.
     pub(super) fn choose(
         &self,
         prompt: &Prefixes,
@@ -211,29 +243,15 @@ impl Router {
         now_ms: u64,
     ) -> Option<Choice> {
         let (loads, shared) = (self.loads(now_ms), self.shared.find(prompt));
-        let load = |it: &Address| {
-            let mut load = loads.get(&it.server).copied().unwrap_or_default();
-            let until_ms = self
-                .penalized_until_ms
-                .get(&it.server)
-                .copied()
-                .unwrap_or(0);
-            let failed = until_ms.saturating_sub(now_ms).div_ceil(PENALTY_MS);
-            load.active = load
-                .active
-                .saturating_add(u32::try_from(failed).unwrap_or(0));
-            load
-        };
+        let load = |it: &Address| self.penalized_load(it.server, &loads, now_ms);
         let idlest = candidates.iter().map(|it| load(it).active).min()?;
         let pace = Self::pace(
             candidates
                 .iter()
                 .filter_map(|it| self.servers.get(&it.server)),
         );
-        let queued = candidates
-            .iter()
-            .map(|it| f64::from(u8::from(load(it).pending > 0)));
-        let saturation = queued.sum::<f64>() / float(u64::try_from(candidates.len()).ok()?);
+        let queued = candidates.iter().filter(|it| load(it).pending > 0).count();
+        let saturation = float(to_u64(queued)) / float(to_u64(candidates.len()));
         let weight = WORK_WEIGHT + SATURATION_WEIGHT * saturation.powi(8);
         let choices = candidates.iter().enumerate().map(|(index, address)| {
             let (server, Load { pending, active }) =
@@ -247,6 +265,7 @@ impl Router {
             let excess = f64::from(active - idlest);
             let decoding = float(prompt.bytes) * (excess / 32.0 + excess * excess / 256.0);
             let cost = slowness * (float(pending) + float(work)) + weight * float(work) + decoding;
+            // Every node breaks a tie in the same way, so equal prompts meet on one server.
             let tie = xxh3_64_with_seed(
                 &address.server.to_le_bytes(),
                 prompt.digests.last().copied().unwrap_or(0),
@@ -287,9 +306,13 @@ impl Router {
         self.open
             .insert(self.next_request, Open { choice, sent_ms });
         *self.active.entry(server).or_default() += 1;
-        self.pending.retain(|_, (.., until_ms)| now_ms < *until_ms);
-        self.pending
-            .insert(self.next_request, (server, choice.work, until_ms));
+        self.pending.retain(|_, prefill| now_ms < prefill.until_ms);
+        let prefill = Prefill {
+            server,
+            work: choice.work,
+            until_ms,
+        };
+        self.pending.insert(self.next_request, prefill);
         self.apply(Event::Sent(choice.address, prompt.clone()), true);
         self.next_request
     }
@@ -384,12 +407,15 @@ impl Router {
             }
             Event::Timed { server, bytes, ms } => {
                 // All sums decay, so that a server that was slow once is tried again.
-                let count = u64::try_from(self.servers.len()).map_or(1.0, float);
+                let count = float(to_u64(self.servers.len()));
                 let kept = 1.0 - 1.0 / (SPEED_SAMPLES * count);
-                for (id, it) in &mut self.servers {
-                    let own = f64::from(u8::from(id == server));
-                    it.timed_bytes = it.timed_bytes * kept + own * float(*bytes);
-                    it.timed_ms = it.timed_ms * kept + own * float(*ms);
+                for known in self.servers.values_mut() {
+                    known.timed_bytes *= kept;
+                    known.timed_ms *= kept;
+                }
+                if let Some(timed) = self.servers.get_mut(server) {
+                    timed.timed_bytes += float(*bytes);
+                    timed.timed_ms += float(*ms);
                 }
             }
             Event::Checked {
@@ -407,11 +433,15 @@ impl Router {
                 }
             }
         }
-        let number = self.log.back().map_or(0, |(number, ..)| number + 1);
+        let number = self.log.back().map_or(0, |last| last.number + 1);
         if self.log.len() == EVENTS_MAX {
             self.log.pop_front();
         }
-        self.log.push_back((number, is_own, event));
+        self.log.push_back(LoggedEvent {
+            number,
+            is_own,
+            event,
+        });
     }
 }
 
@@ -421,15 +451,17 @@ fn work(bytes: u64, own: &Match, shared: &Match, host: u64) -> (u64, &'static st
     // A prefix that seems evicted still counts a little, so that an underestimated capacity gets corrected.
     let cached = own.held + own.given.saturating_sub(own.held) / 4;
     let percent = if shared.host == host {
-        LOAD_PERCENT.0
+        LOCAL_LOAD_PERCENT
     } else {
-        LOAD_PERCENT.1
+        REMOTE_LOAD_PERCENT
     };
     let loaded = shared.held.saturating_sub(cached);
-    let reason = match () {
-        () if loaded > bytes / 4 => "shared",
-        () if own.held > bytes / 4 => "prefix",
-        () => "load",
+    let reason = if loaded > bytes / 4 {
+        "shared"
+    } else if own.held > bytes / 4 {
+        "prefix"
+    } else {
+        "load"
     };
     (bytes - cached - loaded + loaded * percent / 100, reason)
 }

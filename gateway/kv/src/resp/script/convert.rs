@@ -71,7 +71,7 @@ pub(super) fn to_lua(
     match reply {
         Reply::Status(text) => field("ok", string(text.as_bytes())?),
         Reply::Line(text) => field("ok", string(text.as_bytes())?),
-        Reply::Error(text) => field("err", string(text.as_bytes())?),
+        Reply::Error(error) => field("err", string(error.line.as_bytes())?),
         Reply::Integer(number) => Ok(Value::Integer(number)),
         Reply::Boolean(flag) => Ok(Value::Boolean(flag)),
         Reply::Double(number) if is_resp3 => field("double", Value::Number(number)),
@@ -150,7 +150,7 @@ impl Converter {
     /// Converts a Lua table to a reply, ignoring its metamethods.
     fn table(&mut self, table: &Table, depth: usize) -> Option<Reply> {
         let field = |name: &str| table.raw_get::<Value>(name).unwrap_or_default();
-        let lines: [fn(String) -> Reply; 3] = [Reply::Error, Reply::Line, Reply::BigNumber];
+        let lines: [fn(String) -> Reply; 3] = [Reply::error_line, Reply::Line, Reply::BigNumber];
         for (name, line) in ["err", "ok", "big_number"].into_iter().zip(lines) {
             if let Value::String(text) = field(name) {
                 let bytes = text.as_bytes();

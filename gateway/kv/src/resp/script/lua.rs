@@ -16,6 +16,7 @@ use ultrakv_actors::clock::{Clock, Stopwatch};
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 
 use super::{Job, MEMORY_BYTES_MAX, Script, convert, decode, pack, pattern, sha1, stopped};
+use crate::resp::error::ErrorReply;
 use crate::resp::error::shown;
 use crate::resp::server::REDIS_VERSION;
 use crate::resp::{Outcome, Reply};
@@ -312,10 +313,9 @@ impl Interpreter {
             convert::to_reply(&value, is_resp3, limits.memory_bytes)?,
         ) {
             (true, reply) => Some(reply),
-            (false, Reply::Error(text)) => Some(Reply::Error(format!(
-                "{text} script: {}",
-                shown(&script.sha)
-            ))),
+            (false, Reply::Error(ErrorReply { line: text, .. })) => Some(Reply::error_line(
+                format!("{text} script: {}", shown(&script.sha)),
+            )),
             _ => None,
         }
     }

@@ -97,7 +97,7 @@ async fn compile(source: &Bytes) -> Outcome<()> {
 }
 
 fn no_script() -> Reply {
-    Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned())
+    Reply::error_line("NOSCRIPT No matching script. Please use EVAL.")
 }
 
 /// Reads a script by its SHA-1.
@@ -161,8 +161,8 @@ pub(in crate::resp) async fn manage(scope: &Scope<'_>, arguments: &[Bytes]) -> O
             flushed
         }
         // No script blocks the node, and each ends by its time limit.
-        ("kill", []) => Err(Reply::Error(
-            "NOTBUSY No scripts in execution right now.".to_owned(),
+        ("kill", []) => Err(Reply::error_line(
+            "NOTBUSY No scripts in execution right now.",
         )),
         (name @ ("load" | "exists" | "show" | "kill"), _) => Err(arity(&format!("script|{name}"))),
         _ => Err(unknown_subcommand("script", subcommand)),
