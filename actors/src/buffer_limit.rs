@@ -5,6 +5,8 @@
 
 use std::sync::OnceLock;
 
+use ultrakv_base::to_usize;
+
 use crate::plan::block_bytes_max;
 
 /// A pool may take the spare memory divided by this. About four fill at once under load, and the other half is for code and indexes.
@@ -24,11 +26,10 @@ struct Limits {
 
 /// Sets the memory that the process has beside the cache's budget. Only the first call has an effect, and only on later pools.
 pub fn set(spare_bytes: u64, budget_bytes: u64) {
-    let addressable = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
     LIMITS.get_or_init(|| Limits {
-        pool_bytes: addressable(spare_bytes / POOL_DIVISOR),
-        block_bytes: addressable(block_bytes_max(budget_bytes) + BLOCK_OVERHEAD_BYTES),
-        threads: addressable(spare_bytes / SPARE_BYTES_PER_THREAD).max(2),
+        pool_bytes: to_usize(spare_bytes / POOL_DIVISOR),
+        block_bytes: to_usize(block_bytes_max(budget_bytes) + BLOCK_OVERHEAD_BYTES),
+        threads: to_usize(spare_bytes / SPARE_BYTES_PER_THREAD).max(2),
     });
 }
 

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use ultrakv_base::{DebugUnwrap as _, to_micros, to_millis};
+
 pub use ultrakv_cache::Now;
 
 /// Wall-clock time for logs, responses and reports; never for decisions, since it can jump.
@@ -78,7 +80,7 @@ impl Clock {
     #[must_use]
     pub fn machine() -> Self {
         let (unix, now) = (since_epoch(), Instant::now());
-        let origin_ms = millis(unix);
+        let origin_ms = to_millis(unix);
         let origin = now
             .checked_sub(unix.saturating_sub(Duration::from_millis(origin_ms)))
             .unwrap_or(now);
@@ -100,7 +102,7 @@ impl Clock {
     /// Moves a manual clock forward; has no effect on the machine's clock.
     pub fn advance(&self, by: Duration) {
         if let Source::Manual { now_ms } = &self.source {
-            now_ms.fetch_add(millis(by), Ordering::SeqCst);
+            now_ms.fetch_add(to_millis(by), Ordering::SeqCst);
         }
     }
 
@@ -108,7 +110,7 @@ impl Clock {
     #[must_use]
     pub fn now(&self) -> Now {
         match &self.source {
-            Source::Machine { origin, .. } => Now(millis(origin.elapsed())),
+            Source::Machine { origin, .. } => Now(to_millis(origin.elapsed())),
             Source::Manual { now_ms } => Now(now_ms.load(Ordering::SeqCst)),
         }
     }
@@ -121,14 +123,14 @@ impl Clock {
             return (self.now(), self.unix());
         };
         let rounded_origin_ms =
-            |elapsed| millis(since_epoch().saturating_sub(elapsed) + Duration::from_micros(500));
+            |elapsed| to_millis(since_epoch().saturating_sub(elapsed) + Duration::from_micros(500));
         let elapsed = origin.elapsed();
         let mut measured_ms = rounded_origin_ms(elapsed);
         if measured_ms != origin_ms {
             // The thread may have been preempted between the two clocks, which only makes the result larger.
             measured_ms = measured_ms.min(rounded_origin_ms(origin.elapsed()));
         }
-        let now_ms = millis(elapsed);
+        let now_ms = to_millis(elapsed);
         (Now(now_ms), UnixMs(measured_ms.saturating_add(now_ms)))
     }
 
@@ -140,9 +142,9 @@ impl Clock {
             Source::Machine { .. } => {
                 let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
                 let whole_us = u64::try_from(now.tv_sec)
-                    .unwrap_or(0)
+                    .debug_unwrap_or(0)
                     .saturating_mul(1_000_000);
-                whole_us.saturating_add(u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000)
+                whole_us.saturating_add(u64::try_from(now.tv_nsec).debug_unwrap_or(0) / 1_000)
             }
             Source::Manual { now_ms } => now_ms.load(Ordering::SeqCst).saturating_mul(1_000),
         }
@@ -151,20 +153,20 @@ impl Clock {
     /// Wall-clock time, for reports only.
     #[must_use]
     pub fn unix(&self) -> UnixMs {
-        UnixMs(millis(since_epoch()))
+        UnixMs(to_millis(since_epoch()))
     }
 
     /// Wall-clock time in microseconds since 1970, for clients that ask for it.
     #[must_use]
     pub fn unix_us(&self) -> u64 {
-        u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX)
+        to_micros(since_epoch())
     }
 
     /// The deadline of a request that may take `within` from now.
     #[must_use]
     pub fn deadline(&self, within: Duration) -> Deadline {
         Deadline {
-            at: Now(self.now().0.saturating_add(millis(within))),
+            at: Now(self.now().0.saturating_add(to_millis(within))),
         }
     }
 
@@ -207,11 +209,6 @@ fn since_epoch() -> Duration {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
-}
-
-/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

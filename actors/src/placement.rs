@@ -7,6 +7,7 @@
 //! Schindelhauer and Schomaker, "Weighted distributed hash tables", SPAA 2005 (the logarithmic
 //! method).
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockKey, EntryBox};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -63,7 +64,7 @@ impl Placement {
 fn unit(hash: u64) -> f64 {
     // The upper 52 bits and a half: exact in an f64, which has 53.
     let upper = u32::try_from(hash >> 32).unwrap_or(u32::MAX);
-    let lower = u32::try_from((hash >> 12) & 0xF_FFFF).unwrap_or(0);
+    let lower = u32::try_from((hash >> 12) & 0xF_FFFF).debug_unwrap_or(0);
     let whole = f64::from(upper) * f64::from(1_u32 << 20) + f64::from(lower) + 0.5;
     whole / (f64::from(1_u32 << 26) * f64::from(1_u32 << 26))
 }

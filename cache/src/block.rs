@@ -1,6 +1,7 @@
 //! The block header: its fixed binary layout, and the checksum that binds payload, header and key together.
 
 use thiserror::Error;
+use ultrakv_base::to_u64;
 
 use crate::checksum::Checksum;
 use crate::codec::{Codec, Encoded};
@@ -48,7 +49,7 @@ impl BlockHeader {
 
     /// The header of an exact, raw `payload` stored under `key`.
     pub fn seal(layout: BlockLayout, tokens: u32, key: &BlockKey, payload: &[u8]) -> Self {
-        let payload_bytes = u64::try_from(payload.len()).unwrap_or(u64::MAX);
+        let payload_bytes = to_u64(payload.len());
         let mut header = Self::unsealed(layout, tokens, payload_bytes);
         header.checksum = header.checksum_of(key, payload);
         header
@@ -67,7 +68,7 @@ impl BlockHeader {
             error_max: encoded.error_max,
             ..Self::seal(layout, tokens, key, &[])
         };
-        header.payload_bytes = u64::try_from(payload.len()).unwrap_or(u64::MAX);
+        header.payload_bytes = to_u64(payload.len());
         header.checksum = header.checksum_of(key, payload);
         header
     }
@@ -78,7 +79,7 @@ impl BlockHeader {
             error_max: stored.error_max,
             ..Self::seal(stored.layout, stored.tokens, key, &[])
         };
-        header.payload_bytes = u64::try_from(plain.len()).unwrap_or(u64::MAX);
+        header.payload_bytes = to_u64(plain.len());
         header.checksum = header.checksum_of(key, plain);
         header
     }

@@ -7,8 +7,10 @@
 //! Waldspurger, Saemundsson, Ahmad, Park, "Cache modeling and optimization using miniature simulations", ATC 2017; the correction is from
 //! Waldspurger, Park, Garthwaite, Ahmad, "Efficient MRC construction with SHARDS", FAST 2015.
 
+use ultrakv_base::to_u64;
+
 use crate::key::{BlockKey, begins_run};
-use crate::policy::{BlockInfo, PolicyKind, Setup, as_f64, count, price};
+use crate::policy::{BlockInfo, PolicyKind, Setup, as_f64, price};
 use crate::simulation::Simulation;
 use crate::time::Now;
 
@@ -85,9 +87,9 @@ impl Prediction {
         let (hits, last) = found.fold((0, None), |(hits, _), id| (hits + 1, Some(id)));
         self.simulation.begin(now, last);
         let tokens = u64::from(chain.block_tokens);
-        self.tokens += count(chain.hashes.len()) * tokens;
+        self.tokens += to_u64(chain.hashes.len()) * tokens;
         let served = hits.max(self.sampled.partition_point(|(_, depth)| *depth < local));
-        self.missed_tokens += count(self.sampled.len() - served) * self.one_in * tokens;
+        self.missed_tokens += to_u64(self.sampled.len() - served) * self.one_in * tokens;
         self.store_from(hits, chain);
     }
 
@@ -120,7 +122,7 @@ impl Prediction {
                     depth + usize::from(self.one_in > 1 && *depth > 0 && begins_run(*depth)),
                 )
                 .unwrap_or(u32::MAX),
-                cost: price::recompute_cost(tokens, count(*depth) * u64::from(tokens)),
+                cost: price::recompute_cost(tokens, to_u64(*depth) * u64::from(tokens)),
             };
             let on_evict = |_: &BlockKey, age_ms| {
                 self.evicted += 1;

@@ -14,6 +14,7 @@ mod table;
 use std::fmt;
 use std::sync::Arc;
 
+use ultrakv_base::to_u64;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use self::domains::EntryTotals;
@@ -99,9 +100,7 @@ pub struct EntryFull;
 /// Returns the bytes charged for an entry with these lengths.
 pub(crate) fn charge(key_bytes: usize, value_bytes: usize) -> u64 {
     let bytes = key_bytes.saturating_add(value_bytes);
-    u64::try_from(bytes)
-        .unwrap_or(u64::MAX)
-        .saturating_add(ENTRY_OVERHEAD_BYTES)
+    to_u64(bytes).saturating_add(ENTRY_OVERHEAD_BYTES)
 }
 
 /// Hashes a key for the index. The seed is the part of the key that a domain's secret determines, so clients cannot choose names

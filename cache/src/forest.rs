@@ -21,6 +21,8 @@
     reason = "the range starts at a match's length, which is at most the number of keys"
 )]
 
+use ultrakv_base::to_usize;
+
 use crate::forest::index::Index;
 use crate::forest::vertex::{NONE, Path, Vertex};
 use crate::key::BlockKey;
@@ -46,7 +48,7 @@ pub struct BlockId(pub(crate) u32);
 impl BlockId {
     /// The index, which is below [`Forest::slots`].
     pub fn index(self) -> usize {
-        usize::try_from(self.0).unwrap_or(usize::MAX)
+        to_usize(self.0)
     }
 }
 

@@ -14,6 +14,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use thiserror::Error;
+use ultrakv_base::{to_u64, to_usize};
 
 use crate::layout::{BlockLayout, LAYOUT_VERSION};
 use crate::user::{UserKeys, marked};
@@ -315,7 +316,7 @@ impl KeySpace {
         hash.update(&inputs.block_tokens.to_le_bytes());
         Self {
             key: *hash.finalize().as_bytes(),
-            block_tokens: usize::try_from(inputs.block_tokens).unwrap_or(usize::MAX),
+            block_tokens: to_usize(inputs.block_tokens),
             user: None,
         }
     }
@@ -470,7 +471,7 @@ fn crc16(bytes: &[u8]) -> u16 {
 }
 
 fn length<T>(slice: &[T]) -> [u8; 8] {
-    u64::try_from(slice.len()).unwrap_or(u64::MAX).to_le_bytes()
+    to_u64(slice.len()).to_le_bytes()
 }
 
 #[cfg(test)]

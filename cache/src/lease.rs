@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use ultrakv_base::to_u64;
+
 use crate::event::LeaseId;
 use crate::forest::BlockId;
 use crate::time::Now;
@@ -74,7 +76,7 @@ impl Leases {
     pub(crate) fn open(&mut self, claims: Claims, until: Option<Now>) -> LeaseId {
         let slot = self.free_slots.pop().unwrap_or(self.slots.len());
         self.latest = self.latest.wrapping_add(1);
-        let id = LeaseId(u64::from(self.latest) << u32::BITS | crate::policy::count(slot));
+        let id = LeaseId(u64::from(self.latest) << u32::BITS | to_u64(slot));
         self.claims += claims.as_slice().len();
         let lease = Some(Lease { id, claims, until });
         match self.slots.get_mut(slot) {

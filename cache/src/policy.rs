@@ -262,11 +262,6 @@ macro_rules! earlier_names {
 }
 use earlier_names;
 
-/// Converts a length to `u64`.
-pub(crate) fn count(len: usize) -> u64 {
-    u64::try_from(len).unwrap_or(u64::MAX)
-}
-
 /// Iterates over a block and its present ancestors, towards the root.
 pub(crate) fn path(forest: &Forest, id: BlockId) -> impl Iterator<Item = BlockId> {
     std::iter::successors(Some(id), |id| forest.parent(*id))

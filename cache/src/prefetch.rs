@@ -48,6 +48,7 @@ use ledger::{Ledger, Verdict};
 use plan::{Planned, Queues};
 use sessions::Sessions;
 use throttle::{Grant, PROBE_BLOCKS, Throttle};
+use ultrakv_base::{to_u64, to_usize};
 
 use crate::event::{ArenaId, Ticket};
 use crate::key::{BlockAddress, BlockKey};
@@ -264,7 +265,7 @@ impl Prefetcher {
         }
         if self.queries.len() >= QUERIES_MAX {
             let tally = self.ledger.stats.by_source.of_mut(query.source);
-            tally.held_back_blocks += crate::policy::count(query.blocks.len());
+            tally.held_back_blocks += to_u64(query.blocks.len());
             return;
         }
         let ticket = self.ticket();
@@ -319,13 +320,13 @@ impl Prefetcher {
         let sendable = wanted.iter().position(|planned| planned.bytes > bytes_max);
         let sendable = sendable.unwrap_or(wanted.len());
         let tally = self.ledger.stats.by_source.of_mut(source);
-        tally.held_back_blocks += crate::policy::count(wanted.len() - sendable);
+        tally.held_back_blocks += to_u64(wanted.len() - sendable);
         wanted.truncate(sendable);
         if !is_worth_it {
             let first = wanted.first().map(|planned| planned.link);
             let is_trial = first.is_some_and(|link| self.links.begin_trial(link, now));
             let kept = if is_trial { TRIAL_BLOCKS } else { 0 };
-            tally.declined_blocks += crate::policy::count(wanted.len().saturating_sub(kept));
+            tally.declined_blocks += to_u64(wanted.len().saturating_sub(kept));
             wanted.truncate(kept);
         }
         if wanted.is_empty() {
@@ -335,11 +336,11 @@ impl Prefetcher {
         match throttle.grant(now, &mut self.rng) {
             Grant::Bytes(_) => tally.held_back_blocks += self.queues.push(source, wanted),
             Grant::Probe => {
-                let probed = usize::try_from(PROBE_BLOCKS).unwrap_or(usize::MAX);
+                let probed = to_usize(PROBE_BLOCKS);
                 self.queues.probe(source, &wanted, probed);
-                tally.held_back_blocks += crate::policy::count(wanted.len().saturating_sub(probed));
+                tally.held_back_blocks += to_u64(wanted.len().saturating_sub(probed));
             }
-            Grant::Closed => tally.held_back_blocks += crate::policy::count(wanted.len()),
+            Grant::Closed => tally.held_back_blocks += to_u64(wanted.len()),
         }
     }
 

@@ -14,6 +14,8 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::to_u64;
+
 use crate::arena::Extents;
 use crate::budget::{Budget, Usage};
 use crate::effect::Effect;
@@ -363,11 +365,11 @@ impl Shard {
             budget: self.budget,
             resident_bytes: self.usage.bytes - self.usage.entry_bytes + resident_free,
             payload_bytes: self.payload_bytes,
-            scattered: count(self.table.scattered_len()),
-            blocks_visible: count(self.forest.len()).saturating_sub(hidden),
-            entries: count(self.entries.len()),
-            leases: count(self.leases.len()),
-            reservations: count(self.reservations.len()),
+            scattered: to_u64(self.table.scattered_len()),
+            blocks_visible: to_u64(self.forest.len()).saturating_sub(hidden),
+            entries: to_u64(self.entries.len()),
+            leases: to_u64(self.leases.len()),
+            reservations: to_u64(self.reservations.len()),
             arenas: u32::try_from(self.regions.len()).unwrap_or(u32::MAX),
             ..self.counters
         }
@@ -484,10 +486,6 @@ fn clamp_budget(budget: Budget) -> Budget {
 fn part(max: u64, per_mille: u16) -> u64 {
     let per_mille = u64::from(per_mille);
     max / 1_000 * per_mille + max % 1_000 * per_mille / 1_000
-}
-
-fn count(len: usize) -> u64 {
-    u64::try_from(len).unwrap_or(u64::MAX)
 }
 
 /// Returns the eviction rank for a pin.

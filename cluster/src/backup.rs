@@ -83,8 +83,3 @@ impl ClusterHandle {
         Ok(view)
     }
 }
-
-/// A length as a count.
-fn count(length: usize) -> u64 {
-    u64::try_from(length).unwrap_or(u64::MAX)
-}

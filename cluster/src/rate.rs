@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{Entropy, EntropyError};
+use ultrakv_base::to_millis;
 use ultrakv_cache::entry_slot;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::peer::{Callers, PeerMessage, Refused};
@@ -237,7 +238,7 @@ impl LoanRequest {
         Self {
             client: *client,
             requests: rate.requests,
-            window_ms: u64::try_from(rate.window.as_millis()).unwrap_or(u64::MAX),
+            window_ms: to_millis(rate.window),
             borrowers,
             used,
         }

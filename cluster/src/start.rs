@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use ultrakv_actors::{CacheHandle, ChildSpec, EntropyError, Node, StartError};
+use ultrakv_base::to_millis;
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
 use ultrakv_cluster_protocol::metadata::{
@@ -385,7 +386,7 @@ fn entry_host(
             .timing
             .election_max
             .saturating_mul(FAILOVER_ELECTIONS);
-        let failover_ms = u64::try_from(failover.as_millis()).unwrap_or(u64::MAX);
+        let failover_ms = to_millis(failover);
         host.unserved_ms_max = host.unserved_ms_max.max(failover_ms);
         // Where Raft is given more time, so are replicas. Otherwise they are removed, copied and removed again.
         let (timing, election_ms) = (

@@ -5,8 +5,7 @@ use std::io::{self, IoSlice, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt as _;
 
 use bytes::Bytes;
-
-use crate::format::wide;
+use ultrakv_base::{to_u64, to_usize};
 
 /// Shorter transfers are buffered: the page cache merges them.
 pub(crate) const BYTES_MIN: u64 = 64 << 10;
@@ -17,7 +16,7 @@ const STEP_BYTES: usize = 8 << 20;
 
 /// The distance from an offset to the aligned one at or before it.
 fn excess(offset: u64) -> usize {
-    usize::try_from(offset % wide(ALIGNMENT)).unwrap_or(0)
+    to_usize(offset % to_u64(ALIGNMENT))
 }
 
 /// The distance from an offset to the aligned one at or after it.
@@ -26,7 +25,7 @@ fn shortfall(offset: u64) -> usize {
 }
 
 fn address(bytes: &[u8]) -> u64 {
-    wide(bytes.as_ptr().addr())
+    to_u64(bytes.as_ptr().addr())
 }
 
 /// The zeros to write at `offset` before a payload, so that the payload can go from its pages to the disk without a copy.
@@ -39,7 +38,7 @@ pub(crate) fn padding(offset: u64, payload_bytes: u64) -> Vec<u8> {
 
 /// Reads the aligned range around the wanted one, and returns a view of the wanted one.
 pub(crate) fn read(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
-    let (skipped, start) = (excess(offset), offset - wide(excess(offset)));
+    let (skipped, start) = (excess(offset), offset - to_u64(excess(offset)));
     let aligned_length = (skipped + length).next_multiple_of(ALIGNMENT);
     let mut buffer = vec![0; aligned_length + ALIGNMENT];
     let first = shortfall(address(&buffer));
@@ -48,7 +47,7 @@ pub(crate) fn read(file: &File, offset: u64, length: usize) -> io::Result<Bytes>
         0,
     );
     while done < skipped + length {
-        match file.read_at(aligned.split_at_mut(done).1, start + wide(done)) {
+        match file.read_at(aligned.split_at_mut(done).1, start + to_u64(done)) {
             // Only the end of the file stops a read inside a sector.
             Ok(read) if read == 0 || read % 512 != 0 && done + read < skipped + length => {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -74,10 +73,10 @@ pub(crate) fn write(
     write_all(buffered, offset, &range(pieces, 0, head))?;
     for start in (head..tail).step_by(STEP_BYTES) {
         let end = tail.min(start + STEP_BYTES);
-        let (step, offset) = (range(pieces, start, end), offset + wide(start));
+        let (step, offset) = (range(pieces, start, end), offset + to_u64(start));
         if step
             .iter()
-            .all(|piece| excess(address(piece) | wide(piece.len())) == 0)
+            .all(|piece| excess(address(piece) | to_u64(piece.len())) == 0)
         {
             write_all(direct, offset, &step)?;
         } else {
@@ -89,7 +88,11 @@ pub(crate) fn write(
             write_all(direct, offset, &[buffer.split_at(first).1])?;
         }
     }
-    write_all(buffered, offset + wide(tail), &range(pieces, tail, length))
+    write_all(
+        buffered,
+        offset + to_u64(tail),
+        &range(pieces, tail, length),
+    )
 }
 
 /// The parts of the pieces that lie in a range of their concatenation. None is empty.

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{ArenaId, BlockHeader, BlockKey, Listed, Pin, SLOT_COUNT};
 use ultrakv_wire::DomainTag;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -139,16 +140,6 @@ pub(crate) fn repair_within(bytes: &[u8], range: Range<usize>, seed: u64) -> Opt
     })
 }
 
-/// Converts a length in memory to a file length.
-pub(crate) fn wide(length: usize) -> u64 {
-    u64::try_from(length).unwrap_or(u64::MAX)
-}
-
-/// A number from a file as an index or a length in memory.
-pub(crate) fn index(number: u32) -> usize {
-    usize::try_from(number).unwrap_or(usize::MAX)
-}
-
 /// The position of a block's row in the disk index: its segment and row number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
@@ -159,7 +150,7 @@ pub(crate) struct Position {
 impl Position {
     /// The row's offset in its index file.
     pub(crate) fn offset(self) -> u64 {
-        wide(HEADER_BYTES) + u64::from(self.row) * wide(ROW_BYTES)
+        to_u64(HEADER_BYTES) + u64::from(self.row) * to_u64(ROW_BYTES)
     }
 
     /// Returns the seed of the row's checksum. It depends on the position, so that a stale or misplaced row is invalid.
@@ -276,7 +267,7 @@ impl Record {
 
     /// Returns the bytes that the block occupies on disk.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        self.header.payload_bytes + wide(ROW_BYTES)
+        self.header.payload_bytes + to_u64(ROW_BYTES)
     }
 }
 

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use hashbrown::HashTable;
+use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
 use ultrakv_cache::{BlockKey, Codec};
 use ultrakv_wire::DomainTag;
 
-use crate::format::{Position, ROW_BYTES, Record, index, wide};
+use crate::format::{Position, ROW_BYTES, Record};
 
 /// The metadata of a block that is held in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +38,7 @@ impl Summary {
             domain: prefix(&record.domain.0),
             checksum: prefix(&record.header.checksum.to_le_bytes()),
             offset,
-            length: u32::try_from(record.header.payload_bytes).unwrap_or(u32::MAX),
+            length: u32::try_from(record.header.payload_bytes).debug_unwrap_or(u32::MAX),
             slot: record.slot,
             codec: record.header.codec,
             credits,
@@ -123,7 +124,7 @@ pub(crate) fn locate(key: &BlockKey) -> (usize, u64) {
 
 fn row(segments: &BTreeMap<u32, Segment>, position: Position) -> Option<&Summary> {
     let rows = &segments.get(&position.segment)?.rows;
-    rows.get(index(position.row))?.as_ref()
+    rows.get(to_usize(position.row))?.as_ref()
 }
 
 impl Index {
@@ -140,7 +141,7 @@ impl Index {
 
     pub(crate) fn get_mut(&mut self, position: Position) -> Option<&mut Summary> {
         let rows = &mut self.segments.get_mut(&position.segment)?.rows;
-        rows.get_mut(index(position.row))?.as_mut()
+        rows.get_mut(to_usize(position.row))?.as_mut()
     }
 
     /// Adds a segment after all others.
@@ -173,7 +174,7 @@ impl Index {
             return false;
         };
         let used = segment.rows.iter().flatten().filter(|row| row.credits > 0);
-        let used = used.map(|row| u64::from(row.length) + wide(ROW_BYTES));
+        let used = used.map(|row| u64::from(row.length) + to_u64(ROW_BYTES));
         if used.sum::<u64>() < segment.bytes / 2 {
             return false;
         }
@@ -181,7 +182,7 @@ impl Index {
             row.credits = row.credits.saturating_sub(1);
         }
         // Rows only move ahead of a cursor, so paging misses none.
-        let rows = wide(segment.rows.len());
+        let rows = to_u64(segment.rows.len());
         segment.first_ordinal = ordinal;
         if let Some(last) = self.segments.get_mut(&last) {
             last.first_ordinal += rows;
@@ -215,7 +216,11 @@ impl Index {
         let Some(segment) = self.segments.get_mut(&position.segment) else {
             return;
         };
-        debug_assert_eq!(segment.rows.len(), index(position.row), "rows have no gaps");
+        debug_assert_eq!(
+            segment.rows.len(),
+            to_usize(position.row),
+            "rows have no gaps"
+        );
         segment.rows.push(summary);
         self.next_ordinal += 1;
         let Some(summary) = summary else {
@@ -236,7 +241,7 @@ impl Index {
 
     pub(crate) fn take(&mut self, position: Position) -> Option<Summary> {
         let segment = self.segments.get_mut(&position.segment)?;
-        let summary = segment.rows.get_mut(index(position.row))?.take()?;
+        let summary = segment.rows.get_mut(to_usize(position.row))?.take()?;
         segment.live_rows -= 1;
         self.blocks -= 1;
         let (table, hash) = locate(&summary.key);
@@ -263,7 +268,7 @@ impl Index {
 
     fn blocks_in(&self, segment: u32, range: Range<u32>) -> Vec<(Position, Summary)> {
         let rows = self.segments.get(&segment).map(|segment| &segment.rows);
-        let rows = rows.and_then(|rows| rows.get(index(range.start)..));
+        let rows = rows.and_then(|rows| rows.get(to_usize(range.start)..));
         let rows = range.zip(rows.unwrap_or_default());
         rows.filter_map(|(row, summary)| Some((Position { segment, row }, (*summary)?)))
             .collect()
@@ -277,13 +282,13 @@ impl Index {
         rows_max: u32,
     ) -> (Vec<(Position, Summary)>, Option<u32>) {
         let modulus = u64::from(self.cursor_max);
-        let low = |ordinal: u64| u32::try_from(ordinal % modulus).unwrap_or(0);
+        let low = |ordinal: u64| u32::try_from(ordinal % modulus).debug_unwrap_or(0);
         let behind = (self.next_ordinal + modulus + 1).saturating_sub(cursor.into()) % modulus;
         let ordinal = match cursor {
             0 => 0,
             _ => self.next_ordinal.saturating_sub(behind),
         };
-        let end = |segment: &Segment| segment.first_ordinal + wide(segment.rows.len());
+        let end = |segment: &Segment| segment.first_ordinal + to_u64(segment.rows.len());
         let is_done = |number: &u32| {
             self.segments
                 .get(number)
@@ -293,7 +298,7 @@ impl Index {
         let Some((number, segment)) = number.and_then(|it| self.segments.get_key_value(it)) else {
             return (Vec::new(), None);
         };
-        let start = u32::try_from(ordinal.saturating_sub(segment.first_ordinal)).unwrap_or(0);
+        let start = u32::try_from(ordinal.saturating_sub(segment.first_ordinal)).debug_unwrap_or(0);
         let rows = start..start.saturating_add(rows_max.max(1));
         let next = end(segment).min(segment.first_ordinal + u64::from(rows.end));
         (self.blocks_in(*number, rows), Some(low(next) + 1))

@@ -17,8 +17,9 @@ use std::sync::Arc;
 pub use compaction::Compaction;
 pub use replay::Damage;
 use replay::{PLAIN_RECORD_BYTES_MAX, locator, replay};
+use ultrakv_base::to_u64;
 
-use crate::format::{File, HEADER_BYTES, VERSION, seal, wide};
+use crate::format::{File, HEADER_BYTES, VERSION, seal};
 use crate::storage::{Folder, Storage};
 
 const MARK_BYTES: usize = 16;
@@ -166,7 +167,7 @@ impl Journal {
         let length = write(&*self.storage, &name, offset, records)?;
         self.storage.sync(&name)?;
         let pieces: [&[u8]; 1] = [&mark(length)];
-        self.storage.write(&name, wide(HEADER_BYTES), &pieces)?;
+        self.storage.write(&name, to_u64(HEADER_BYTES), &pieces)?;
         self.length = Some(length);
         Ok(())
     }
@@ -213,7 +214,7 @@ fn write_draft(
     // Written alone, so that Linux caches it as one page. As part of a large folio, each update of the mark would dirty a megabyte.
     let head = [0; HEADER_BYTES + MARK_BYTES];
     storage.write(name, 0, &[&head])?;
-    write(storage, name, wide(head.len()), records)
+    write(storage, name, to_u64(head.len()), records)
 }
 
 /// Writes records from an offset, and returns where they end.
@@ -229,11 +230,11 @@ fn write(
     while let Some(record) = records.next() {
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
         let frame = [length.to_le_bytes().as_slice(), record.as_slice()].concat();
-        let seed = offset + wide(buffer.len());
+        let seed = offset + to_u64(buffer.len());
         buffer.extend(seal(frame, seed));
         if buffer.len() >= WRITE_BYTES || records.peek().is_none() {
             storage.write(name, offset, &[&buffer])?;
-            offset += wide(buffer.len());
+            offset += to_u64(buffer.len());
             buffer.clear();
         }
         if offset - synced >= UNSYNCED_BYTES_MAX {

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use bytes::{Buf as _, BufMut as _};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{ArenaId, ContractId, Extents, Listed, PageRange, Pin, SavedBlock};
 use ultrakv_wire::DomainTag;
 
 use crate::format::{
-    CHECKSUM_BYTES, File, HEADER_BYTES, Header, Position, ROW_BYTES, VERSION, seal, unseal, wide,
+    CHECKSUM_BYTES, File, HEADER_BYTES, Header, Position, ROW_BYTES, VERSION, seal, unseal,
 };
 use crate::{Deletion, Record};
 
@@ -109,7 +110,7 @@ impl<'a> IndexWriter<'a> {
     }
 
     fn end_frame(&mut self) -> io::Result<()> {
-        let length = wide(self.frame.len());
+        let length = to_u64(self.frame.len());
         self.output
             .write_all(&seal(length.to_le_bytes().to_vec(), self.frames))?;
         self.output
@@ -132,7 +133,7 @@ impl IndexReader {
     /// [`IndexError`].
     pub fn open(input: Box<dyn Read + Send>) -> Result<(Self, Vec<u8>), IndexError> {
         let mut reader = Self { input, frames: 0 };
-        let header = reader.read(wide(HEADER_BYTES))?;
+        let header = reader.read(to_u64(HEADER_BYTES))?;
         match File::MemoryIndex.check(header.first_chunk().ok_or(IndexError::Damaged)?) {
             Header::Valid => {}
             Header::Newer(version) => return Err(IndexError::Newer(version)),
@@ -179,7 +180,7 @@ impl IndexReader {
     fn next_frame(&mut self) -> Result<Vec<u8>, IndexError> {
         // The length has a checksum of its own, so that damage cannot make the rest of the file one frame.
         let length = self
-            .read_sealed(wide(size_of::<u64>()))?
+            .read_sealed(to_u64(size_of::<u64>()))?
             .as_slice()
             .get_u64_le();
         let frame = self.read_sealed(length)?;
@@ -188,7 +189,7 @@ impl IndexReader {
     }
 
     fn read_sealed(&mut self, length: u64) -> Result<Vec<u8>, IndexError> {
-        let mut bytes = self.read(length.saturating_add(wide(CHECKSUM_BYTES)))?;
+        let mut bytes = self.read(length.saturating_add(to_u64(CHECKSUM_BYTES)))?;
         let body = unseal(&bytes, self.frames).ok_or(IndexError::Damaged)?;
         bytes.truncate(body.len());
         Ok(bytes)
@@ -197,7 +198,7 @@ impl IndexReader {
     fn read(&mut self, length: u64) -> Result<Vec<u8>, IndexError> {
         let mut bytes = Vec::new();
         self.input.by_ref().take(length).read_to_end(&mut bytes)?;
-        (wide(bytes.len()) == length)
+        (to_u64(bytes.len()) == length)
             .then_some(bytes)
             .ok_or(IndexError::Damaged)
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf as _, BufMut as _};
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockKey, UserMark};
 
 use crate::index::prefix;
@@ -92,7 +93,7 @@ impl Missed {
     /// Appends the blocks and then the users, each as `count u32 · 8 bytes for each`.
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         for items in [&self.blocks, &self.users] {
-            bytes.put_u32_le(u32::try_from(items.len()).unwrap_or(u32::MAX));
+            bytes.put_u32_le(u32::try_from(items.len()).debug_unwrap_or(u32::MAX));
             bytes.extend(items.iter().flatten());
         }
     }

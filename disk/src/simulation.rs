@@ -5,8 +5,8 @@ use std::io;
 use std::sync::mpsc;
 
 use parking_lot::Mutex;
+use ultrakv_base::{to_u64, to_usize};
 
-use crate::format::wide;
 use crate::storage::Storage;
 
 /// A simulated folder.
@@ -59,7 +59,7 @@ impl Disk {
     }
 
     fn free_bytes(&self) -> u64 {
-        let used = self.files.values().map(|file| wide(file.current.len()));
+        let used = self.files.values().map(|file| to_u64(file.current.len()));
         self.capacity_bytes
             .unwrap_or(1 << 40)
             .saturating_sub(used.sum())
@@ -129,7 +129,7 @@ impl Storage for Simulated {
         let disk = self.disk.lock();
         let files = disk.files.iter();
         Ok(files
-            .map(|(name, file)| (name.clone(), wide(file.current.len())))
+            .map(|(name, file)| (name.clone(), to_u64(file.current.len())))
             .collect())
     }
 
@@ -139,10 +139,7 @@ impl Storage for Simulated {
 
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.wait_until_resumed();
-        let (mut disk, start) = (
-            self.disk.lock(),
-            usize::try_from(offset).unwrap_or(usize::MAX),
-        );
+        let (mut disk, start) = (self.disk.lock(), to_usize(offset));
         let rest = disk.file(name)?.current.get(start..);
         io::Read::read_exact(&mut rest.unwrap_or_default(), buffer)
     }
@@ -158,8 +155,8 @@ impl Storage for Simulated {
         let length = disk
             .files
             .get(name)
-            .map_or(0, |file| wide(file.current.len()));
-        if (offset + wide(bytes.len())).saturating_sub(length) > disk.free_bytes() {
+            .map_or(0, |file| to_u64(file.current.len()));
+        if (offset + to_u64(bytes.len())).saturating_sub(length) > disk.free_bytes() {
             return Err(rustix::io::Errno::NOSPC.into());
         }
         let outcome = disk.call().inspect_err(|_| bytes.truncate(bytes.len() / 2));

@@ -19,10 +19,10 @@ use rustix::fs::{
     Advice, AtFlags, Dir, FallocateFlags, OFlags, fadvise, fallocate, renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
+use ultrakv_base::{to_u64, to_usize};
 
 use crate::direct;
 use crate::directory::{CREATE, Directory};
-use crate::format::{index, wide};
 
 /// The kernel reads at most its read-ahead window for one call, and this is the default window.
 const READ_AHEAD_STEP_BYTES: u32 = 128 << 10;
@@ -211,7 +211,7 @@ fn read_buffered(
     offset: u64,
     length: u32,
 ) -> io::Result<Bytes> {
-    let mut payload = vec![0; index(length)];
+    let mut payload = vec![0; to_usize(length)];
     storage.read(name, offset, &mut payload)?;
     Ok(payload.into())
 }
@@ -219,7 +219,7 @@ fn read_buffered(
 fn write_zeros(storage: &(impl Storage + ?Sized), name: &str, range: Range<u64>) -> io::Result<()> {
     let zeros = vec![0; 1 << 20];
     range.clone().step_by(zeros.len()).try_for_each(|offset| {
-        let left = usize::try_from(range.end - offset).unwrap_or(usize::MAX);
+        let left = to_usize(range.end - offset);
         storage.write(name, offset, &[zeros.get(..left).unwrap_or(&zeros)])
     })
 }
@@ -262,7 +262,7 @@ impl Storage for Folder {
     }
 
     fn read_payload(&self, name: &str, offset: u64, length: u32) -> io::Result<Bytes> {
-        let read = |file: &File| direct::read(file, offset, index(length));
+        let read = |file: &File| direct::read(file, offset, to_usize(length));
         self.directly(name, OFlags::RDONLY, length.into(), read)
             .unwrap_or_else(|| read_buffered(self, name, offset, length))
     }
@@ -279,7 +279,7 @@ impl Storage for Folder {
 
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
         let file = self.directory.open(name, CREATE)?;
-        let length = wide(pieces.iter().map(|piece| piece.len()).sum());
+        let length = to_u64(pieces.iter().map(|piece| piece.len()).sum());
         let write = |unbuffered: &File| direct::write(&file, unbuffered, offset, pieces);
         if let Some(outcome) = self.directly(name, OFlags::WRONLY, length, write) {
             outcome?;

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::Serialize;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockKey, Codec};
 
 use health::Calls;
@@ -26,7 +27,7 @@ pub use open::OpenError;
 use recover::Faults;
 use write::Writer;
 
-use crate::format::{PAYLOAD_BYTES_MAX, Position, Record, wide};
+use crate::format::{PAYLOAD_BYTES_MAX, Position, Record};
 use crate::index::{Index, Summary};
 use crate::missed::Missed;
 use crate::storage::Storage;
@@ -163,7 +164,7 @@ impl State {
 
     fn drop_queue(&mut self) {
         let keys: Vec<BlockKey> = self.queued.keys().copied().collect();
-        self.report.dropped += wide(keys.len());
+        self.report.dropped += to_u64(keys.len());
         keys.iter().for_each(|key| self.dequeue(key));
     }
 
@@ -316,7 +317,7 @@ impl Store {
                 state.index.blocks
             },
             used_bytes: state.index.bytes,
-            queued_blocks: wide(state.queued.len()),
+            queued_blocks: to_u64(state.queued.len()),
             ..state.report.clone()
         }
     }

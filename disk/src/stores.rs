@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use ultrakv_base::to_usize;
 use ultrakv_cache::BlockKey;
 
 use deletions::FolderList;
 pub use member::Member;
 use placement::Placement;
 
-use crate::format::{Record, index};
+use crate::format::Record;
 use crate::index::Summary;
 use crate::missed::Deletion;
 use crate::store::{Report, Status, Store, Trust};
@@ -268,7 +269,7 @@ impl Stores {
     /// Splits a cursor over all folders into a folder and that folder's own cursor. The first cursor is 0.
     pub fn split_cursor(&self, cursor: u32) -> (usize, u32) {
         let stride = self.cursor_stride();
-        (index(cursor % stride), cursor / stride)
+        (to_usize(cursor % stride), cursor / stride)
     }
 
     /// The cursor that follows `cursor`, given the next one of its folder.

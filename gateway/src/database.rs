@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Clock;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_config::Settings;
 use ultrakv_gateway_core::audit::{Audit, DATABASE_LOST};
 use ultrakv_gateway_inference::service_actor::Services;
@@ -132,7 +133,7 @@ fn report(error: &DatabaseError, present: &watch::Sender<Option<String>>) {
 }
 
 fn count_lost(kind: &'static str, records: usize) {
-    counter!(DATABASE_LOST, "kind" => kind).increment(u64::try_from(records).unwrap_or(u64::MAX));
+    counter!(DATABASE_LOST, "kind" => kind).increment(to_u64(records));
 }
 
 struct Writer {
@@ -235,7 +236,7 @@ impl Writer {
             if !stored.await? {
                 count_lost("audit", self.batch.len());
             }
-            self.numbered += i64::try_from(self.batch.len()).unwrap_or(0);
+            self.numbered += i64::try_from(self.batch.len()).debug_unwrap_or(0);
             self.batch.clear();
         }
         self.session = Some(session);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use ultrakv_actors::{Clock, Entropy};
+use ultrakv_base::to_usize;
 use ultrakv_cache::KeyInputs;
 use ultrakv_gateway_inference::backend::{
     Backend, ChatMessage, Filters, Generation, ModelCard, Prefill, SealedBlock, Step,
@@ -115,9 +116,9 @@ impl Backend for EmbeddedBackend {
         tokens: &[u32],
         sampling: &Sampling,
     ) -> Result<Box<dyn Generation>, ProcessError> {
-        let tokens_max = sampling.tokens_max.map_or(usize::MAX, |tokens_max| {
-            usize::try_from(tokens_max).unwrap_or(usize::MAX)
-        });
+        let tokens_max = sampling
+            .tokens_max
+            .map_or(usize::MAX, |tokens_max| to_usize(tokens_max));
         let options = model::SamplingOptions {
             tokens_max,
             temperature: single(sampling.temperature),
@@ -154,7 +155,7 @@ struct EmbeddedGeneration {
 impl Generation for EmbeddedGeneration {
     fn set_filters(&mut self, filters: Filters) -> Result<(), ProcessError> {
         self.generation.set_filters(model::SamplingFilters {
-            top_k: usize::try_from(filters.top_k).unwrap_or(usize::MAX),
+            top_k: to_usize(filters.top_k),
             presence_penalty: single(filters.presence_penalty),
             frequency_penalty: single(filters.frequency_penalty),
         });

@@ -1,11 +1,11 @@
 //! Decodes `int8` and `fp8` blocks on the GPU, so that only the encoded bytes cross the bus.
 
 use bytes::Bytes;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::codec::offload::TileMap;
 use ultrakv_cache::codec::{Codec, Encoder, RawBlock};
 use ultrakv_cache::layout::BlockLayout;
 
-use crate::driver::{narrow, wide};
 use crate::host::Span;
 use crate::step::{Remaining, STEP_BYTES, Step, Tiles};
 use crate::worker::Track;
@@ -70,7 +70,7 @@ impl Gpu {
 
 fn supported(payload: &[u8]) -> Result<TileMap, GpuError> {
     let map = TileMap::of_payload(payload);
-    map.filter(|map| map.plain_tile_bytes() <= narrow(STEP_BYTES))
+    map.filter(|map| map.plain_tile_bytes() <= to_usize(STEP_BYTES))
         .ok_or(GpuError::Unsupported)
 }
 
@@ -94,7 +94,7 @@ fn add_tiles(batches: &mut Vec<Tiles>, payload: &[u8], to: &DeviceRanges) -> Res
         frame.layout.head_size.into(),
     ];
     // At least 8 tokens of 16 numbers are coded, so an encoded tile and its row are smaller than the plain tile.
-    let per_step = narrow(STEP_BYTES) / map.plain_tile_bytes();
+    let per_step = to_usize(STEP_BYTES) / map.plain_tile_bytes();
     for tile in map.tiles() {
         let is_open = |last: &Tiles| last.shape == shape && last.encoded.len() < per_step;
         if !batches.last().is_some_and(is_open) {
@@ -109,7 +109,7 @@ fn add_tiles(batches: &mut Vec<Tiles>, payload: &[u8], to: &DeviceRanges) -> Res
         batch.encoded.push((scheme, Span::of(bytes)));
         batch
             .plain
-            .extend(remaining.take(wide(map.plain_tile_bytes())));
+            .extend(remaining.take(to_u64(map.plain_tile_bytes())));
     }
     Ok(())
 }

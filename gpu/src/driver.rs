@@ -12,6 +12,7 @@ use std::ptr::{self, null_mut};
 
 use cudarc::driver::sys::{self, CUresult};
 use thiserror::Error;
+use ultrakv_base::{to_u64, to_usize};
 
 use crate::step::Move;
 use crate::{GpuInfo, Unavailable, Uuid};
@@ -105,16 +106,6 @@ fn is_ready(queried: Result<(), Failure>) -> Result<bool, Failure> {
     }
 }
 
-/// Converts a host length (`usize`) to a device length or offset (`u64`).
-pub(crate) fn wide(bytes: usize) -> u64 {
-    u64::try_from(bytes).unwrap_or(u64::MAX)
-}
-
-/// Converts a device length (`u64`) to a host length (`usize`). Lossless, because CUDA exists on 64-bit machines only.
-pub(crate) fn narrow(bytes: u64) -> usize {
-    usize::try_from(bytes).unwrap_or(usize::MAX)
-}
-
 /// Loads the driver and lists its GPUs, at least one. Creates no context, so it takes no device memory. Blocks while the driver starts.
 ///
 /// # Errors
@@ -189,7 +180,7 @@ fn describe(ordinal: u32) -> Result<GpuInfo, Failure> {
         uuid: Uuid(uuid),
         ordinal,
         name: name.to_string_lossy().into_owned(),
-        total_bytes: wide(total),
+        total_bytes: to_u64(total),
     })
 }
 
@@ -294,7 +285,7 @@ impl Context {
     pub(crate) fn copy(&self, stream: Stream, moves: &[Move]) -> Result<(), Failure> {
         if let Some(copy_batch) = self.copy_batch.get().filter(|_| moves.len() > 1) {
             let (to, from): (Vec<u64>, Vec<u64>) = moves.iter().map(|it| (it.to, it.from)).unzip();
-            let sizes: Vec<usize> = moves.iter().map(|it| narrow(it.len)).collect();
+            let sizes: Vec<usize> = moves.iter().map(|it| to_usize(it.len)).collect();
             let (count, mut failed) = (moves.len(), 0);
             // SAFETY: the arrays have `count` elements and are read before it returns. The memory is left alone until the copies end.
             let result = unsafe {
@@ -318,7 +309,7 @@ impl Context {
         }
         moves.iter().try_for_each(|it| {
             // SAFETY: the memory is left alone until the copy ends.
-            unsafe { call!(cuMemcpyAsync(it.to, it.from, narrow(it.len), stream.0)) }
+            unsafe { call!(cuMemcpyAsync(it.to, it.from, to_usize(it.len), stream.0)) }
         })
     }
 
@@ -352,14 +343,14 @@ impl Context {
         let (mut free, mut total) = (0, 0);
         // SAFETY: the pointers are to locals.
         unsafe { call!(cuMemGetInfo_v2(&raw mut free, &raw mut total)) }?;
-        Ok(wide(free))
+        Ok(to_u64(free))
     }
 
     /// Allocates device memory that lives as long as the CUDA context.
     pub(crate) fn allocate(&mut self, bytes: u64) -> Result<u64, Failure> {
         let mut address = 0;
         // SAFETY: the pointer is to a local.
-        unsafe { call!(cuMemAlloc_v2(&raw mut address, narrow(bytes))) }?;
+        unsafe { call!(cuMemAlloc_v2(&raw mut address, to_usize(bytes))) }?;
         self.allocations.push(address);
         Ok(address)
     }
@@ -382,7 +373,7 @@ impl Context {
                 address
             ))
         } {
-            Ok(()) => Ok(address..base + wide(bytes)),
+            Ok(()) => Ok(address..base + to_u64(bytes)),
             Err(failure) => self.close(address).and(Err(failure)),
         }
     }
@@ -510,7 +501,7 @@ impl Slot {
         self.is_busy = true;
         let start = self.host.cast::<u8>().expose_provenance() + range.start;
         let fits = range.end <= self.host.len();
-        fits.then_some(wide(start)).ok_or(Self::MISUSED)
+        fits.then_some(to_u64(start)).ok_or(Self::MISUSED)
     }
 
     /// Records the CUDA event that marks the end of the staging buffer's work on the stream.

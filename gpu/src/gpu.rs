@@ -8,9 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use ultrakv_base::to_usize;
 
 use crate::NearCores;
-use crate::driver::{Context, Failure, narrow};
+use crate::driver::{Context, Failure};
 use crate::host::{self, Span, Target};
 use crate::pinner::Pinner;
 use crate::pool::Taken;
@@ -284,7 +285,7 @@ impl Gpu {
         if from.len() > TRANSFER_BYTES_MAX {
             return Err(GpuError::TooLarge);
         }
-        let to = vec![0_u8; narrow(from.len())];
+        let to = vec![0_u8; to_usize(from.len())];
         self.download_into(from, to).await.map(Bytes::from)
     }
 

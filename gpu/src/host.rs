@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
+use ultrakv_base::to_u64;
 
 use crate::Gpu;
-use crate::driver::{Context, wide};
+use crate::driver::Context;
 use crate::step::Move;
 
 /// Arenas are pinned in chunks of this size.
@@ -303,7 +304,7 @@ pub(crate) fn direct(copies: &[(Span, u64)]) -> Option<(Vec<Move>, Vec<Arc<Pin>>
             }
             // One copy must not span two pinned ranges.
             let part = span.split_front(pins.last()?.addresses.end - span.address);
-            let (from, len) = (wide(part.address), wide(part.len));
+            let (from, len) = (to_u64(part.address), to_u64(part.len));
             moves.push(Move { from, to, len });
             to += len;
         }

@@ -4,10 +4,11 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::codec::{Codec, Decoder, Encoder, Frame, RawBlock};
 use ultrakv_cache::layout::{BlockKind, BlockLayout, Dtype};
 
-use crate::driver::{Context, Failure, narrow, wide};
+use crate::driver::{Context, Failure};
 use crate::step::Move;
 use crate::{DeviceRanges, Gpu, GpuError, Import};
 
@@ -68,10 +69,13 @@ async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
 
     // Pieces with gaps between them, every second one unaligned.
     let (mut pieces, len) = (DeviceRanges::new(), BLOCK_BYTES / PIECES);
-    for (index, part) in block.chunks(narrow(len)).enumerate() {
-        let offset = BLOCK_BYTES + wide(index) * (len + 32) + wide(index % 2) + 16;
+    for (index, part) in block.chunks(to_usize(len)).enumerate() {
+        let offset = BLOCK_BYTES + to_u64(index) * (len + 32) + to_u64(index % 2) + 16;
         pieces.push(memory, offset, len)?;
-        expected.splice(narrow(offset)..narrow(offset + len), part.iter().copied());
+        expected.splice(
+            to_usize(offset)..to_usize(offset + len),
+            part.iter().copied(),
+        );
     }
     gpu.copy(front, pieces.clone()).await?;
     compare("scatter", &gpu.download(whole).await?, &expected)?;
@@ -96,8 +100,8 @@ pub(crate) fn time_driver(
     rounds: u32,
 ) -> Result<[Duration; 2], Failure> {
     let (stream, to) = (context.stream()?, context.allocate(len)?);
-    let mut slot = context.slot(stream, narrow(len), true)?;
-    let from = slot.lend(&(0..narrow(len)))?;
+    let mut slot = context.slot(stream, to_usize(len), true)?;
+    let from = slot.lend(&(0..to_usize(len)))?;
     let mut time = |copy: Move| {
         (0..rounds).try_fold(Duration::MAX, |best, _| {
             let began = Instant::now();

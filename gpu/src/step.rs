@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use crate::driver::{narrow, wide};
+use ultrakv_base::{to_u64, to_usize};
+
 use crate::host::Span;
 use crate::memory::{DeviceRanges, Piece};
 
@@ -98,8 +99,8 @@ pub(crate) fn pair(
     let (mut copies, mut free_bytes) = (Vec::new(), STEP_BYTES);
     for mut span in spans {
         while span.len > 0 {
-            let piece = remaining.next(free_bytes.min(wide(span.len)))?;
-            copies.push((span.split_front(narrow(piece.len)), piece.address));
+            let piece = remaining.next(free_bytes.min(to_u64(span.len)))?;
+            copies.push((span.split_front(to_usize(piece.len)), piece.address));
             free_bytes -= piece.len;
             if free_bytes == 0 || copies.len() == MOVES_MAX {
                 steps.push(step(std::mem::take(&mut copies)));

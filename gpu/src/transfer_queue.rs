@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
+
 use crate::Gpu;
-use crate::driver::{Context, Failure, Kernel, Slot, Stream, narrow, wide};
+use crate::driver::{Context, Failure, Kernel, Slot, Stream};
 use crate::host::{self, Pin, Span};
 use crate::memory::Piece;
 use crate::step::{MOVES_MAX, Move, STEP_BYTES, Step, Tiles};
@@ -69,13 +71,13 @@ impl TransferQueue {
             Track::Within | Track::Calls => (0, 0),
         };
         let stream = context.stream()?;
-        let table = context.allocate(wide(TABLE_BYTES) + 2 * decoded)?;
-        let slots = (0..SLOTS).map(|_| context.slot(stream, TABLE_BYTES + narrow(staged), pin));
+        let table = context.allocate(to_u64(TABLE_BYTES) + 2 * decoded)?;
+        let slots = (0..SLOTS).map(|_| context.slot(stream, TABLE_BYTES + to_usize(staged), pin));
         Ok(Self {
             stream,
             table,
-            plain: table + wide(TABLE_BYTES),
-            packed: table + wide(TABLE_BYTES) + decoded,
+            plain: table + to_u64(TABLE_BYTES),
+            packed: table + to_u64(TABLE_BYTES) + decoded,
             may_pin: pin,
             idle: slots.collect::<Result<_, _>>()?,
             in_flight: VecDeque::new(),
@@ -179,14 +181,14 @@ impl TransferQueue {
         let mut uploads = vec![Move {
             from: slot.lend(&data(0, len))?,
             to: self.packed,
-            len: wide(len),
+            len: to_u64(len),
         }];
         uploads.extend(self.table_move(slot, &moves)?);
         context.copy(self.stream, &uploads)?;
         let [dtype, tokens, exact, dims] = tiles.shape;
         let slices = (tokens * dims).div_ceil(DECODE_NUMBERS);
         let [columns, slices] =
-            [wide(tiles.encoded.len()), slices].map(|it| u32::try_from(it).unwrap_or(1));
+            [to_u64(tiles.encoded.len()), slices].map(|it| u32::try_from(it).debug_unwrap_or(1));
         let kernel = Kernel::Decode([self.packed, self.plain, dtype, tokens, exact, dims]);
         context.launch(self.stream, kernel, [columns, slices, THREADS])?;
         self.run(context, &moves)
@@ -211,13 +213,13 @@ impl TransferQueue {
         Ok((len > 0).then(|| Move {
             from,
             to,
-            len: wide(len),
+            len: to_u64(len),
         }))
     }
 
     fn run(&self, context: &Context, moves: &Moves) -> Result<(), Failure> {
         if moves.in_table > 0 {
-            let grid = [u32::try_from(moves.in_table).unwrap_or(0), 1, THREADS];
+            let grid = [u32::try_from(moves.in_table).debug_unwrap_or(0), 1, THREADS];
             context.launch(self.stream, Kernel::MovePieces([self.table]), grid)?;
         }
         context.copy(self.stream, &moves.others)
@@ -275,7 +277,7 @@ fn staged(slot: &mut Slot, copies: &[(Span, u64)]) -> Result<Vec<Move>, Failure>
         Ok(Move {
             from: slot.lend(&data(at - span.len, span.len))?,
             to: *to,
-            len: wide(span.len),
+            len: to_u64(span.len),
         })
     });
     moves.collect()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::placement::{self, Candidate, SHARED_CHILDREN_MIN};
 use ultrakv_cache::policy::price;
 use ultrakv_cache::{
@@ -89,7 +90,7 @@ impl Cache {
             let seed = setup.seed.wrapping_add(number.into());
             let capacity = capacity.max(1).saturating_add(number.into()) / count;
             Node {
-                shard: Simulation::new(kind, &Setup { seed }, crate::replay::count(capacity)),
+                shard: Simulation::new(kind, &Setup { seed }, to_u64(capacity)),
                 capacity,
                 offered: 0,
             }
@@ -173,10 +174,7 @@ impl Cache {
                 .map_or(0, |(depth, _)| depth + 1)
         };
         // Requests enter at the nodes round-robin, and each node prefers its own copy.
-        let (count, entry) = (
-            self.nodes.len(),
-            usize::try_from(self.saved.requests).unwrap_or(0),
-        );
+        let (count, entry) = (self.nodes.len(), to_usize(self.saved.requests));
         let holder = (entry + 1..=entry + count)
             .map(|at| at % count)
             .max_by_key(|at| length(*at));
@@ -193,7 +191,7 @@ impl Cache {
             self.placements.insert(**first, target);
         }
         if let Some(node) = self.nodes.get_mut(target) {
-            node.offered += crate::replay::count(chain.len() - length(target));
+            node.offered += to_u64(chain.len() - length(target));
         }
         let parents = std::iter::once(None).chain(chain.iter().copied().map(Some));
         for (depth, (key, parent)) in chain.iter().zip(parents).enumerate().skip(length(target)) {
@@ -211,7 +209,7 @@ impl Cache {
     ) -> usize {
         let mut children = 0;
         let candidates = self.nodes.iter().zip(held).map(|(node, last)| {
-            let share = |blocks| crate::replay::ratio(blocks, crate::replay::count(node.capacity));
+            let share = |blocks| crate::replay::ratio(blocks, to_u64(node.capacity));
             let lacking = found - last.map_or(0, |(depth, _)| depth + 1);
             let parent = last.filter(|_| lacking == 0);
             children = parent
@@ -221,7 +219,7 @@ impl Cache {
             candidate.turnover = share(node.offered);
             candidate.is_full = node.shard.forest().len() >= node.capacity;
             candidate.holds_parent = parent.is_some();
-            candidate.head_share = share(crate::replay::count(lacking));
+            candidate.head_share = share(to_u64(lacking));
             candidate
         });
         let mut candidates: Vec<_> = candidates.enumerate().collect();
@@ -247,8 +245,8 @@ impl Cache {
     fn count(&mut self, block_tokens: u32, blocks: usize, matched: usize) {
         let saved = &mut self.saved;
         saved.requests += 1;
-        saved.blocks += crate::replay::count(blocks);
-        saved.hits += crate::replay::count(matched);
+        saved.blocks += to_u64(blocks);
+        saved.hits += to_u64(matched);
         // A chain of n blocks costs as one block of n times the tokens.
         let cost = |blocks: usize| {
             let tokens = block_tokens.saturating_mul(u32::try_from(blocks).unwrap_or(u32::MAX));
@@ -273,7 +271,7 @@ mod tests {
             trace.add_block();
         });
         for (at, blocks) in chains.iter().enumerate() {
-            let at_ms = crate::replay::count(at);
+            let at_ms = to_u64(at);
             trace.requests.push(Request {
                 at_ms,
                 blocks: blocks.to_vec(),

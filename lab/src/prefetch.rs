@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::policy::price;
 use ultrakv_cache::prefetch::{
     Arrival, BlockLocation, BySource, Demand, FetchOutcome, LinkId, PrefetchConfig, PrefetchEffect,
@@ -17,7 +18,7 @@ use ultrakv_cache::prefetch::{
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Now, PolicyKind, Setup, Ticket};
 
 use crate::cache::{Cache, Cost};
-use crate::replay::{count, ratio};
+use crate::replay::ratio;
 use crate::trace::{Request, Trace};
 
 #[doc(hidden)]
@@ -70,7 +71,7 @@ impl NodeConfig {
     /// Enables prefetching with the default configuration for this cache size.
     #[must_use]
     pub fn with_prefetch(self) -> Self {
-        let bytes = count(self.capacity) * self.block_bytes;
+        let bytes = to_u64(self.capacity) * self.block_bytes;
         Self {
             prefetch: Some(PrefetchConfig::of_bytes(bytes)),
             ..self
@@ -147,7 +148,7 @@ pub fn replay(trace: &Trace, config: &NodeConfig) -> Report {
     let first_ms = trace.requests.first().map_or(0, |request| request.at_ms);
     let last_ms = trace.requests.last().map_or(0, |request| request.at_ms);
     if config.prefetch.is_some() {
-        let ticks = (first_ms..=last_ms).step_by(usize::try_from(TICK_MS).unwrap_or(usize::MAX));
+        let ticks = (first_ms..=last_ms).step_by(to_usize(TICK_MS));
         ticks.for_each(|at_ms| node.schedule(at_ms * 1_000, SimEvent::Tick));
     }
     while let Some(((at_us, _), event)) = node.events.pop_first() {
@@ -269,7 +270,7 @@ impl<'a> Node<'a> {
                     self.notify(PrefetchEvent::Located { ticket, held });
                 }
                 PrefetchEffect::Fetch { ticket, blocks, .. } => {
-                    let done_us = self.load(count(blocks.len()));
+                    let done_us = self.load(to_u64(blocks.len()));
                     for wanted in &blocks {
                         self.in_flight.insert(wanted.address.key, done_us);
                     }
@@ -297,7 +298,7 @@ impl<'a> Node<'a> {
             outcomes.push(if self.cache.holds(&wanted.address) {
                 FetchOutcome::Known
             } else {
-                let depth = as_usize(wanted.depth.into());
+                let depth = to_usize(wanted.depth.into());
                 match self
                     .cache
                     .bring(self.trace, &wanted.address, wanted.parent.as_ref(), depth)
@@ -351,8 +352,8 @@ impl<'a> Node<'a> {
             ready_us = ready_us.max(done_us);
         }
         let tokens = u64::from(self.trace.block_tokens);
-        let left = u32::try_from((blocks.len() - reached) * as_usize(tokens)).unwrap_or(u32::MAX);
-        let cost = price::recompute_cost(left, count(reached) * tokens);
+        let left = u32::try_from((blocks.len() - reached) * to_usize(tokens)).unwrap_or(u32::MAX);
+        let cost = price::recompute_cost(left, to_u64(reached) * tokens);
         let compute_us = whole_us(f64::from(cost) * ratio(self.config.token_us, 1));
         let wait_us = ready_us - self.now_us + compute_us;
         self.waits_us.push(wait_us);
@@ -363,10 +364,10 @@ impl<'a> Node<'a> {
             .iter()
             .filter(|held| **held != BlockLocation::Here)
             .count();
-        self.report.blocks += count(blocks.len());
-        self.report.here += count(here);
-        self.report.there += count(there);
-        self.report.computed += count(blocks.len() - reached);
+        self.report.blocks += to_u64(blocks.len());
+        self.report.here += to_u64(here);
+        self.report.there += to_u64(there);
+        self.report.computed += to_u64(blocks.len() - reached);
         self.computed.extend(blocks.iter().map(|block| block.key));
         found.truncate(reached);
         self.notify(PrefetchEvent::Demanded(Demand {
@@ -379,7 +380,7 @@ impl<'a> Node<'a> {
         if left > 0 {
             self.notify(PrefetchEvent::Computed {
                 tokens: left,
-                before: count(reached) * tokens,
+                before: to_u64(reached) * tokens,
                 elapsed_us: compute_us,
             });
         }
@@ -398,7 +399,7 @@ impl<'a> Node<'a> {
         let middle = self.waits_of_reuse_us.get(self.waits_of_reuse_us.len() / 2);
         let wasted = Source::ALL.map(|source| stats.by_source.of(source).wasted_bytes);
         Report {
-            wait_ms_mean: ratio(all_us, 1_000 * count(self.waits_us.len())),
+            wait_ms_mean: ratio(all_us, 1_000 * to_u64(self.waits_us.len())),
             wait_ms_median: ratio(middle.copied().unwrap_or(0), 1_000),
             link_bytes: self.link_bytes,
             wasted_bytes: wasted.iter().sum(),
@@ -437,12 +438,8 @@ fn keys<'a>(trace: &'a Trace, request: &'a Request) -> impl Iterator<Item = Bloc
     indices.filter_map(|index| trace.keys.get(index).copied())
 }
 
-fn as_usize(number: u64) -> usize {
-    usize::try_from(number).unwrap_or(usize::MAX)
-}
-
 fn whole_us(us: f64) -> u64 {
-    count(crate::replay::whole(us))
+    to_u64(crate::replay::whole(us))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use serde::Serialize;
 use thiserror::Error;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{PolicyKind, Setup};
 
 use crate::cache::{Cache, Cost, SavingStats};
@@ -207,9 +208,9 @@ impl Table {
 
 /// Replays a trace. `progress` receives the number of block accesses done so far and the total.
 pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) -> Table {
-    let touches = count(trace.touches());
+    let touches = to_u64(trace.touches());
     let block_bytes = u64::from(trace.block_tokens).saturating_mul(plan.token_bytes);
-    let total = touches * count(plan.capacities.len()) * (count(plan.contenders.len()) + 1);
+    let total = touches * to_u64(plan.capacities.len()) * (to_u64(plan.contenders.len()) + 1);
     let mut done = 0;
     let (mut cells, mut paces) = (Vec::new(), Vec::new());
     for contender in &plan.contenders {
@@ -241,7 +242,7 @@ pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) ->
                 block_bytes,
             ));
         }
-        let replayed = ratio(touches * count(plan.capacities.len()), 1);
+        let replayed = ratio(touches * to_u64(plan.capacities.len()), 1);
         paces.push(Throughput {
             policy: contender.name.clone(),
             // A clock may not have moved over a few requests.
@@ -289,11 +290,6 @@ fn cell(policy: &str, share: f64, capacity: usize, saved: &SavingStats, block_by
         evictions: saved.evictions,
         bypassed: saved.bypassed,
     }
-}
-
-/// Converts a length to `u64`.
-pub(crate) fn count(len: usize) -> u64 {
-    u64::try_from(len).unwrap_or(u64::MAX)
 }
 
 /// Returns `a / b`, or 0 if `b` is 0.

@@ -8,6 +8,7 @@
 use std::path::Path;
 
 use serde::Deserialize;
+use ultrakv_base::to_usize;
 
 use crate::config::read_json;
 use crate::decoder::WeightSource;
@@ -123,7 +124,7 @@ impl Encoder {
     /// [`LoadError`] names the file, field or tensor that is wrong.
     pub fn load(folder: &Path) -> Result<Self, LoadError> {
         let config = Config::read(&folder.join(files::CONFIG))?;
-        let vocab = usize::try_from(config.vocab_size).unwrap_or(usize::MAX);
+        let vocab = to_usize(config.vocab_size);
         let (text, weights) = (Text::read(folder, vocab)?, Shards::read(folder)?);
         let (width, inner) = (config.hidden_size.into(), config.intermediate_size.into());
         let norm = |name: &str| {
@@ -200,7 +201,7 @@ impl Encoder {
     fn rows<V: Lanes>(&self, tokens: &[u32]) -> Vec<f32> {
         let mut rows = Vec::with_capacity(tokens.len() * self.width);
         for token in tokens {
-            let index = usize::try_from(*token).unwrap_or(usize::MAX);
+            let index = to_usize(*token);
             rows.extend(
                 self.words
                     .chunks_exact(self.width)

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use rayon::{ThreadPool, ThreadPoolBuilder};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockKind, BlockLayout, KeyInputs};
 
 use crate::config::DecoderConfig;
@@ -308,7 +309,7 @@ fn describe(
             kv_heads: small("kv_heads", config.kv_heads)?,
             head_size: small("head_size", config.head_size)?,
         },
-        block_bytes: u64::try_from(geometry.block_bytes()).unwrap_or(u64::MAX),
+        block_bytes: to_u64(geometry.block_bytes()),
         reference: loaded.reference,
         threads,
     })

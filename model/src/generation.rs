@@ -14,6 +14,8 @@ mod error;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ultrakv_base::DebugUnwrap as _;
+
 pub use error::{BeginError, ComputeError, RestoreError};
 
 use crate::decoder::KvBlocks;
@@ -230,12 +232,12 @@ impl Generation {
         let shared = &self.engine.shared;
         let (kv, first) = (&mut self.kv, self.filled);
         let end = first + rows;
-        let tokens = self.tokens.get(first..end).unwrap_or_default();
+        let tokens = self.tokens.get(first..end).debug_unwrap_or_default();
         let read = shared.compute(|decoder| decoder.read(kv, tokens, first));
         self.filled = end;
         if end == self.prompt_tokens {
             let last = read.states.len() / rows * (rows - 1);
-            let last = read.states.get(last..).unwrap_or_default();
+            let last = read.states.get(last..).debug_unwrap_or_default();
             self.logits = self.engine.logits(last)?;
         }
         Ok(Some(ReadTokens {
@@ -261,7 +263,7 @@ impl Generation {
     fn compute(&mut self, end: usize, last: usize) {
         let shared = &self.engine.shared;
         let (kv, first) = (&mut self.kv, self.filled);
-        let tokens = self.tokens.get(first..end).unwrap_or_default();
+        let tokens = self.tokens.get(first..end).debug_unwrap_or_default();
         let logits = shared.compute(|decoder| decoder.forward(kv, tokens, first, end == last));
         self.filled = end;
         if let Some(logits) = logits {

@@ -10,6 +10,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use ultrakv_actors::{
     Clock, Disk, DiskError, Gpus, MemoryFolder, MemoryFolderError, Node, NodePlan, buffer_limit,
 };
+use ultrakv_base::to_usize;
 use ultrakv_cache::Dtype;
 use ultrakv_cluster::storage::{Folders, StorageError};
 use ultrakv_cluster::{ClusterHandle, ClusterPlan, ClusterStartError};
@@ -279,19 +280,18 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
             ModelSource::Folder(hub::folder_for_node(given, Part::Whole).await?)
         }
     };
-    let wide = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
     let options = EngineOptions {
-        block_tokens: wide(settings.cache.block_tokens),
+        block_tokens: to_usize(settings.cache.block_tokens),
         kv_dtype: match settings.model.kv_dtype {
             KvDtype::F32 => Dtype::F32,
             KvDtype::F16 => Dtype::F16,
             KvDtype::Bf16 => Dtype::Bf16,
         },
-        context_tokens_max: settings.model.context_tokens_max.map(wide),
+        context_tokens_max: settings.model.context_tokens_max.map(to_usize),
         threads: settings
             .model
             .threads
-            .map(wide)
+            .map(to_usize)
             .or_else(buffer_limit::threads_max),
     };
     tracing::info!(?source, "loading the model");

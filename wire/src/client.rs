@@ -5,6 +5,7 @@
 
 use bytes::{Buf as _, BufMut as _};
 use thiserror::Error;
+use ultrakv_base::to_usize;
 
 /// The first version of the binary client protocol, which every build supports.
 pub const VERSION: u32 = 1;
@@ -292,7 +293,7 @@ impl Item {
     /// The item's index as a `usize`.
     #[must_use]
     pub fn position(&self) -> usize {
-        usize::try_from(self.index).unwrap_or(usize::MAX)
+        to_usize(self.index)
     }
 }
 
@@ -389,7 +390,7 @@ const fn has_items(kind: Kind) -> bool {
 }
 
 fn count(body: &mut &[u8]) -> Result<usize, Malformed> {
-    Ok(usize::try_from(body.try_get_u32_le()?).unwrap_or(usize::MAX))
+    Ok(to_usize(body.try_get_u32_le()?))
 }
 
 fn put_count(body: &mut Vec<u8>, count: usize) {

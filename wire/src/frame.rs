@@ -28,6 +28,8 @@ mod kind;
 #[cfg(test)]
 mod tests;
 
+use ultrakv_base::to_usize;
+
 pub use decode::{Decoder, Frame};
 pub use encode::{Encoded, Envelope};
 pub use error::WireError;
@@ -94,13 +96,8 @@ impl Limits {
     /// The longest whole frame.
     #[must_use]
     pub fn frame_bytes_max(self) -> usize {
-        length(self.header_bytes_max)
-            .saturating_add(length(self.payload_bytes_max))
+        to_usize(self.header_bytes_max)
+            .saturating_add(to_usize(self.payload_bytes_max))
             .saturating_add(OVERHEAD_BYTES)
     }
-}
-
-/// A length on the wire as a length in memory.
-fn length(bytes: u32) -> usize {
-    usize::try_from(bytes).unwrap_or(usize::MAX)
 }

@@ -27,6 +27,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::codec::Frame;
 use ultrakv_cache::{BlockAddress, BlockKey, Codec, ContractId};
 
@@ -255,7 +256,7 @@ impl Coder {
                 .by_ref()
                 .take(each)
                 .map(|job| {
-                    let kib = usize::try_from(job.kib).unwrap_or(usize::MAX);
+                    let kib = to_usize(job.kib);
                     (job, memory.split(kib))
                 })
                 .collect();
@@ -336,7 +337,7 @@ impl Inner {
         blocks: &mut [Option<LeasedBlock>],
     ) -> Vec<Job> {
         let mut jobs = Vec::new();
-        let mut left = u64::try_from(decoded_kib_max()).unwrap_or(u64::MAX);
+        let mut left = to_u64(decoded_kib_max());
         for (index, (slot, address)) in blocks.iter_mut().zip(addresses).enumerate() {
             let encoding = domain.encoding();
             let is_ready = |block: &LeasedBlock| {

@@ -1,6 +1,7 @@
 //! Encodes or decodes one block, reusing its buffers from block to block. It only computes and never waits.
 
 use bytes::Bytes;
+use ultrakv_base::to_u64;
 use ultrakv_cache::codec::{
     Chooser, Contract, DecodeError, Decoder, EncodeError, Encoded, Encoder, Evidence, Frame,
     FrameError, RawBlock,
@@ -64,7 +65,7 @@ pub(super) struct EncodeRequest {
 
 impl EncodeRequest {
     fn pages(&self, payload: &[u8]) -> u64 {
-        let bytes = u64::try_from(payload.len()).unwrap_or(u64::MAX);
+        let bytes = to_u64(payload.len());
         bytes.div_ceil(self.page_bytes.max(1))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use ultrakv_base::{to_u64, to_usize};
 
 use super::{Device, Memory, TierError, check_range};
 
@@ -72,7 +73,7 @@ impl FakeMemory {
     /// Calls `visit` with each byte's page and its offset in that page.
     fn each(offset: u64, len: u64, mut visit: impl FnMut(u64, usize)) {
         for at in offset..offset + len {
-            let within = usize::try_from(at % FAKE_PAGE_BYTES).unwrap_or(0);
+            let within = to_usize(at % FAKE_PAGE_BYTES);
             visit(at / FAKE_PAGE_BYTES, within);
         }
     }
@@ -98,11 +99,11 @@ impl Memory for FakeMemory {
         if self.faults.write.load(Ordering::SeqCst) {
             return Err(injected_error("write"));
         }
-        let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        let len = to_u64(bytes.len());
         check_range(offset, len, self.size_bytes)?;
         let mut pages = self.pages.lock();
         let mut from = bytes.iter();
-        let page_len = usize::try_from(FAKE_PAGE_BYTES).unwrap_or(0);
+        let page_len = to_usize(FAKE_PAGE_BYTES);
         Self::each(offset, len, |page, within| {
             let page = pages.entry(page).or_insert_with(|| vec![0; page_len]);
             if let (Some(to), Some(byte)) = (page.get_mut(within), from.next()) {
@@ -125,7 +126,7 @@ impl Memory for FakeMemory {
     }
 
     fn resident_bytes(&self) -> Result<u64, TierError> {
-        let pages = u64::try_from(self.pages.lock().len()).unwrap_or(u64::MAX);
+        let pages = to_u64(self.pages.lock().len());
         Ok(pages * FAKE_PAGE_BYTES)
     }
 }

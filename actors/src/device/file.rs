@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, fallocate};
+use ultrakv_base::to_u64;
 use ultrakv_gpu::HostArena;
 
 use super::mapping::{MappedSlice, Mapping};
@@ -118,9 +119,7 @@ impl Memory for FileMemory {
         len: usize,
         fill: &mut dyn FnMut(&mut [u8]) -> usize,
     ) -> Result<(), TierError> {
-        let range = self
-            .mapping
-            .range(offset, u64::try_from(len).unwrap_or(u64::MAX))?;
+        let range = self.mapping.range(offset, to_u64(len))?;
         self.mapping.write_with(range, fill);
         Ok(())
     }

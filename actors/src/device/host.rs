@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_gpu::{HostArena, PIN_BYTES};
 
 use super::mapping::{MappedSlice, Mapping, huge_page_bytes, system_page_bytes};
@@ -45,9 +46,7 @@ impl Device for HostDevice {
         // An arena that fills the budget alone must not exceed it by the rest of a huge page.
         let budget = mapping.range(0, size_bytes / GROWTH_MAX)?.end;
         let huge_bytes = huge_page_bytes();
-        let is_paged_huge = usize::try_from(self.page_bytes)
-            .unwrap_or(0)
-            .is_multiple_of(huge_bytes);
+        let is_paged_huge = to_usize(self.page_bytes).is_multiple_of(huge_bytes);
         let first = if is_paged_huge {
             0
         } else {
@@ -201,9 +200,7 @@ impl Memory for HostMemory {
         len: usize,
         fill: &mut dyn FnMut(&mut [u8]) -> usize,
     ) -> Result<(), TierError> {
-        let range = self
-            .mapping
-            .range(offset, u64::try_from(len).unwrap_or(u64::MAX))?;
+        let range = self.mapping.range(offset, to_u64(len))?;
         let written = self.mapping.write_with(range.clone(), fill).min(len);
         if written > 0 {
             self.mark_written(range.start..range.start + written);
@@ -242,7 +239,7 @@ impl Memory for HostMemory {
 
     fn expect_writes(&self, end: u64) {
         let mut residency = self.residency.lock();
-        let end = usize::try_from(end).unwrap_or(0).min(residency.huge.start);
+        let end = to_usize(end).min(residency.huge.start);
         let whole = residency.expected..end - end % self.huge_bytes;
         if !whole.is_empty() && residency.discarded.is_empty() {
             residency.expected = whole.end;
@@ -283,7 +280,7 @@ impl Memory for HostMemory {
     }
 
     fn resident_bytes(&self) -> Result<u64, TierError> {
-        Ok(self.residency.lock().pages * u64::try_from(self.page_bytes).unwrap_or(0))
+        Ok(self.residency.lock().pages * to_u64(self.page_bytes))
     }
 }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 use rustix::fs::MemfdFlags;
+use ultrakv_base::{to_u64, to_usize};
 
 use super::{TierError, check_range};
 
@@ -62,7 +63,7 @@ impl Mapping {
         let options = options.len(len).no_reserve_swap();
         let map = if is_file {
             let file = rustix::fs::memfd_create("ultrakv-arena", MemfdFlags::CLOEXEC)?;
-            rustix::fs::ftruncate(&file, u64::try_from(len).unwrap_or(u64::MAX))?;
+            rustix::fs::ftruncate(&file, to_u64(len))?;
             options.map_raw(&file)?
         } else {
             MmapRaw::from(options.map_anon()?)
@@ -173,7 +174,7 @@ impl Mapping {
 
     /// Copies `bytes` to `offset`. The caller holds the only claim on that range.
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), TierError> {
-        let range = self.range(offset, u64::try_from(bytes.len()).unwrap_or(u64::MAX))?;
+        let range = self.range(offset, to_u64(bytes.len()))?;
         self.write_with(range, |pages| {
             pages.copy_from_slice(bytes);
             bytes.len()
@@ -185,8 +186,7 @@ impl Mapping {
     pub(super) fn range(&self, offset: u64, len: u64) -> Result<Range<usize>, TierError> {
         check_range(offset, len, self.size_bytes)?;
         // The size is a `usize`.
-        let narrow = |bytes: u64| usize::try_from(bytes).unwrap_or(0);
-        Ok(narrow(offset)..narrow(offset + len))
+        Ok(to_usize(offset)..to_usize(offset + len))
     }
 }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
+use ultrakv_base::to_usize;
 
 use super::{Memory, TierError};
 
@@ -165,7 +166,7 @@ impl Region {
 
     /// The memory of a page range within one part, and its offset and length there in bytes.
     fn locate(&self, pages: &Range<u32>) -> (&Arc<dyn Memory>, u64, u64) {
-        let index = usize::try_from(pages.start / self.part_pages).unwrap_or(usize::MAX);
+        let index = to_usize(pages.start / self.part_pages);
         let memory = self.parts.get(index);
         let page_bytes = u64::from(self.page_bytes);
         let count = pages.end.saturating_sub(pages.start);
@@ -265,7 +266,7 @@ impl Claim {
         for extent in &self.pages {
             let (memory, offset, extent_bytes) = self.region.locate(extent);
             if skip < extent_bytes {
-                let len = len.min(usize::try_from(extent_bytes - skip).unwrap_or(usize::MAX));
+                let len = len.min(to_usize(extent_bytes - skip));
                 return memory.write_with(offset + skip, len, fill);
             }
             skip -= extent_bytes;

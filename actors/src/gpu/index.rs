@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Listed, Pin};
 use ultrakv_gpu::{Buffer, PAGE_BYTES};
 
@@ -123,7 +124,7 @@ impl Index {
             .filter(|(_, (_, block))| should_remove(block));
         let keys: Vec<BlockKey> = matching.map(|(key, _)| *key).collect();
         keys.iter().for_each(|key| self.remove(key));
-        u64::try_from(keys.len()).unwrap_or(u64::MAX)
+        to_u64(keys.len())
     }
 
     /// Returns the least recently used block to evict, or `None` if a new block of `bytes` already fits in `budget`.
@@ -138,7 +139,7 @@ impl Index {
     pub(super) fn page(&self, from: u32, blocks_max: u32) -> (Vec<GpuBlock>, Option<u32>) {
         let mut first = [0; 32];
         first.split_at_mut(4).0.copy_from_slice(&from.to_be_bytes());
-        let limit = usize::try_from(blocks_max).unwrap_or(usize::MAX);
+        let limit = to_usize(blocks_max);
         let (mut page, mut last) = (Vec::new(), from);
         for (key, (_, block)) in self.blocks.range(BlockKey::from_bytes(first)..) {
             let [a, b, c, d, ..] = *key.as_bytes();

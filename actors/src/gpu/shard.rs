@@ -9,6 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::Semaphore;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockHeader, BlockKey};
 use ultrakv_gpu::{Gpu, GpuError, GpuInfo, PAGE_BYTES};
 
@@ -240,7 +241,7 @@ impl GpuShard {
             free_bytes: self.gpu.get().map_or(0, Gpu::free_bytes),
             limit_bytes,
             used_bytes: index.bytes,
-            blocks: u64::try_from(index.len()).unwrap_or(u64::MAX),
+            blocks: to_u64(index.len()),
             ..counts
         }
     }

@@ -1,6 +1,7 @@
 //! Block operations on the handle: count, lease, pin and remove.
 
 use async_recursion::async_recursion as boxed;
+use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};
 use ultrakv_disk::Deletion;
 
@@ -421,7 +422,7 @@ impl CacheHandle {
         let removed = self
             .call_block_shard(keys, deadline, ShardMsg::Remove)
             .await?;
-        Ok(usize::try_from(removed).unwrap_or(0))
+        Ok(to_usize(removed))
     }
 }
 

@@ -5,6 +5,7 @@
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{Budget, Fit, PolicyKind};
 
 use super::CacheHandle;
@@ -223,7 +224,7 @@ impl CacheHandle {
 impl NodeLimits {
     fn check(&self, budget: &Budget) -> Result<(), BudgetError> {
         let (bytes, entry_bytes) = (budget.bytes_max, budget.entry_bytes_max);
-        let shards = u64::try_from(self.shards).unwrap_or(u64::MAX);
+        let shards = to_u64(self.shards);
         let bytes_min = shards.saturating_mul(u64::from(self.page_bytes));
         let bytes_max = self.capacity_bytes;
         if bytes < bytes_min {

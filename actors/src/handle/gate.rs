@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use metrics::{Counter, counter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ultrakv_base::to_usize;
 
 use crate::RequestError;
 use crate::plan::GateLimits;
@@ -69,9 +70,7 @@ impl Gate {
 
     fn counting(busy: Counter, limits: &GateLimits) -> Self {
         let grains = limits.payload_in_flight_bytes_max.div_ceil(GRAIN_BYTES);
-        let grains_max = usize::try_from(grains)
-            .unwrap_or(usize::MAX)
-            .clamp(1, Semaphore::MAX_PERMITS);
+        let grains_max = to_usize(grains).clamp(1, Semaphore::MAX_PERMITS);
         let requests_max = limits
             .requests_in_flight_max
             .clamp(1, Semaphore::MAX_PERMITS);
@@ -95,7 +94,7 @@ impl Gate {
     /// the limit, so that it is admitted alone rather than never.
     pub(crate) fn enter_with(&self, payload_bytes: u64) -> Result<Permit, RequestError> {
         let entry = self.take(&self.requests, 1)?;
-        let grains = usize::try_from(payload_bytes.div_ceil(GRAIN_BYTES)).unwrap_or(usize::MAX);
+        let grains = to_usize(payload_bytes.div_ceil(GRAIN_BYTES));
         let grains = u32::try_from(grains.min(self.grains_max)).unwrap_or(u32::MAX);
         let grains = self.take(&self.grains, grains)?;
         Ok(Permit::new(entry, Some(grains)))

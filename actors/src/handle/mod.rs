@@ -26,6 +26,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use metrics::{Histogram, histogram};
 use parking_lot::Mutex;
+use ultrakv_base::to_micros;
 use ultrakv_cache::{ArenaId, Tips};
 
 pub use budget::BudgetError;
@@ -144,7 +145,7 @@ impl CacheHandle {
     /// cached block.
     pub fn computed(&self, tokens: u32, before: u64, elapsed: Duration) {
         self.inner.coder.computed(tokens, before, elapsed);
-        let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        let elapsed_us = to_micros(elapsed);
         // If the prefetch actor is busy, the sample is dropped; later ones replace it.
         let _busy = self.inner.prefetch.computed(tokens, before, elapsed_us);
     }

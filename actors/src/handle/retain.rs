@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockAddress, BlockKey, Listed, Pin, PinOutcome, UserMark};
 
 use super::CacheHandle;
@@ -158,7 +159,7 @@ impl CacheHandle {
             domain: domain.tag,
             service_bytes_max: bytes_max,
             node_bytes_max: self.retained_bytes_max(),
-            node_blocks_max: usize::try_from(blocks_max).unwrap_or(usize::MAX),
+            node_blocks_max: to_usize(blocks_max),
         }
     }
 

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use metrics::Histogram;
 use tokio::io::{AsyncRead, ReadBuf};
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::{Checksum, PutRefusal};
 use ultrakv_gpu::Target;
 
@@ -113,10 +114,10 @@ impl BlockWriter {
         mut fill: impl FnMut(&mut [u8], &mut Checksum) -> usize,
     ) -> Result<(), TierError> {
         let position = self.written_bytes;
-        let left = usize::try_from(self.payload_bytes - position).unwrap_or(usize::MAX);
+        let left = to_usize(self.payload_bytes - position);
         let mut fill_and_hash = |pages: &mut [u8]| {
             let written = fill(pages, &mut self.checksum).min(pages.len());
-            self.written_bytes += u64::try_from(written).unwrap_or(0);
+            self.written_bytes += to_u64(written);
             written
         };
         let pages = self.reservation.pages();

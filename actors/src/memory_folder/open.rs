@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use ultrakv_base::to_u64;
 use ultrakv_disk::memory_index::{FILE_NAME, IndexError, IndexReader};
 
 use super::files::Files;
@@ -54,7 +55,7 @@ impl Layout {
         if parts.is_empty() {
             parts.push(None);
         }
-        let count = u64::try_from(parts.len()).unwrap_or(u64::MAX);
+        let count = to_u64(parts.len());
         let budget = plan.budget.bytes_max.max(1);
         let part_bytes = budget
             .div_ceil(count)

@@ -5,6 +5,7 @@ mod split;
 
 use std::sync::Arc;
 
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::prefetch::PrefetchConfig;
 use ultrakv_cache::{BLOCKS_MAX, Budget, PolicyKind, ShardConfig};
 use ultrakv_config::{CacheSettings, Devices};
@@ -70,7 +71,7 @@ impl Default for GateLimits {
 
 impl GateLimits {
     fn times(self, shards: usize) -> Self {
-        let wide = u64::try_from(shards).unwrap_or(u64::MAX);
+        let wide = to_u64(shards);
         Self {
             requests_in_flight_max: self.requests_in_flight_max.saturating_mul(shards),
             payload_in_flight_bytes_max: self.payload_in_flight_bytes_max.saturating_mul(wide),
@@ -262,9 +263,9 @@ impl NodePlan {
 
     /// Lowers the watermarks, so that writers fill free pages while evicted ones are being written to disk.
     pub(crate) fn reserve_demotion_headroom(&mut self) {
-        let shards = u64::try_from(self.devices.len()).unwrap_or(1);
+        let shards = to_u64(self.devices.len());
         let per_mille = DEMOTION_BYTES * shards * 1_000 / self.budget.bytes_max.max(1);
-        let headroom = u16::try_from(per_mille.min(DEMOTION_PER_MILLE_MAX)).unwrap_or(0);
+        let headroom = u16::try_from(per_mille.min(DEMOTION_PER_MILLE_MAX)).debug_unwrap_or(0);
         self.budget.watermark_high = self.budget.watermark_high.min(1_000 - headroom);
         self.budget.watermark_low = self.budget.watermark_low.min(1_000 - headroom * 3 / 2);
     }
@@ -322,9 +323,9 @@ pub(crate) fn budgets(node: &Budget, shards: usize, page_bytes: u32) -> Vec<Budg
 
 /// Returns the automatic shard count: one shard per core up to a limit, or fewer for a small budget.
 fn auto_shards(bytes_max: u64, cores: usize) -> u32 {
-    let shards_max = u64::try_from(cores).unwrap_or(1).min(AUTO_SHARDS_MAX);
+    let shards_max = to_u64(cores).min(AUTO_SHARDS_MAX);
     let shards = (bytes_max / SHARD_BYTES_MIN).clamp(1, shards_max);
-    u32::try_from(shards).unwrap_or(1)
+    u32::try_from(shards).debug_unwrap_or(1)
 }
 
 /// Converts a share in `0.0..=1.0` to thousandths.

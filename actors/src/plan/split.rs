@@ -1,5 +1,7 @@
 //! Splits a number in proportion to weights, so that the parts sum exactly to the number.
 
+use ultrakv_base::to_usize;
+
 /// Splits `total` over `weights` by largest remainder: the sum is exactly `total`, and no part is
 /// more than one away from its proportional share.
 ///
@@ -26,10 +28,7 @@ pub fn split(total: u64, weights: &[u32]) -> Vec<u64> {
     // is deterministic.
     let missing = total - parts.iter().sum::<u64>();
     remainders.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
-    for (_, index) in remainders
-        .iter()
-        .take(usize::try_from(missing).unwrap_or(usize::MAX))
-    {
+    for (_, index) in remainders.iter().take(to_usize(missing)) {
         if let Some(part) = parts.get_mut(*index) {
             *part += 1;
         }

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ultrakv_base::to_micros;
 use ultrakv_cache::prefetch::{
     BlockLocation, FetchOutcome, PrefetchEffect, PrefetchEvent, Prefetcher, Wanted,
 };
@@ -237,7 +238,7 @@ impl PrefetchActor {
         tokio::spawn(async move {
             let watch = clock.stopwatch();
             let outcomes = sink.fetch(domain, blocks, deadline).await;
-            let elapsed_us = u64::try_from(watch.elapsed().as_micros()).unwrap_or(u64::MAX);
+            let elapsed_us = to_micros(watch.elapsed());
             drop(permit);
             let block_size = outcomes.iter().find_map(|outcome| match outcome {
                 FetchOutcome::Stored { bytes } => Some((arena, *bytes)),

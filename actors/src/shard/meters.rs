@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge};
+use ultrakv_base::to_u64;
 
 use super::report::ShardReport;
 use crate::telemetry::{self, float};
@@ -125,9 +126,7 @@ impl Meters {
         self.tokens.set(float(now.usage.tokens));
         self.entries.set(float(now.entries));
         self.leases.set(float(now.leases));
-        self.permits.set(float(
-            u64::try_from(report.permits_used).unwrap_or(u64::MAX),
-        ));
+        self.permits.set(float(to_u64(report.permits_used)));
     }
 }
 

@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{Budget, Demotion, EntryOwner, EntryUsage, Event, Quota, Shrink};
 
 use super::arenas::ShardQuotas;
@@ -60,7 +61,7 @@ impl ShardState {
     }
 
     fn shard_count(&self) -> u64 {
-        u64::try_from(self.link.shards.len()).unwrap_or(u64::MAX)
+        to_u64(self.link.shards.len())
     }
 
     /// Returns the part of `budget` that this shard may use.

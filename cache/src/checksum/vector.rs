@@ -4,6 +4,7 @@
     reason = "vector instructions may run only where they were detected"
 )]
 
+use ultrakv_base::to_u64;
 use xxhash_rust::const_xxh3::const_custom_default_secret;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -142,7 +143,7 @@ impl Hasher {
         let last = words(&self.last_stripe());
         let keys = words(self.sums.key(LAST_STRIPE_AT)).into_iter();
         let keys = keys.zip(words(self.sums.key(MERGE_AT)));
-        let length = u64::try_from(self.length).unwrap_or(u64::MAX);
+        let length = to_u64(self.length);
         let mut hash = length.wrapping_mul(PRIME64_1);
         for (([left, right], [a, b]), ([key_a, key_b], [merge_a, merge_b])) in
             pairs.into_iter().zip(last).zip(keys)

@@ -7,6 +7,8 @@
 //! # Source
 //! KIVI (arXiv 2402.02750), section 3: key outliers stay in fixed channels, so each channel has its own range.
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::element::Element;
@@ -183,19 +185,22 @@ fn expand_nibbles<E: Element, S: Simd>(
     for from in (0..half).step_by(LANES) {
         let width = (half - from).min(LANES);
         let line = |numbers: &[f32], from: usize| {
-            lanes(numbers.get(from..from + width).unwrap_or_default())
+            lanes(numbers.get(from..from + width).debug_unwrap_or_default())
         };
         let (low_zeros, low_scales) = (line(zeros, from), line(scales, from));
         let (high_zeros, high_scales) = (line(zeros, half + from), line(scales, half + from));
         for (row, codes) in rows.chunks_exact_mut(dims).zip(codes.chunks_exact(half)) {
-            let codes = codes.get(from..from + width).unwrap_or_default();
+            let codes = codes.get(from..from + width).debug_unwrap_or_default();
             let [low, high] = S::nibbles(&lanes(codes));
             let low = E::store_all::<S>(&S::scaled(&low, &low_scales, &low_zeros));
             let high = E::store_all::<S>(&S::scaled(&high, &high_scales, &high_zeros));
             let (first, second) = row.split_at_mut(half);
-            put(first.get_mut(from..from + width).unwrap_or_default(), &low);
             put(
-                second.get_mut(from..from + width).unwrap_or_default(),
+                first.get_mut(from..from + width).debug_unwrap_or_default(),
+                &low,
+            );
+            put(
+                second.get_mut(from..from + width).debug_unwrap_or_default(),
                 &high,
             );
         }

@@ -1,6 +1,7 @@
 //! Encodes a block's payload with a given codec.
 
 use thiserror::Error;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 
 use super::element::{Bf16, Element, F16, F32};
 use super::fp8::Fp8;
@@ -139,7 +140,7 @@ impl Encoder {
     }
 
     fn opaque(&mut self, block: &RawBlock<'_>, out: &mut Vec<u8>) -> Encoded {
-        let plain_bytes = u64::try_from(block.plain.len()).unwrap_or(u64::MAX);
+        let plain_bytes = to_u64(block.plain.len());
         let mut frame = Frame::begin(Codec::Planes, block.layout, block.tokens, plain_bytes);
         let head = frame.head_bytes();
         let mut writer = PayloadWriter::new(out);
@@ -167,7 +168,7 @@ impl Encoder {
             (Codec::Exponent, Dtype::F16) => Codec::Planes,
             _ => codec,
         };
-        let plain_bytes = u64::try_from(block.plain.len()).unwrap_or(u64::MAX);
+        let plain_bytes = to_u64(block.plain.len());
         let mut frame = Frame::begin(codec, block.layout, block.tokens, plain_bytes);
         let head = frame.head_bytes();
         let mut writer = PayloadWriter::new(out);
@@ -248,7 +249,7 @@ fn raw(block: &RawBlock<'_>, out: &mut Vec<u8>) -> Encoded {
 
 /// Adds the layer table row for the body that begins at `at`.
 fn seal(frame: &mut Frame, at: usize, plain: &[u8], out: &PayloadWriter<'_>) {
-    let body = out.written().get(at..).unwrap_or_default();
+    let body = out.written().get(at..).debug_unwrap_or_default();
     frame.push(body, frame.codec.is_exact().then_some(plain));
 }
 

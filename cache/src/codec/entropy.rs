@@ -13,6 +13,8 @@
 //! CacheGen (arXiv 2310.07240), section 5: steps by standard deviation, and arithmetic coding. The 8-bit means and steps are our
 //! addition.
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::element::Element;
@@ -265,7 +267,7 @@ pub(super) fn encode<E: Element>(
         out.push(CODED);
         let dests = symbols
             .get_mut(coded_tiles * each..(coded_tiles + 1) * each)
-            .unwrap_or_default();
+            .debug_unwrap_or_default();
         let kernel = Encode::<E> {
             tensor,
             tile: E::split(coded),

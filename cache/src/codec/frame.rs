@@ -10,6 +10,7 @@
 use std::ops::Range;
 
 use thiserror::Error;
+use ultrakv_base::DebugUnwrap as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Codec;
@@ -179,7 +180,7 @@ impl Frame {
     /// `version, codec, scales, generation, layout 8, tokens LE32, exact_tokens LE16, 2 zero, error_max LE f32, plain_bytes LE64,
     /// checksum LE64`, then one row per layer: `body_bytes LE32, body checksum LE64, decoded checksum LE64`.
     pub(super) fn write(&self, out: &mut [u8]) {
-        let head = out.get_mut(..self.head_bytes()).unwrap_or_default();
+        let head = out.get_mut(..self.head_bytes()).debug_unwrap_or_default();
         let Some((header, table)) = head.split_first_chunk_mut::<FRAME_HEADER_BYTES>() else {
             return;
         };

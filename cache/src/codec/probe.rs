@@ -4,6 +4,8 @@
 //! scaled so that its logits over the block have a given standard deviation, because the cost of a key error depends on how sharp
 //! attention is, not on the vectors' norms.
 
+use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
+
 use super::shape::Tensor;
 use crate::policy::rng::SplitMix64;
 
@@ -24,8 +26,8 @@ impl SplitMix64 {
     }
 
     fn index(&mut self, count: usize) -> usize {
-        let max = u64::try_from(count).unwrap_or(u64::MAX).max(1);
-        usize::try_from(self.next() % max).unwrap_or(0)
+        let max = to_u64(count).max(1);
+        to_usize(self.next() % max)
     }
 }
 
@@ -212,7 +214,11 @@ pub(super) fn bound(exact: &Head<'_>, coded: &Head<'_>, query_length: f32) -> f3
 /// Returns one head of a decoded layer. `numbers` holds the first tensor, followed by the second if there is one.
 pub(super) fn head_of<'a>(numbers: &'a [f32], tensor: &Tensor, head: usize) -> Head<'a> {
     let each = tensor.tokens * tensor.dims;
-    let part = |at: usize| numbers.get(at * each..(at + 1) * each).unwrap_or_default();
+    let part = |at: usize| {
+        numbers
+            .get(at * each..(at + 1) * each)
+            .debug_unwrap_or_default()
+    };
     let keys = part(head);
     let values = if numbers.len() > tensor.heads * each {
         part(tensor.heads + head)

@@ -10,6 +10,8 @@
 //! # Source
 //! Duda, Asymmetric numeral systems (arXiv 1311.2540); Giesen, Interleaved entropy coders (arXiv 1402.3392).
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::writer::PayloadWriter;
@@ -70,8 +72,8 @@ impl Frequencies {
             .iter()
             .rposition(|frequency| *frequency > 0)
             .map_or(first, |last| last + 1);
-        out.push(u8::try_from(first).unwrap_or(0));
-        out.push(u8::try_from(last - first).unwrap_or(0));
+        out.push(u8::try_from(first).debug_unwrap_or(0));
+        out.push(u8::try_from(last - first).debug_unwrap_or(0));
         for frequency in self.0.iter().take(last).skip(first) {
             let [low, high, ..] = (frequency << 1).to_le_bytes();
             if *frequency < 128 {

@@ -13,6 +13,8 @@
 //! # Source
 //! QuaRot (arXiv 2404.00456), section 4: a Hadamard rotation removes outliers before 4-bit codes.
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::element::Element;
@@ -71,7 +73,7 @@ impl Plan {
 
     /// Base-2 logarithm of the largest factor by which a Hadamard transform can enlarge values.
     fn headroom_bits(self) -> u8 {
-        u8::try_from(self.transform.trailing_zeros()).unwrap_or(0)
+        u8::try_from(self.transform.trailing_zeros()).debug_unwrap_or(0)
     }
 }
 
@@ -226,11 +228,15 @@ pub(super) fn decode<E: Element, S: Simd, const BITS: usize>(
                 means,
             };
             let (zeros, scales) = (&mut group.zeros, &mut group.scales);
-            range::read(zero_codes, wide, zeros.get_mut(..count).unwrap_or_default());
+            range::read(
+                zero_codes,
+                wide,
+                zeros.get_mut(..count).debug_unwrap_or_default(),
+            );
             range::read(
                 scale_codes,
                 narrow,
-                scales.get_mut(..count).unwrap_or_default(),
+                scales.get_mut(..count).debug_unwrap_or_default(),
             );
             group.store::<E, S>(plan, rows, tokens);
         }
@@ -262,7 +268,7 @@ impl Group<'_> {
         for (square, from) in squares.zip((self.from..).step_by(LANES)) {
             S::transpose(square);
             let width = dims.saturating_sub(from).min(LANES);
-            let means = lanes(self.means.get(from..from + width).unwrap_or_default());
+            let means = lanes(self.means.get(from..from + width).debug_unwrap_or_default());
             let lines = square.iter().zip(self.zeros.iter().zip(&self.scales));
             for ((steps, (zero, scale)), at) in lines.zip((from..).step_by(dims)) {
                 let Some(dests) = tokens.get_mut(at..at + width) else {

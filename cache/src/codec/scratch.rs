@@ -1,5 +1,7 @@
 //! Scratch buffers that encoders and decoders reuse, to avoid allocating per block. Each grows to the largest tensor seen.
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::isa::LANES;
 
 /// Buffers of one encoder or decoder.
@@ -34,5 +36,5 @@ pub(super) fn sized<T: Copy>(buffer: &mut Vec<T>, count: usize, fill: T) -> &mut
     if buffer.len() < count {
         buffer.resize(count, fill);
     }
-    buffer.get_mut(..count).unwrap_or_default()
+    buffer.get_mut(..count).debug_unwrap_or_default()
 }

@@ -1,6 +1,8 @@
 //! The encoders' growing output buffer. It overwrites the previous payload without clearing it first, which would cost as much as
 //! the write itself.
 
+use ultrakv_base::DebugUnwrap as _;
+
 /// A buffer that fills from the front.
 pub(super) struct PayloadWriter<'a> {
     bytes: &'a mut Vec<u8>,
@@ -25,7 +27,9 @@ impl<'a> PayloadWriter<'a> {
         if self.bytes.len() < self.used {
             self.bytes.resize(self.used, 0);
         }
-        self.bytes.get_mut(from..self.used).unwrap_or_default()
+        self.bytes
+            .get_mut(from..self.used)
+            .debug_unwrap_or_default()
     }
 
     pub(super) fn push(&mut self, byte: u8) {
@@ -43,12 +47,12 @@ impl<'a> PayloadWriter<'a> {
 
     /// The bytes written so far.
     pub(super) fn written(&self) -> &[u8] {
-        self.bytes.get(..self.used).unwrap_or_default()
+        self.bytes.get(..self.used).debug_unwrap_or_default()
     }
 
     /// The bytes written so far, mutably.
     pub(super) fn written_mut(&mut self) -> &mut [u8] {
-        self.bytes.get_mut(..self.used).unwrap_or_default()
+        self.bytes.get_mut(..self.used).debug_unwrap_or_default()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use hashbrown::HashTable;
+use ultrakv_base::{DebugUnwrap as _, to_usize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quota::EntryOwner;
@@ -31,7 +32,7 @@ pub(super) struct DomainId(u32);
 
 impl DomainId {
     fn index(self) -> usize {
-        usize::try_from(self.0).unwrap_or(usize::MAX)
+        to_usize(self.0)
     }
 }
 
@@ -92,7 +93,7 @@ impl Domains {
         if let Some(domain) = self.all.get_mut(id.index()) {
             let (bytes, _) = domain.bytes.split_at_mut(prefix.len());
             bytes.copy_from_slice(prefix);
-            domain.length = u8::try_from(prefix.len()).unwrap_or(0);
+            domain.length = u8::try_from(prefix.len()).debug_unwrap_or(0);
         }
         let hash = |id: &DomainId| xxh3_64(self.all.get(id.index()).map_or(&[], Domain::prefix));
         self.index.insert_unique(xxh3_64(prefix), id, hash);
@@ -117,7 +118,7 @@ impl Domains {
 
     /// Adds to a domain's entries in counted boxes.
     pub(super) fn count(&mut self, id: DomainId, entries: i64, expiring: i64) {
-        let add = |sum: u32, more: i64| u32::try_from(i64::from(sum) + more).unwrap_or(0);
+        let add = |sum: u32, more: i64| u32::try_from(i64::from(sum) + more).debug_unwrap_or(0);
         if let Some(domain) = self.all.get_mut(id.index()) {
             domain.counted = add(domain.counted, entries);
             domain.expiring = add(domain.expiring, expiring);

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use ultrakv_base::to_usize;
+
 use super::domains::DomainId;
 use super::recency::Links;
 use super::{Entry, EntryBox, EntryClass, EntryValue};
@@ -22,7 +24,7 @@ impl EntryId {
     pub(super) const NONE: Self = Self(u32::MAX);
 
     fn position(self) -> (usize, usize) {
-        let index = usize::try_from(self.0).unwrap_or(usize::MAX);
+        let index = to_usize(self.0);
         (index / CHUNK_RECORDS, index % CHUNK_RECORDS)
     }
 }
@@ -154,7 +156,7 @@ pub(super) struct Records {
 
 impl Records {
     pub(super) fn len(&self) -> usize {
-        usize::try_from(self.ids).unwrap_or(usize::MAX) - self.vacant.len()
+        to_usize(self.ids) - self.vacant.len()
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use hashbrown::HashTable;
+use ultrakv_base::{DebugUnwrap as _, to_usize};
 
 use super::domains::{DomainId, Domains, EntryTotals, split};
 use super::leaves::Leaves;
@@ -73,7 +74,7 @@ pub(crate) struct Entries {
 }
 
 fn half(hash: u64) -> u32 {
-    u32::try_from(hash >> 32).unwrap_or(0)
+    u32::try_from(hash >> 32).debug_unwrap_or(0)
 }
 
 /// Spreads half a hash over 64 bits, since the index uses both ends.
@@ -86,7 +87,7 @@ fn is_internal(name: &[u8]) -> bool {
 }
 
 fn removal_counter(half: u32) -> usize {
-    usize::try_from(half % REMOVAL_COUNTERS).unwrap_or(0)
+    to_usize(half % REMOVAL_COUNTERS)
 }
 
 fn parts_of<'a>(records: &'a Records, domains: &'a Domains, id: EntryId) -> (&'a [u8], &'a [u8]) {

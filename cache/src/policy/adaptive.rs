@@ -32,6 +32,8 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use ultrakv_base::{to_u64, to_usize};
+
 use crate::forest::{BlockId, Forest};
 use crate::key::begins_run;
 use crate::policy::adaptive::curve::{ClassSummary, Curves};
@@ -47,7 +49,7 @@ use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::rng::SplitMix64;
 use crate::policy::{
     BlockInfo, BlockUses, ClassStats, Explanation, IncomingBlock, Policy, PolicyDescriptor,
-    PolicyStats, Rank, Setup, as_f64, count, path,
+    PolicyStats, Rank, Setup, as_f64, path,
 };
 use crate::slab::Slab;
 use crate::time::Now;
@@ -229,8 +231,7 @@ impl Adaptive {
 
     fn add_ghost(&mut self, hash: u64, history: History) {
         self.ghosts.insert(hash, history);
-        let ghosts_max =
-            GHOSTS_MIN.max(usize::try_from(self.present).unwrap_or(usize::MAX) * GHOSTS_PER_BLOCK);
+        let ghosts_max = GHOSTS_MIN.max(to_usize(self.present) * GHOSTS_PER_BLOCK);
         while self.ghosts.len() > ghosts_max {
             if let Some((_, history)) = self.ghosts.pop_oldest() {
                 self.curves
@@ -430,7 +431,7 @@ impl Policy for Adaptive {
 
     fn admit(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo) {
         let parent = forest.parent(id);
-        let depth = usize::try_from(info.depth).unwrap_or(0);
+        let depth = to_usize(info.depth);
         let next_depth = |BlockId(id)| usize::from(self.records[id].history().depth()) + 1;
         self.spread_left = if parent.map_or(0, next_depth) < depth && begins_run(depth) {
             SPREAD_BLOCKS
@@ -650,13 +651,13 @@ impl Policy for Adaptive {
         PolicyStats {
             numbers: vec![
                 ("blocks", f64::from(self.present)),
-                ("ghosts", as_f64(count(self.ghosts.len()))),
+                ("ghosts", as_f64(to_u64(self.ghosts.len()))),
                 ("requests", f64::from(self.request)),
                 (
                     "requests since the last estimate",
                     f64::from(self.request.wrapping_sub(self.estimated)),
                 ),
-                ("hints", as_f64(count(self.hints.len()))),
+                ("hints", as_f64(to_u64(self.hints.len()))),
             ],
             classes: classes.into_iter().map(shown).collect(),
         }

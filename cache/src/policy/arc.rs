@@ -4,12 +4,14 @@
 //! Megiddo, Modha, "ARC: a self-tuning, low overhead replacement cache", FAST 2003, figure 4. The capacity is taken to be the
 //! number of blocks present when an eviction is needed.
 
+use ultrakv_base::to_u64;
+
 use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::queues::{Queues, hash_of_incoming};
 use crate::policy::{
     BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
-    count, path,
+    path,
 };
 
 pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
@@ -63,11 +65,11 @@ impl Arc {
         {
             return;
         }
-        let len = |ghosts: &Ghosts<()>| as_f64(count(ghosts.len()));
+        let len = |ghosts: &Ghosts<()>| as_f64(to_u64(ghosts.len()));
         let (once, again) = (len(&self.once_ghosts), len(&self.again_ghosts));
         self.returning = None;
         if self.once_ghosts.remove(hash).is_some() {
-            let capacity = as_f64(count(self.queues.total()));
+            let capacity = as_f64(to_u64(self.queues.total()));
             self.target = (self.target + (again / once).max(1.0)).min(capacity);
             self.returning = Some((hash, false));
         } else if self.again_ghosts.remove(hash).is_some() {
@@ -78,7 +80,7 @@ impl Arc {
 
     /// Whether to evict from the list of blocks used once.
     fn is_once_over(&self) -> bool {
-        let once = as_f64(count(self.queues.len(ONCE)));
+        let once = as_f64(to_u64(self.queues.len(ONCE)));
         let is_even = (once - self.target).abs() < f64::EPSILON;
         let is_over =
             once > self.target || is_even && self.returning.is_some_and(|(_, again)| again);
@@ -169,7 +171,7 @@ impl Policy for Arc {
 
     /// Previews the next victims, assuming that the incoming block is not a ghost.
     fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
-        let once = as_f64(count(self.queues.len(ONCE)));
+        let once = as_f64(to_u64(self.queues.len(ONCE)));
         let is_once_over = once > self.target && once > 0.0 || self.queues.len(AGAIN) == 0;
         let (first, second) = if is_once_over {
             (ONCE, AGAIN)
@@ -184,8 +186,8 @@ impl Policy for Arc {
         PolicyStats {
             numbers: vec![
                 ("room meant for once", self.target),
-                ("ghosts of once", as_f64(count(self.once_ghosts.len()))),
-                ("ghosts of again", as_f64(count(self.again_ghosts.len()))),
+                ("ghosts of once", as_f64(to_u64(self.once_ghosts.len()))),
+                ("ghosts of again", as_f64(to_u64(self.again_ghosts.len()))),
             ],
             classes: self.queues.stats(NAMES),
         }

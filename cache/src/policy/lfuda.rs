@@ -19,12 +19,13 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::to_u64;
+
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::leaves;
 use crate::policy::links::{Linked, Links, List, walk};
 use crate::policy::{
     BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
-    count,
 };
 use crate::slab::Slab;
 
@@ -241,7 +242,7 @@ impl Policy for Lfuda {
         PolicyStats {
             numbers: vec![
                 ("age", as_f64(self.age)),
-                ("different merits", as_f64(count(merits))),
+                ("different merits", as_f64(to_u64(merits))),
             ],
             ..PolicyStats::default()
         }

@@ -5,12 +5,14 @@
 //! implicit here: a block is in it exactly when its last use is later than that of the coldest LIR block. Membership is one
 //! comparison, and pruning is free.
 
+use ultrakv_base::to_u64;
+
 use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::queues::{Queues, share};
 use crate::policy::{
     BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
-    count, path,
+    path,
 };
 use crate::slab::Slab;
 
@@ -174,7 +176,7 @@ impl Policy for Lirs {
 
     fn stats(&self) -> PolicyStats {
         PolicyStats {
-            numbers: vec![("ghosts", as_f64(count(self.ghosts.len())))],
+            numbers: vec![("ghosts", as_f64(to_u64(self.ghosts.len())))],
             classes: self.queues.stats(NAMES),
         }
     }

@@ -4,12 +4,14 @@
 //! Zhou, Philbin, Li, "The multi-queue replacement algorithm for second level buffer caches", USENIX ATC 2001: eight queues, and
 //! use counts of evicted blocks for four times the capacity. The lifetime is libCacheSim's default.
 
+use ultrakv_base::to_u64;
+
 use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::queues::Queues;
 use crate::policy::{
     BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
-    count, path,
+    path,
 };
 use crate::slab::Slab;
 
@@ -161,7 +163,7 @@ impl Policy for Mq {
 
     fn stats(&self) -> PolicyStats {
         PolicyStats {
-            numbers: vec![("ghosts", as_f64(count(self.ghosts.len())))],
+            numbers: vec![("ghosts", as_f64(to_u64(self.ghosts.len())))],
             classes: self.queues.stats(NAMES),
         }
     }

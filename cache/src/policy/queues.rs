@@ -1,10 +1,12 @@
 //! Multi-queue bookkeeping shared by the list-based policies. Inner and leased blocks stay queued until a victim search meets
 //! them, soft-pinned blocks have their own list, and a parent takes the position of its removed child.
 
+use ultrakv_base::to_u64;
+
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::PREVIEW_SCAN_MAX;
 use crate::policy::links::{END, Linked, Links, List, walk};
-use crate::policy::{ClassStats, Explanation, IncomingBlock, Rank, as_f64, count};
+use crate::policy::{ClassStats, Explanation, IncomingBlock, Rank, as_f64};
 use crate::slab::Slab;
 
 /// Maximum steps from the cold end when searching for the position of a block that is relisted. Beyond the limit the position is
@@ -280,7 +282,7 @@ impl Queues {
     pub(crate) fn stats(&self, queues: &[&str]) -> Vec<ClassStats> {
         let of = |(name, len): (&&str, &usize)| ClassStats {
             name: (*name).to_owned(),
-            numbers: vec![("blocks", as_f64(count(*len)))],
+            numbers: vec![("blocks", as_f64(to_u64(*len)))],
         };
         queues.iter().zip(&self.lens).map(of).collect()
     }

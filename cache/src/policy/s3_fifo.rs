@@ -4,13 +4,15 @@
 //! Yang, Zhang, Qiu, Yue, Rashmi, "FIFO queues are all you need for cache eviction", SOSP 2023, with its defaults: the small
 //! queue has 10 % of the capacity, two uses there promote a block, and ghosts cover 90 % of the capacity.
 
+use ultrakv_base::to_u64;
+
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::PREVIEW_SCAN_MAX;
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::queues::{Queues, share};
 use crate::policy::{
     BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
-    count, path,
+    path,
 };
 
 pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
@@ -171,7 +173,7 @@ impl Policy for S3Fifo {
 
     fn stats(&self) -> PolicyStats {
         PolicyStats {
-            numbers: vec![("ghosts", as_f64(count(self.ghosts.len())))],
+            numbers: vec![("ghosts", as_f64(to_u64(self.ghosts.len())))],
             classes: self.queues.stats(NAMES),
         }
     }

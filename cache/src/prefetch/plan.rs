@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use ultrakv_base::to_u64;
+
 use super::event::{LinkId, Wanted};
 use super::source::{BySource, Source};
 use crate::event::ArenaId;
@@ -50,7 +52,7 @@ impl Queues {
         let free_slots = WAITING_MAX.saturating_sub(waiting.len());
         let refused = planned.len().saturating_sub(free_slots);
         waiting.extend(planned.into_iter().take(free_slots));
-        crate::policy::count(refused)
+        to_u64(refused)
     }
 
     /// Puts up to `limit` of these blocks at the front of the queue as a probe: the trial fetch that is all a throttled source may send.

@@ -1,7 +1,9 @@
 //! Switches the eviction policy of a running shard. The new policy receives every block in the old policy's eviction order.
 
+use ultrakv_base::to_u64;
+
+use super::Shard;
 use super::orders::Order;
-use super::{Shard, count};
 use crate::event::{ArenaId, Pin};
 use crate::forest::BlockId;
 use crate::policy::{BlockInfo, Lru, Policy, PolicyKind, Rank, as_f64, price};
@@ -100,7 +102,7 @@ impl Shard {
                 Pin::None => {}
             }
         }
-        count(blocks.len())
+        to_u64(blocks.len())
     }
 
     /// Returns the size, depth and recompute cost of a present block.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use ultrakv_base::to_u64;
+
 use super::Shard;
 use crate::effect::Effect;
 use crate::entry::{
@@ -95,7 +97,7 @@ impl EntryTable<'_> {
     ) -> Result<(), EntryFull> {
         let shard = &mut *self.shard;
         if let Some(id) = shard.entries.find(at, key) {
-            let more = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+            let more = to_u64(bytes.len());
             shard.charge_entry(
                 key,
                 shard.entries.bytes_of(id).saturating_add(more),
@@ -244,7 +246,7 @@ impl EntryTable<'_> {
     /// Returns a page of a box's entries after the key `after` (or from the start), in key order. The page is charged at most
     /// `bytes_max`, but has at least one entry if any is left.
     pub fn page(&self, at: EntryBox, after: Option<&[u8]>, bytes_max: usize) -> EntryPage {
-        let bytes_max = u64::try_from(bytes_max).unwrap_or(u64::MAX);
+        let bytes_max = to_u64(bytes_max);
         let table = &self.shard.entries;
         let (mut entries, mut bytes) = (Vec::new(), 0_u64);
         let last = after.and_then(|key| table.find(at, key));

@@ -1,5 +1,7 @@
 //! Paginated listing of a shard's contents.
 
+use ultrakv_base::to_usize;
+
 use super::Shard;
 use crate::effect::{Effect, Listed};
 use crate::event::{ListPage, Ticket};
@@ -19,7 +21,7 @@ impl Shard {
         let ListPage { from, blocks_max } = page;
         let slots = self.forest.slots();
         let end = from.saturating_add(LIST_STEP).min(slots);
-        let limit = usize::try_from(blocks_max.max(1)).unwrap_or(usize::MAX);
+        let limit = to_usize(blocks_max.max(1));
         let mut blocks = Vec::new();
         let mut at = from;
         while at < end && blocks.len() < limit {

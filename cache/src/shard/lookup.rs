@@ -1,5 +1,7 @@
 //! Block reads: prefix matches, and taking and releasing leases.
 
+use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
+
 use super::Shard;
 use crate::effect::{Effect, Lent};
 use crate::event::Pin;
@@ -8,7 +10,7 @@ use crate::forest::BlockId;
 use crate::key::BlockKey;
 use crate::lease::{AllocationId, Claim, Claims};
 use crate::record::LEASES_PER_BLOCK_MAX;
-use crate::shard::{count, rank_of};
+use crate::shard::rank_of;
 use crate::time::Now;
 
 impl Shard {
@@ -25,7 +27,7 @@ impl Shard {
         term: Option<Term>,
     ) -> Effect {
         let (blocks, _) = self.forest.match_where(chain, |id| self.is_live(id));
-        let matched = chain.get(..blocks).unwrap_or_default();
+        let matched = chain.get(..blocks).debug_unwrap_or_default();
         let lease = term
             .filter(|_| blocks > 0)
             .and_then(|term| self.lease_all(matched, term));
@@ -72,8 +74,8 @@ impl Shard {
         };
         let lent = keys.iter().map(lend).collect();
         if is_use {
-            self.counters.lookups += count(keys.len());
-            self.counters.hits += count(found.len());
+            self.counters.lookups += to_u64(keys.len());
+            self.counters.hits += to_u64(found.len());
             self.count_use(found);
         }
         lent
@@ -103,8 +105,8 @@ impl Shard {
             is_present.push(id.is_some());
             found.extend(id);
         }
-        self.counters.lookups += count(keys.len());
-        self.counters.hits += count(found.len());
+        self.counters.lookups += to_u64(keys.len());
+        self.counters.hits += to_u64(found.len());
         self.count_use(found);
         is_present
     }
@@ -163,7 +165,7 @@ impl Shard {
 
     /// Claims a block for a lease, unless a limit on claims is reached. `pending` claims are not in the lease table yet.
     fn claim(&mut self, id: BlockId, pending: usize) -> Option<Claim> {
-        let claims_max = usize::try_from(self.config.leases_max).unwrap_or(usize::MAX);
+        let claims_max = to_usize(self.config.leases_max);
         let record = &mut self.table.records[id.0];
         if claims_max <= self.leases.claims() + pending || record.leases == LEASES_PER_BLOCK_MAX {
             return None;

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Shard, count};
+use ultrakv_base::{to_u64, to_usize};
+
+use super::Shard;
 use crate::effect::Lent;
 use crate::forest::BlockId;
 use crate::key::BlockKey;
@@ -49,7 +51,7 @@ impl Shard {
             let (longest, ranges) = pool.free_ranges();
             paging.used_pages += u64::from(pool.used_pages());
             paging.free_pages += u64::from(pool.free_pages());
-            paging.free_ranges += count(ranges);
+            paging.free_ranges += to_u64(ranges);
             paging.longest_free_pages = paging.longest_free_pages.max(longest);
         }
         let leaves = || {
@@ -69,15 +71,15 @@ impl Shard {
                 break;
             }
         }
-        paging.used_blocks = count(steps);
-        paging.distinct_blocks = count(seen.len());
+        paging.used_blocks = to_u64(steps);
+        paging.distinct_blocks = to_u64(seen.len());
         paging
     }
 
     /// Leases fragmented blocks that could be made contiguous now. No others are leased: the end of a lease counts as a use, so a
     /// block that is leased repeatedly would never be evicted.
     pub(super) fn gather(&mut self, blocks_max: u32) -> Vec<(BlockKey, Lent)> {
-        let blocks_max = usize::try_from(blocks_max).unwrap_or(usize::MAX);
+        let blocks_max = to_usize(blocks_max);
         let scanned = self.table.scattered().take(GATHER_SCAN_MAX);
         let fits = |id: &BlockId| {
             let record = &self.table.records[id.0];

@@ -3,8 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use ultrakv_base::to_u64;
+
+use super::Shard;
 use super::orders::Order;
-use super::{Shard, count};
 use crate::event::Pin;
 use crate::forest::BlockId;
 use crate::key::BlockKey;
@@ -110,7 +112,7 @@ impl Shard {
                     .then(b.uses.age.cmp(&a.uses.age))
             });
             reorder(&mut leaves);
-            let total = as_f64(count(leaves.len()));
+            let total = as_f64(to_u64(leaves.len()));
             for (leaf, place) in leaves.iter_mut().zip(1..) {
                 leaf.score = as_f64(place) / total;
             }

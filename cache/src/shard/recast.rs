@@ -6,7 +6,9 @@
 //!                   └─────── KeepRaw ◀─────┘
 //! ```
 
-use super::{Remains, Shard, count, rank_of};
+use ultrakv_base::to_u64;
+
+use super::{Remains, Shard, rank_of};
 use crate::arena::Extents;
 use crate::block::BlockHeader;
 use crate::codec::Codec;
@@ -58,7 +60,7 @@ impl Shard {
         };
         let slots = self.forest.slots();
         for _ in 0..SHRINK_SCAN_MAX.min(slots) {
-            if count(found.len()) >= u64::from(blocks_max) {
+            if to_u64(found.len()) >= u64::from(blocks_max) {
                 break;
             }
             self.shrink_at = (self.shrink_at + 1) % slots;
@@ -101,7 +103,7 @@ impl Shard {
         let record = &self.table.records[id.0];
         let arena = record.arena;
         if !may_become(&record.header(), header)
-            || count(self.reservations.len()) >= u64::from(self.config.reservations_max)
+            || to_u64(self.reservations.len()) >= u64::from(self.config.reservations_max)
         {
             return None;
         }

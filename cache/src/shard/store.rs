@@ -1,5 +1,7 @@
 //! Block writes: reserve, commit and abort.
 
+use ultrakv_base::to_u64;
+
 use super::{Backing, Demotion, Shard};
 use crate::arena::Parts;
 use crate::effect::{Effect, PutRefusal};
@@ -10,7 +12,7 @@ use crate::policy::{BlockInfo, IncomingBlock, Rank, price};
 use crate::record::{NEVER, NewRecord, PAYLOAD_BYTES_MAX};
 use crate::reservation::Reservation;
 use crate::shard::capacity::Need;
-use crate::shard::{count, rank_of};
+use crate::shard::rank_of;
 use crate::time::Now;
 
 /// Blocks evicted at most to empty an arena when a new domain needs one and all are taken.
@@ -71,7 +73,7 @@ impl Shard {
         let need = self.need(&block)?;
         let pages = u32::try_from(need.bytes / u64::from(self.config.page_bytes))
             .map_err(|_| PutRefusal::TooLarge)?;
-        if count(self.reservations.len()) >= u64::from(self.config.reservations_max) {
+        if to_u64(self.reservations.len()) >= u64::from(self.config.reservations_max) {
             return Err(PutRefusal::NoRoom.into());
         }
         let arena = self.region_for(block.arena, effects)?;

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use ultrakv_base::to_usize;
 use ultrakv_cache::Now;
 
 /// A prefix has an entry if its length is a step from the last one that has: a block, or this fraction of the length.
@@ -71,7 +72,7 @@ impl History {
     }
 
     fn ways(&self, key: u64) -> std::ops::Range<usize> {
-        let first = usize::try_from(key >> 8).unwrap_or(0) & (self.rows.len() - WAYS);
+        let first = to_usize(key >> 8) & (self.rows.len() - WAYS);
         first..first + WAYS
     }
 

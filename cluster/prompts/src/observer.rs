@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use ultrakv_base::to_u64;
 use ultrakv_cache::{HashedChain, Now};
 use ultrakv_wire::NodeId;
 
@@ -188,8 +189,7 @@ impl Observer {
     }
 
     fn explain(&self, lookup: &PromptLookup, holders: &Holders, now: Now) -> Miss {
-        let tokens =
-            |blocks: usize| u64::try_from(blocks).unwrap_or(0) * u64::from(lookup.block_tokens);
+        let tokens = |blocks: usize| to_u64(blocks) * u64::from(lookup.block_tokens);
         let local = lookup.local();
         let cached = lookup.cached.clamp(local, lookup.hashes.len());
         let usable = lookup.usable.clamp(local, cached);

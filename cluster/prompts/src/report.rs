@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
+use ultrakv_base::to_u64;
 use ultrakv_cache::Now;
 use ultrakv_cluster_protocol::metadata::TENANTS_SINCE;
 use ultrakv_wire::NodeId;
@@ -246,8 +247,7 @@ impl Prompts {
 }
 
 fn unexplained(lookup: &PromptLookup) -> Miss {
-    let tokens =
-        |blocks: usize| u64::try_from(blocks).unwrap_or(0) * u64::from(lookup.block_tokens);
+    let tokens = |blocks: usize| to_u64(blocks) * u64::from(lookup.block_tokens);
     let hit = lookup.usable.max(lookup.local());
     let missed = lookup.hashes.len().saturating_sub(hit);
     Miss::of(tokens(hit), MissReason::Unknown, tokens(missed))

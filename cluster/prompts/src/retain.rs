@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{Deadline, Domain, DomainTag, RetainError, RetainedPrefix, RetainedPrompt};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_cluster_protocol::metadata::{MemberState, TENANTS_SINCE};
 use ultrakv_wire::NodeId;
@@ -238,8 +239,7 @@ impl Prompts {
     /// The bytes that a service may retain on this node.
     fn quota_here(&self, service: &str) -> u64 {
         let view = self.node.consensus.view();
-        let part =
-            |bytes: u64, parts: usize| bytes / u64::try_from(parts.max(1)).unwrap_or(u64::MAX);
+        let part = |bytes: u64, parts: usize| bytes / to_u64(parts.max(1));
         let Some(quota) = view
             .access()
             .quota(service)

@@ -15,6 +15,7 @@ use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cluster_protocol::metadata::{Command, EntryBuilder, Outcome};
 
 use super::control::ControlError;
@@ -330,8 +331,7 @@ async fn propose(
 ) -> impl Future<Output = ()> + use<> {
     let (bytes, order) = filling.builder.finish();
     metrics::counter!("ultrakv_raft_entries_proposed_total").increment(1);
-    metrics::counter!("ultrakv_raft_commands_proposed_total")
-        .increment(u64::try_from(order.len()).unwrap_or(u64::MAX));
+    metrics::counter!("ultrakv_raft_commands_proposed_total").increment(to_u64(order.len()));
     let submitted = match Batch::new(Bytes::from(bytes)) {
         Ok(batch) => {
             let (batch, trace) = batch.traced();

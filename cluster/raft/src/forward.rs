@@ -9,6 +9,7 @@ use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::Deadline;
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, Command, MemberJoin, MemberStart, Outcome, Refusal,
 };
@@ -202,7 +203,7 @@ impl Consensus {
         } else {
             0
         };
-        let interval = BATCH_INTERVAL_PER_MEMBER * u32::try_from(followers).unwrap_or(0);
+        let interval = BATCH_INTERVAL_PER_MEMBER * u32::try_from(followers).debug_unwrap_or(0);
         let mut ticket = self
             .inner
             .queue

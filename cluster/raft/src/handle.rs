@@ -14,6 +14,7 @@ use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use ultrakv_actors::{Clock, Deadline, Entropy};
+use ultrakv_base::to_micros;
 use ultrakv_cluster_protocol::metadata::{
     Command, EntryBuilder, Found, MemberJoin, MemberState, Outcome, Refusal, View,
 };
@@ -33,7 +34,7 @@ use super::registry::{Published, Registry};
 use super::rpc::refuse;
 use super::runtime::{Adaptive, AdaptiveTypes};
 use super::status::RaftStatus;
-use super::timing::{RaftTiming, SnapshotRules, VoterRules, micros};
+use super::timing::{RaftTiming, SnapshotRules, VoterRules};
 use super::types::{Addresses, Batch, RaftId};
 use super::votes::VoteGuard;
 
@@ -255,7 +256,7 @@ impl Consensus {
             0
         } else {
             let now_us = client_context.clock.boot_us();
-            now_us.saturating_add(micros(plan.timing.election_max))
+            now_us.saturating_add(to_micros(plan.timing.election_max))
         };
         let network = Network(Arc::clone(&client_context));
         let raft = Raft::new(id, config.into(), network, Adaptive(log), Adaptive(feeder));
@@ -271,7 +272,7 @@ impl Consensus {
             rules: plan.voters,
             votes: tokio::sync::Mutex::new(VoteGuard::new(
                 bound_us,
-                micros(plan.timing.election_max),
+                to_micros(plan.timing.election_max),
             )),
             foreign_peer: Mutex::default(),
             receiving: Semaphore::new(1),
@@ -404,7 +405,7 @@ impl Consensus {
     pub fn foreign_node(&self) -> Option<NodeId> {
         let last_contact = *self.inner.foreign_peer.lock();
         // A leader sends such a message with every heartbeat, until its cluster has forgotten this node.
-        let window_us = micros(self.inner.timing.election_max).saturating_mul(10);
+        let window_us = to_micros(self.inner.timing.election_max).saturating_mul(10);
         let is_recent = |at_us: u64| self.clock().boot_us().saturating_sub(at_us) < window_us;
         last_contact
             .filter(|(_, at_us)| is_recent(*at_us))

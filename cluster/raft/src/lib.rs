@@ -44,7 +44,6 @@ pub(crate) use loops::Loops;
 pub use recover::force_new_cluster;
 pub use registry::{Published, Registry};
 pub use status::{RaftRole, RaftStatus};
-pub(crate) use timing::micros;
 pub use timing::{RaftTiming, SnapshotRules, VoterRules};
 
 #[doc(hidden)]

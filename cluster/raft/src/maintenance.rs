@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::{ChangeMembers, ServerState};
+use ultrakv_base::to_micros;
 use ultrakv_cluster_protocol::metadata::{BRANCHES_SINCE, MemberState};
 
 use super::handle::{Consensus, Inner};
 use super::network::ClientContext;
-use super::timing::micros;
 use super::types::{Addresses, RaftId};
 use super::voters::{self, LeaderView, MemberView, Step, VOTERS_KEPT};
 use super::watchdog::{Observation, Watchdog};
@@ -27,7 +27,7 @@ const SNAPSHOT_STAGGER_STEPS: u64 = 5;
 impl Inner {
     /// Watches for Raft stopping, and for this leader losing its quorum.
     pub(super) async fn watch(&self) {
-        let mut watchdog = Watchdog::new(micros(self.timing.election_max));
+        let mut watchdog = Watchdog::new(to_micros(self.timing.election_max));
         let every = self.timing.election_max / 8;
         let mut metrics = self.raft.metrics();
         loop {
@@ -47,7 +47,7 @@ impl Inner {
                 acked_before_us: seen
                     .millis_since_quorum_ack
                     .map(|millis| millis.saturating_mul(1000)),
-                slack_us: micros(self.client_context.delays.slack()),
+                slack_us: to_micros(self.client_context.delays.slack()),
             };
             self.set_muted(watchdog.step(self.client_context.clock.boot_us(), observation));
             // openraft publishes metrics on every tick, and a fatal error immediately.
@@ -68,7 +68,7 @@ impl Inner {
         let mut known_vote = None;
         let mut voted_us = 0;
         loop {
-            let due_us = clock.boot_us() + micros(every);
+            let due_us = clock.boot_us() + to_micros(every);
             tokio::time::sleep(every).await;
             delays.record(self.id.node, delays.since(due_us));
             let vote = self.raft.server_metrics().borrow().vote;
@@ -236,10 +236,10 @@ impl Consensus {
                 .is_some_and(|it| it.state == MemberState::Down);
             let is_responsive = !is_down
                 && last_response_us.is_some()
-                && silent_us < micros(self.inner.timing.election_max) * 2;
+                && silent_us < to_micros(self.inner.timing.election_max) * 2;
             MemberView {
                 id: *id,
-                is_dead: !is_me && silent_us >= micros(rules.dead_after),
+                is_dead: !is_me && silent_us >= to_micros(rules.dead_after),
                 is_caught_up: is_me || is_responsive && !lags,
             }
         });

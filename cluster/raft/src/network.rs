@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt as _;
 use ultrakv_actors::Clock;
+use ultrakv_base::to_u64;
 use ultrakv_cluster_transport::peer::{Callers, MessageStream, PeerError, PeerMessage, Refused};
 use ultrakv_wire::frame::{Kind, WireError};
 
@@ -163,7 +164,7 @@ impl RaftClient {
         while at < head.file_bytes {
             let piece = read_piece(&mut file).await;
             let piece = piece.map_err(|error| unreadable(&error))?;
-            let len = u64::try_from(piece.len()).unwrap_or(u64::MAX);
+            let len = to_u64(piece.len());
             if len == 0 {
                 return Err(unreadable(&std::io::ErrorKind::UnexpectedEof.into()));
             }

@@ -7,6 +7,7 @@ use std::{fmt, io};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use tokio::sync::watch;
+use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::metadata::{Entry, Outcome, Rebuild, State, View};
 
 use super::machine::{Frozen, Machine};
@@ -103,7 +104,7 @@ impl Machine for Registry {
     fn apply(&mut self, index: u64, batch: &Bytes) -> io::Result<Bytes> {
         let entry = Entry::decode(batch).map_err(invalid_data)?;
         let outcomes = self.state.apply_entry(index, &entry);
-        let logged_bytes = u64::try_from(batch.len() + ENTRY_OVERHEAD_BYTES).unwrap_or(u64::MAX);
+        let logged_bytes = to_u64(batch.len() + ENTRY_OVERHEAD_BYTES);
         let counted = &self.published.logged_bytes;
         counted.fetch_add(logged_bytes, Ordering::Relaxed);
         let outcomes = rmp_serde::to_vec(&outcomes).map_err(io::Error::other)?;

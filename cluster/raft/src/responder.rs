@@ -12,6 +12,7 @@ use openraft::Snapshot;
 use openraft::raft::AppendEntriesResponse;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
+use ultrakv_base::to_u64;
 use ultrakv_cluster_transport::peer::{MessageStream, PeerError, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
@@ -226,7 +227,7 @@ async fn receive(
         if head.at != at || len == 0 || len > PIECE_BYTES_MAX {
             return Err(bad_piece(at));
         }
-        at = at.saturating_add(u64::try_from(len).unwrap_or(u64::MAX));
+        at = at.saturating_add(to_u64(len));
         if at > bytes {
             return Err(bad_piece(bytes));
         }

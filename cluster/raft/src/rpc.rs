@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
+use ultrakv_base::{DebugUnwrap as _, to_usize};
 use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
@@ -92,7 +93,7 @@ pub(super) fn pack(
         if !entries.is_empty() && payload.len() + bytes.len() > bytes_max {
             break;
         }
-        let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        let len = u32::try_from(bytes.len()).debug_unwrap_or(u32::MAX);
         let kind = match &entry.payload {
             EntryPayload::Blank => EntryKind::Blank,
             EntryPayload::Normal(_) => EntryKind::Batch(len),
@@ -125,7 +126,7 @@ pub(super) fn unpack(
     mut payload: Bytes,
 ) -> Result<AppendEntriesRequest<AdaptiveTypes>, WireError> {
     let mut take_payload = |len: u32| {
-        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        let len = to_usize(len);
         (len <= payload.len())
             .then(|| payload.split_to(len))
             .ok_or_else(|| malformed("an item is cut off"))

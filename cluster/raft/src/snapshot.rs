@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use ultrakv_base::to_usize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::types::SnapshotMeta;
@@ -50,7 +51,7 @@ fn read_chunk(from: &mut impl Read) -> io::Result<Bytes> {
     let (mut len, mut sum) = ([0; 4], [0; 8]);
     from.read_exact(&mut len)?;
     from.read_exact(&mut sum)?;
-    let len = usize::try_from(u32::from_le_bytes(len)).unwrap_or(usize::MAX);
+    let len = to_usize(u32::from_le_bytes(len));
     if len > CHUNK_BYTES_MAX {
         return Err(damaged("a chunk is too large"));
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
+use ultrakv_base::to_millis;
 
 /// Timeouts for heartbeats, elections and snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,15 +86,6 @@ const ITEMS_MAX: u64 = 256;
 /// Log items that are purged together.
 const PURGE_ITEMS: u64 = 256;
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// A duration in microseconds.
-pub(crate) fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
 impl RaftTiming {
     /// Timing for a single-node cluster. No other node waits to take over, so the tenure outlasts any pause of a busy machine; a
     /// short one would only make the node refuse its own entries. The node leads as soon as the cluster is founded, regardless of
@@ -119,10 +111,10 @@ impl RaftTiming {
     pub(super) fn config(&self, snapshots: SnapshotRules) -> Config {
         Config {
             cluster_name: "ultrakv".to_owned(),
-            heartbeat_interval: millis(self.heartbeat),
-            election_timeout_min: millis(self.election_min),
-            election_timeout_max: millis(self.election_max),
-            install_snapshot_timeout: millis(self.snapshot),
+            heartbeat_interval: to_millis(self.heartbeat),
+            election_timeout_min: to_millis(self.election_min),
+            election_timeout_max: to_millis(self.election_max),
+            install_snapshot_timeout: to_millis(self.snapshot),
             max_payload_entries: ITEMS_MAX,
             // A member that lags by more than what is kept needs a snapshot, so both are the same number.
             replication_lag_threshold: snapshots.keep_logs,

@@ -1,5 +1,6 @@
 //! The limits that a growing cluster can reach, and how much of each is used.
 
+use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::directory::INCARNATIONS_MAX;
 use ultrakv_cluster_protocol::metadata::MEMBERS_MAX;
 
@@ -39,11 +40,10 @@ impl ReconcilerShared {
         let (Some(transports), Some(directory)) = (&self.transports, view.directory()) else {
             return Vec::new();
         };
-        let wide = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
         let connections = |name, (used, max)| Limit {
             name,
-            used: wide(used),
-            max: wide(max),
+            used: to_u64(used),
+            max: to_u64(max),
             effect: "further connections of other nodes are refused",
             advice: "split the cluster",
         };
@@ -59,14 +59,14 @@ impl ReconcilerShared {
             Limit {
                 name: "directory_shards",
                 used: stats.lives,
-                max: wide(INCARNATIONS_MAX),
+                max: to_u64(INCARNATIONS_MAX),
                 effect: "the directory lists no blocks of further nodes, disk tiers and GPUs",
                 advice: "remove members that are down with `ultrakv node forget`, or split the cluster",
             },
             Limit {
                 name: "members",
-                used: wide(view.members().present().count()),
-                max: wide(MEMBERS_MAX),
+                used: to_u64(view.members().present().count()),
+                max: to_u64(MEMBERS_MAX),
                 effect: "no further node can join",
                 advice: "remove members that are down with `ultrakv node forget`, or lower cluster.forget_after",
             },

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use ultrakv_actors::{Deadline, RequestError};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{DomainLocation, EntryOwner, PolicyKind, Quota};
 use ultrakv_cluster_protocol::metadata::{Sharing, View};
 use ultrakv_config::Strategy;
@@ -86,7 +87,7 @@ impl ReconcilerShared {
     /// Applies the current quotas to this node's shards.
     pub(crate) fn apply_quotas(&self, view: &View) {
         let domains = self.domains.load();
-        let nodes = u64::try_from(view.quota_parts_at(self.me)).unwrap_or(u64::MAX);
+        let nodes = to_u64(view.quota_parts_at(self.me));
         let shares = shares(&domains, &self.quotas, view);
         let policy_of =
             |service: &String| match view.services().strategy(service).and_then(Strategy::named) {
@@ -135,7 +136,7 @@ impl ClusterHandle {
     #[must_use]
     pub fn quota_parts(&self) -> u64 {
         let view = self.inner.reconciler.consensus.view();
-        u64::try_from(view.quota_parts_at(self.node_id())).unwrap_or(u64::MAX)
+        to_u64(view.quota_parts_at(self.node_id()))
     }
 
     /// What it would mean for a service to keep `bytes` more. This node stands for all, since entries are spread evenly.

@@ -15,6 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::{Buf as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::plan::BLOCK_BYTES_MAX;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockHeader, BlockKey, ENTRY_OVERHEAD_BYTES, HEADER_BYTES};
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, KeySource, PinRecord, QuotaRecord, Sharing, TokenDigest, TokenRecord,
@@ -24,7 +25,6 @@ use ultrakv_config::StrategyOptions;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use super::BackupError::{self, Damaged};
-use super::count;
 
 const MAGIC: &[u8; 8] = b"UKVBACKP";
 const VERSION: u32 = 1;
@@ -256,7 +256,7 @@ impl Verifier {
     }
 
     pub(super) fn push(&mut self, chunk: &[u8]) {
-        self.summary.bytes += count(chunk.len());
+        self.summary.bytes += to_u64(chunk.len());
         self.buffer.extend_from_slice(chunk);
     }
 
@@ -275,7 +275,7 @@ impl Verifier {
         let (head_bytes, payload_bytes) = (lengths.get_u32_le(), lengths.get_u32_le());
         let too_long = |_| Damaged("a record is too long");
         if head_bytes > HEAD_BYTES_MAX
-            || u64::from(payload_bytes) > BLOCK_BYTES_MAX + count(HEADER_BYTES)
+            || u64::from(payload_bytes) > BLOCK_BYTES_MAX + to_u64(HEADER_BYTES)
         {
             return Err(Damaged("a record is too long"));
         }
@@ -336,7 +336,7 @@ impl Verifier {
                 }
                 let services = domains.iter().flat_map(|domain| &domain.services);
                 self.summary.services = services.map(|service| service.name.clone()).collect();
-                self.summary.tokens = count(manifest.tokens.len());
+                self.summary.tokens = to_u64(manifest.tokens.len());
                 self.summary.created_unix_ms = manifest.created_unix_ms;
                 let names =
                     |it: &DomainRecord| it.services.iter().map(|it| it.name.clone()).collect();
@@ -355,7 +355,7 @@ impl Verifier {
                     && entry.is_kept
                     && entry.expires_unix_ms.is_none_or(|at| at > self.now_unix_ms)
                 {
-                    *bytes += count(payload.len()) + ENTRY_OVERHEAD_BYTES;
+                    *bytes += to_u64(payload.len()) + ENTRY_OVERHEAD_BYTES;
                 }
                 let name = payload.split_to(entry.name_bytes);
                 Ok(Item::Entry(entry, name, payload))

@@ -10,6 +10,7 @@ mod tests;
 use std::io;
 use std::path::PathBuf;
 
+use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -106,7 +107,7 @@ impl Catalog {
 
     /// The row with this key and its number, or else the free place for it in the table.
     fn find(&self, key: &[u8; 32]) -> io::Result<Result<(usize, Row), usize>> {
-        let mut place = usize::try_from(xxh3_64(key)).unwrap_or(0) % self.table.len();
+        let mut place = to_usize(xxh3_64(key)) % self.table.len();
         while let Some(number) = decode_link(self.table.get(place)?) {
             let row = self.row(number)?;
             if row.block.key == *key {

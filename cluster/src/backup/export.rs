@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use ultrakv_actors::{Deadline, DomainTag};
+use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, SLOT_COUNT, UserMark};
 use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
 use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
@@ -451,7 +452,7 @@ impl Export {
                 continue;
             };
             let header = BlockHeader::decode(&encoded).map_err(|error| failed(node, error))?;
-            let length = usize::try_from(header.payload_bytes).unwrap_or(usize::MAX);
+            let length = to_usize(header.payload_bytes);
             let data = payload.split_to(length.min(payload.len()));
             if !header.verify(&BlockKey::from_bytes(record.key), &data) {
                 return Err(failed(node, "a block does not match its checksum"));

@@ -2,6 +2,7 @@
 
 use futures::future::try_join_all;
 use ultrakv_actors::{BlockPut, Domain, PutError, Stored};
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
 
@@ -140,11 +141,11 @@ impl<'a> Lineage<'a> {
             };
             // A refused batch does not identify the refused block, so retry one block at a time.
             let is_refused = stored == 0 && std::mem::replace(&mut count_max, 1) == 1;
-            self.stored += u64::try_from(stored).unwrap_or(0);
+            self.stored += to_u64(stored);
             self.refused += u64::from(is_refused);
             rest = rest
                 .get(stored + usize::from(is_refused)..)
-                .unwrap_or_default();
+                .debug_unwrap_or_default();
         }
         Ok(())
     }

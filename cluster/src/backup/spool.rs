@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
-use super::count;
+use ultrakv_base::to_u64;
 
 const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// The disk space that a backup or a restore must leave free, or a 20th of a small disk: the Raft log may be on the same disk.
@@ -92,7 +92,7 @@ impl<const N: usize> Spool<N> {
 
     fn locate(&self, index: usize) -> io::Result<(&File, u64)> {
         let file = self.file.as_ref().ok_or(io::ErrorKind::UnexpectedEof)?;
-        Ok((file, count((index - self.first.len()) * N)))
+        Ok((file, to_u64((index - self.first.len()) * N)))
     }
 }
 

@@ -10,6 +10,7 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::placement::{self, Affinity};
 use ultrakv_cache::{BlockAddress, Pin, PutRefusal};
 use ultrakv_cluster_transport::trace;
@@ -195,7 +196,7 @@ impl Branch {
                 .max(1)
                 .next_multiple_of(parts.cache.page_bytes().into());
             let blocks = best.memory_bytes.saturating_add(best.disk_bytes) / paged;
-            self.span = placement::span(first, usize::try_from(blocks).unwrap_or(usize::MAX));
+            self.span = placement::span(first, to_usize(blocks));
         }
         if first > 0 && first == self.span.start {
             // The chain has outgrown its node. The least loaded one is the least likely to hold an earlier part.
@@ -384,10 +385,7 @@ impl Branch {
                 self.announce();
                 codes = self.write(me, run, self.listing(run), deadline).await;
                 let stored = codes.iter().filter(|code| **code == Code::Done).count();
-                telemetry::count(
-                    telemetry::STORED_OFF_TARGET,
-                    u64::try_from(stored).unwrap_or(0),
-                );
+                telemetry::count(telemetry::STORED_OFF_TARGET, to_u64(stored));
             }
         }
         self.has_parent = true;

@@ -6,6 +6,7 @@ use std::fmt;
 
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, Domain, Encoding, PutError, RequestError, Stored};
+use ultrakv_base::to_u64;
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_wire::NodeId;
@@ -66,7 +67,7 @@ impl Inner {
                 .choose(domain, chain, survey.end, &mut survey, affinity, deadline)
                 .await?;
             if let Some((node, load)) = ranked.first() {
-                let blocks = u64::try_from(chain.len() - survey.end).unwrap_or(u64::MAX);
+                let blocks = to_u64(chain.len() - survey.end);
                 self.parts.reports.loads.lock().expect(
                     *node,
                     domain,

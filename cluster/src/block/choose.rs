@@ -6,6 +6,7 @@ use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, RequestError};
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::placement::{self, Affinity, Candidate, SHARED_CHILDREN_MIN};
 use ultrakv_cache::{BlockAddress, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::RecordLocation;
@@ -67,7 +68,7 @@ impl Inner {
                 .map(|(_, load)| load.block_bytes)
                 .max()
                 .unwrap_or(0);
-            let head_bytes = block_bytes.saturating_mul(u64::try_from(first).unwrap_or(u64::MAX));
+            let head_bytes = block_bytes.saturating_mul(to_u64(first));
             let candidate = |(node, load): (NodeId, Load)| {
                 let mut candidate = Candidate::default();
                 candidate.turnover = load.turnover;
@@ -131,14 +132,14 @@ impl Inner {
         former: Option<NodeId>,
         deadline: Deadline,
     ) -> Vec<NodeId> {
-        let listed = self.recently_deepest_listed(chain.get(..first).unwrap_or_default());
+        let listed = self.recently_deepest_listed(chain.get(..first).debug_unwrap_or_default());
         let (depth, listed) = listed.unwrap_or_default();
         survey.is_listed_late = chain.get(depth).is_some_and(|address| {
             let holders = (self.parts.directory)().holders(RecordLocation::of(address));
             listed.contains(&self.parts.me) && holders.iter().all(|it| it.node() != self.parts.me)
         });
         let parent = first.saturating_sub(1);
-        self.read_directory(survey, chain.get(..first).unwrap_or_default(), parent);
+        self.read_directory(survey, chain.get(..first).debug_unwrap_or_default(), parent);
         let earliest = listed.iter().copied().take(self.parts.options.copies + 1);
         let related = former.into_iter().chain(survey.parent_holders(first));
         let mut nodes = self.candidates(chain.get(first), related.chain(earliest));

@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{BootId, Domain, DomainTag, LeasedBlock};
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Codec};
 use ultrakv_cluster_protocol::directory::{BlockHolder, RecordLocation};
 use ultrakv_cluster_transport::peer::{Callers, PeerError, PeerMessage};
@@ -246,7 +247,7 @@ impl Fetcher {
     /// Returns the nodes to try, best first: reachable before suspect, then fast tiers before slow ones. Ties are broken by a hash
     /// of reader and run, to spread reads of a hot run over its holders.
     fn candidates(&self, want: &WantedBlock) -> VecDeque<NodeId> {
-        let seed = u64::try_from(self.me.to_u128() & u128::from(u64::MAX)).unwrap_or(0);
+        let seed = u64::try_from(self.me.to_u128() & u128::from(u64::MAX)).debug_unwrap_or(0);
         let mut ranked: Vec<_> = want
             .holders
             .iter()
@@ -339,7 +340,7 @@ impl Fetcher {
 }
 
 fn low(node: NodeId) -> u64 {
-    u64::try_from(node.to_u128() & u128::from(u64::MAX)).unwrap_or(0)
+    u64::try_from(node.to_u128() & u128::from(u64::MAX)).debug_unwrap_or(0)
 }
 
 fn boots(holders: &[BlockHolder]) -> Vec<(NodeId, BootId)> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ultrakv_base::DebugUnwrap as _;
 
 /// The number of response time samples kept: enough for a 95th percentile, and few enough to reflect a change in conditions within a
 /// second.
@@ -58,7 +59,7 @@ impl LatencyTracker {
         }
         let mut elapsed = samples.elapsed;
         drop(samples);
-        let elapsed = elapsed.get_mut(..known).unwrap_or_default();
+        let elapsed = elapsed.get_mut(..known).debug_unwrap_or_default();
         let index = (known * 95 / 100).min(known - 1);
         let (_, percentile, _) = elapsed.select_nth_unstable(index);
         (*percentile).clamp(DELAY_MIN, DELAY_MAX)

@@ -32,6 +32,7 @@ use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_actors::{
     BlockPut, CacheHandle, ChildSpec, Disk, DomainTag, LeasedBlock, RequestError,
 };
+use ultrakv_base::to_u64;
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Listed, TTL_ADMITTED};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
@@ -148,7 +149,7 @@ impl CopyResults {
     /// Returns the number of blocks that every node declined.
     fn unwanted(&self) -> u64 {
         let unwanted = self.unwanted.difference(&self.others);
-        u64::try_from(unwanted.count()).unwrap_or(0)
+        to_u64(unwanted.count())
     }
 }
 
@@ -398,7 +399,7 @@ impl Inner {
             let page = cache
                 .list_blocks(shard, from, PAGE_BLOCKS, deadline)
                 .await?;
-            let checked = u64::try_from(page.blocks.len()).unwrap_or(0);
+            let checked = to_u64(page.blocks.len());
             Ok((self.plan(page.blocks, view).await?, checked, page.next))
         };
         match planned.await {
@@ -470,7 +471,7 @@ impl Inner {
                 bytes += listed.payload_bytes;
             }
         }
-        let copied = u64::try_from(keys.len()).unwrap_or(0);
+        let copied = to_u64(keys.len());
         let results = &Mutex::default();
         let sent = stream::iter(sequences).for_each_concurrent(
             FRAMES_IN_FLIGHT,
@@ -487,7 +488,7 @@ impl Inner {
             .send_modify(|progress| progress.stranded_blocks += unwanted);
         let mut round = self.round.lock();
         // A full directory never lists the receiver's copy. Treat `Known` like a refusal, which is trusted the second time.
-        let known = u64::try_from(results.known.len()).unwrap_or(0);
+        let known = to_u64(results.known.len());
         round.copied += copied - unwanted - known;
         round.unwanted += unwanted + known;
         round.lacks.add(results.lacks);
@@ -568,7 +569,7 @@ impl Inner {
         let addresses: Vec<_> = frame.iter().map(|copy| copy.address).collect();
         let domain = domain_of(tag, arena);
         let Ok(blocks) = parts.cache.peek(&domain, &addresses, deadline).await else {
-            self.fail(u64::try_from(frame.len()).unwrap_or(0));
+            self.fail(to_u64(frame.len()));
             let keys = frame.iter().map(|copy| copy.address.key);
             results.lock().others.extend(keys);
             return;

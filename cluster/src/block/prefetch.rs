@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockPut, Domain, PrefetchLocation, PrefetchSink, Stored};
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::prefetch::{BlockLocation, FetchOutcome, LinkId, Wanted};
 use ultrakv_cache::{BlockAddress, Pin};
 use ultrakv_cluster_protocol::directory::RecordLocation;
@@ -68,7 +69,7 @@ impl PrefetchSink for RouterSink {
 
 /// Returns the id of the link to a node. Nodes whose ids have the same low 64 bits only share their measurements.
 fn link(node: NodeId) -> LinkId {
-    LinkId(u64::try_from(node.to_u128() & u128::from(u64::MAX)).unwrap_or(0))
+    LinkId(u64::try_from(node.to_u128() & u128::from(u64::MAX)).debug_unwrap_or(0))
 }
 
 impl Inner {

@@ -15,6 +15,7 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BlockLease, CacheHandle, Domain, DomainTag, Encoding, PutError, RequestError, Stored,
 };
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::{EffectiveDomain, PinOutcome, PutRefusal};
 use ultrakv_cluster_transport::peer::{Gathered, Payload, PeerMessage, Refused, discard};
 use ultrakv_wire::NodeId;
@@ -86,7 +87,7 @@ impl BlockService {
                 local: LocalWriter::new(parts),
                 options: parts.options,
                 peers: Mutex::default(),
-                arriving_bytes: Semaphore::new(usize::try_from(arriving_bytes).unwrap_or(0)),
+                arriving_bytes: Semaphore::new(to_usize(arriving_bytes)),
             }),
         }
     }
@@ -215,7 +216,7 @@ impl Inner {
         mut payload: Option<Payload<'_>>,
     ) -> Result<PeerMessage, Refused> {
         let header: BlockWriteRequest = request.header().map_err(unreadable)?;
-        let length = u64::try_from(request.payload.len()).unwrap_or(0);
+        let length = to_u64(request.payload.len());
         let length = payload.as_ref().map_or(length, Payload::limit);
         let mut buffered = Pieces::new(&request.payload);
         let blocks = unpack_puts(&header.blocks, length).map_err(|_| malformed_list())?;

@@ -47,6 +47,7 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BootId, CacheHandle, DomainTag, ExtensionFactory, ExtensionPort, RequestError, ShardExtension,
 };
+use ultrakv_base::to_u64;
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::metadata::View;
@@ -285,7 +286,7 @@ impl EntryHost {
                 list.push(received);
             }
         }
-        let bytes = u64::try_from(frame.payload.len()).unwrap_or(u64::MAX);
+        let bytes = to_u64(frame.payload.len());
         for (port, messages) in shared.ports.iter().zip(by_shard) {
             if messages.is_empty() {
                 continue;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use ultrakv_actors::{DomainTag, RequestError};
+use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::metadata::{Command, PurgeConfirm, View};
 
 use super::disk::STEP_TIMEOUT;
@@ -108,7 +109,7 @@ impl ReconcilerShared {
             .release_retained(|_, _, domain, _| domain == tag)
             .await;
         Ok(Purged {
-            blocks: u64::try_from(blocks).unwrap_or(u64::MAX),
+            blocks: to_u64(blocks),
             entries,
         })
     }

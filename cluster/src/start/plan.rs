@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ultrakv_base::{to_millis, to_usize};
 use ultrakv_cache::{PolicyKind, Quota};
 use ultrakv_cluster_protocol::rebalance::RebalancerRules;
 use ultrakv_cluster_raft::RaftTiming;
@@ -157,8 +158,7 @@ fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
     let settings = &all.cluster;
     let certs = settings.certs.clone()?;
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
-    let wide = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
-    let delay_ms = u64::try_from(settings.repair_delay.as_millis()).unwrap_or(u64::MAX);
+    let delay_ms = to_millis(settings.repair_delay);
     Some(MemberPlan {
         certs,
         data,
@@ -183,19 +183,19 @@ fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
             ..RaftTiming::default()
         },
         rebalancer: RebalancerRules {
-            copies: wide(settings.copies),
+            copies: to_usize(settings.copies),
             grace_ms: delay_ms,
             ..RebalancerRules::default()
         },
         blocks: BlockOptions {
-            copies: wide(settings.block_copies),
+            copies: to_usize(settings.block_copies),
             copy_on_second_hit: settings.copy_on_second_hit,
             repair_after_ms: delay_ms,
             move_bytes_per_s: settings.move_bytes_per_second,
             ..BlockOptions::default()
         },
         directory_bytes_max: settings.directory_bytes_max,
-        forget_after_ms: u64::try_from(all.forget_members_after().as_millis()).unwrap_or(u64::MAX),
+        forget_after_ms: to_millis(all.forget_members_after()),
         is_blocks_only: all.membership().blocks_only,
         shrinks_on_stop: all.membership().shrink_on_stop,
         is_persistent: all.persistence.enabled || all.lifecycle().memory_path.is_some(),

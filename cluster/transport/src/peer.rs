@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, Take};
 use tokio::sync::Semaphore;
 use ultrakv_actors::Deadline;
+use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
@@ -320,7 +321,7 @@ pub trait PayloadResponder: Sync {
 /// # Errors
 /// If the connection fails or ends first.
 pub async fn discard(rest: Take<impl AsyncRead + Unpin>) -> std::io::Result<()> {
-    let capacity = usize::try_from(rest.limit().clamp(1, 128 << 10)).unwrap_or(1);
+    let capacity = to_usize(rest.limit().clamp(1, 128 << 10));
     let mut rest = tokio::io::BufReader::with_capacity(capacity, rest);
     tokio::io::copy_buf(&mut rest, &mut tokio::io::sink()).await?;
     match rest.get_ref().limit() {

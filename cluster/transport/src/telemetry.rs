@@ -86,8 +86,3 @@ impl RdmaMetrics {
         }
     }
 }
-
-/// Converts a count for the recorder.
-pub(super) fn count(bytes: usize) -> u64 {
-    u64::try_from(bytes).unwrap_or(u64::MAX)
-}

@@ -8,10 +8,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use ultrakv_base::{to_u64, to_usize};
 
 use super::replay::{FRAME_BYTES, LENGTH_BYTES};
 use super::{Journal, WRITE_BYTES, write, write_draft};
-use crate::format::{File, unseal, wide};
+use crate::format::{File, unseal};
 use crate::storage::Storage;
 
 pub(super) const DRAFT: &str = "entries.next";
@@ -49,7 +50,7 @@ impl Compaction {
     /// # Errors
     /// If it does not.
     pub fn check_space(&self, snapshot_bytes: usize) -> io::Result<()> {
-        let fits = wide(snapshot_bytes + snapshot_bytes / 8) <= self.storage.free_bytes()?;
+        let fits = to_u64(snapshot_bytes + snapshot_bytes / 8) <= self.storage.free_bytes()?;
         fits.then_some(()).ok_or(io::ErrorKind::StorageFull.into())
     }
 
@@ -106,7 +107,7 @@ impl Compaction {
         let records = std::iter::from_fn(|| {
             let read = (self.covered < end).then(|| read_record(&mut reader, self.covered))?;
             let record = read.map_err(|error| outcome = Err(error)).ok()?;
-            self.covered += wide(record.len() + FRAME_BYTES);
+            self.covered += to_u64(record.len() + FRAME_BYTES);
             Some(record)
         });
         self.length = write(&*self.storage, DRAFT, self.length, records)?;
@@ -118,7 +119,7 @@ impl Compaction {
 fn read_record(reader: &mut impl Read, offset: u64) -> io::Result<Vec<u8>> {
     let mut length = [0; LENGTH_BYTES];
     reader.read_exact(&mut length)?;
-    let rest = u64::from(u32::from_le_bytes(length)) + wide(FRAME_BYTES - LENGTH_BYTES);
+    let rest = u64::from(u32::from_le_bytes(length)) + to_u64(FRAME_BYTES - LENGTH_BYTES);
     let mut frame = length.to_vec();
     reader.take(rest).read_to_end(&mut frame)?;
     let record = unseal(&frame, offset).and_then(|body| body.get(LENGTH_BYTES..));
@@ -133,11 +134,11 @@ struct FilePart<'a> {
 
 impl Read for FilePart<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.range.end - self.range.start).unwrap_or(usize::MAX);
+        let left = to_usize(self.range.end - self.range.start);
         let (buffer, _) = buffer.split_at_mut(left.min(buffer.len()));
         self.storage
             .read(&File::Entries.name(), self.range.start, buffer)?;
-        self.range.start += wide(buffer.len());
+        self.range.start += to_u64(buffer.len());
         Ok(buffer.len())
     }
 }

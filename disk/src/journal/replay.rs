@@ -3,8 +3,10 @@
 use std::io;
 use std::ops::Range;
 
+use ultrakv_base::{to_u64, to_usize};
+
 use super::MARK_BYTES;
-use crate::format::{File, HEADER_BYTES, Header, index, repair, repair_within, unseal, wide};
+use crate::format::{File, HEADER_BYTES, Header, repair, repair_within, unseal};
 
 /// Framing bytes per record: the length before it and the checksum after it.
 pub(super) const FRAME_BYTES: usize = 12;
@@ -42,13 +44,13 @@ fn length_at(bytes: &[u8], offset: usize) -> Option<u32> {
 
 fn frame_at(bytes: &[u8], offset: usize, length: u32) -> Option<&[u8]> {
     let rest = bytes.get(offset..)?;
-    rest.get(..index(length).checked_add(FRAME_BYTES)?)
+    rest.get(..to_usize(length).checked_add(FRAME_BYTES)?)
 }
 
 /// The record at an offset, if it is intact.
 fn record_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
     let frame = frame_at(bytes, offset, length_at(bytes, offset)?)?;
-    unseal(frame, wide(offset))?.get(LENGTH_BYTES..)
+    unseal(frame, to_u64(offset))?.get(LENGTH_BYTES..)
 }
 
 /// A record's locator: the XOR of the numbers, from 1, of its chunks with odd parity. A flipped bit changes it by its chunk's number.
@@ -63,7 +65,7 @@ fn repair_located(frame: &[u8], seed: u64) -> Option<Vec<u8>> {
     let length = frame.len().checked_sub(FRAME_BYTES + LOCATOR_BYTES)?;
     let end = LENGTH_BYTES + length;
     let number = locator(frame.get(LENGTH_BYTES..end)?) ^ length_at(frame, end)?;
-    let start = index(number.saturating_sub(1)).saturating_mul(CHUNK_BYTES);
+    let start = to_usize(number.saturating_sub(1)).saturating_mul(CHUNK_BYTES);
     let start = LENGTH_BYTES + start.min(length);
     repair_within(frame, start..end.min(start + CHUNK_BYTES), seed)
         .or_else(|| repair_within(frame, end..frame.len(), seed))
@@ -71,7 +73,7 @@ fn repair_located(frame: &[u8], seed: u64) -> Option<Vec<u8>> {
 
 /// The record at an offset, if one bit of it has flipped.
 fn repaired_at(bytes: &[u8], offset: usize) -> Option<Vec<u8>> {
-    let (length, seed) = (length_at(bytes, offset)?, wide(offset));
+    let (length, seed) = (length_at(bytes, offset)?, to_u64(offset));
     let with_length = |length: u32| {
         let mut frame = frame_at(bytes, offset, length)?.to_vec();
         *frame.first_chunk_mut()? = length.to_le_bytes();
@@ -109,10 +111,10 @@ pub(super) fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> io:
     let synced = mark.and_then(|it| unseal(it, 0).map(<[u8]>::to_vec).or_else(|| repair(it, 0)));
     let synced = synced.and_then(|it| it.first_chunk().copied().map(u64::from_le_bytes));
     let is_tail = |offset| match synced {
-        Some(synced) => wide(offset) >= synced,
+        Some(synced) => to_u64(offset) >= synced,
         None => is_header_valid && next_record(bytes, offset).is_none(),
     };
-    let end = synced.unwrap_or(wide(bytes.len().max(offset)));
+    let end = synced.unwrap_or(to_u64(bytes.len().max(offset)));
     let mut records = 0;
     loop {
         if let Some(record) = record_at(bytes, offset).filter(|record| accept(record)) {
@@ -125,7 +127,7 @@ pub(super) fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> io:
         } else {
             damage.records_before_loss = records;
             let next = next_record(bytes, offset);
-            damage.lost.push(wide(offset)..next.map_or(end, wide));
+            damage.lost.push(to_u64(offset)..next.map_or(end, wide));
             let Some(next) = next else {
                 return Ok(damage);
             };

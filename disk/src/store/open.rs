@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
+use ultrakv_base::to_u64;
 
 use super::{State, Store, Trust, Writer};
 use crate::format::{
-    File, HEADER_BYTES, Header, Position, ROW_BYTES, Record, VERSION, repair, seal, unseal, wide,
+    File, HEADER_BYTES, Header, Position, ROW_BYTES, Record, VERSION, repair, seal, unseal,
 };
 use crate::index::Summary;
 use crate::journal::Journal;
@@ -123,7 +124,7 @@ impl Store {
             .values()
             .flat_map(|it| [it.blocks_bytes, it.index_bytes]);
         let used_bytes = lengths.fold(0, u64::saturating_add);
-        self.state.lock().report.segments_found = wide(found.len());
+        self.state.lock().report.segments_found = to_u64(found.len());
         *self.writer.lock() = Writer::new(found);
         *self.storage.lock() = storage;
         Ok(used_bytes)
@@ -163,7 +164,7 @@ impl Store {
             state.report.segments_loaded += 1;
             // Credits are not stored, but a segment that has outlasted a later one was most likely in use.
             let last = writer.unloaded.keys().next_back().unwrap_or(&number);
-            if u64::from(last - number) > wide(writer.unloaded.len())
+            if u64::from(last - number) > to_u64(writer.unloaded.len())
                 && let Some(segment) = state.index.segments.get_mut(&number)
             {
                 let rows = segment.rows.iter_mut().flatten();

@@ -4,11 +4,12 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ultrakv_base::to_usize;
 use ultrakv_cache::BlockKey;
 
 use super::Store;
 use crate::directory::is_detached;
-use crate::format::{File, Position, ROW_BYTES, Record, index};
+use crate::format::{File, Position, ROW_BYTES, Record};
 use crate::index::Summary;
 use crate::storage::is_refusal;
 
@@ -131,14 +132,14 @@ impl Store {
     fn read_rows(&self, rows: &[(Position, Summary)]) -> Option<Vec<Record>> {
         let (first, _) = rows.first()?;
         let (last, _) = rows.last()?;
-        let mut span = vec![[0; ROW_BYTES]; index(last.row - first.row) + 1];
+        let mut span = vec![[0; ROW_BYTES]; to_usize(last.row - first.row) + 1];
         let name = File::Index(first.segment).name();
         self.io()
             .read(&name, first.offset(), span.as_flattened_mut())
             .ok()?;
         let decoded = rows
             .iter()
-            .filter_map(|(at, _)| Record::decode(span.get(index(at.row - first.row))?, *at));
+            .filter_map(|(at, _)| Record::decode(span.get(to_usize(at.row - first.row))?, *at));
         Some(decoded.map(|(record, _)| record).collect())
     }
 }

@@ -3,10 +3,11 @@
 use std::io;
 use std::ops::Range;
 
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::BlockKey;
 
 use super::{Status, Store};
-use crate::format::{File, HEADER_BYTES, index, wide};
+use crate::format::{File, HEADER_BYTES};
 use crate::index::Segment;
 use crate::storage::is_full;
 
@@ -70,7 +71,7 @@ impl Store {
         let Some(segment) = state.index.segments.get(&number) else {
             return Ok(());
         };
-        let dead_rows = Some(segment.rows.len() - index(segment.live_rows));
+        let dead_rows = Some(segment.rows.len() - to_usize(segment.live_rows));
         if segment.scrubbed_rows == dead_rows {
             return Ok(());
         }
@@ -96,7 +97,7 @@ impl Store {
 impl Segment {
     /// The ranges between blocks that may hold payloads without a block, and where the last block ends.
     fn gaps(&self) -> (Vec<Range<u64>>, u64) {
-        let (mut gaps, mut end, mut is_gap) = (Vec::new(), wide(HEADER_BYTES), false);
+        let (mut gaps, mut end, mut is_gap) = (Vec::new(), to_u64(HEADER_BYTES), false);
         for row in &self.rows {
             if let Some(row) = row {
                 gaps.extend(is_gap.then_some(end..row.offset.into()));

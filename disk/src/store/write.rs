@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::BlockKey;
 use ultrakv_wire::DomainTag;
 
 use super::open::Found;
 use super::{Block, CREDITS_MAX, Faults, State, Status, Store};
 use crate::direct;
-use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION, wide};
+use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION};
 use crate::index::Summary;
 
 /// A segment's size is the budget divided by this, up to `SEGMENT_BYTES`. Reclaiming a segment stalls the queue, so segments are small.
@@ -149,15 +150,15 @@ impl Store {
         };
         let (mut prefix, mut rows) = (header(blocks_file), header(index_file));
         if let Some(block) = blocks.first() {
-            let offset = start + wide(prefix.len());
+            let offset = start + to_u64(prefix.len());
             prefix.extend(direct::padding(offset, block.record.header.payload_bytes));
         }
-        let rows_start = first.offset() - wide(rows.len());
-        let (mut next, mut end) = (first, start + wide(prefix.len()));
+        let rows_start = first.offset() - to_u64(rows.len());
+        let (mut next, mut end) = (first, start + to_u64(prefix.len()));
         let (mut pieces, mut appended) = (vec![&*prefix], Vec::with_capacity(blocks.len()));
         for block in blocks {
             // A segment is closed long before its offsets overflow.
-            let offset = u32::try_from(end).unwrap_or(u32::MAX);
+            let offset = u32::try_from(end).debug_unwrap_or(u32::MAX);
             pieces.extend(block.payload.iter().map(|piece| &**piece));
             rows.extend(block.record.encode(next, offset));
             appended.push((block, next, offset));
@@ -184,7 +185,7 @@ impl Store {
         let has_room = end + next.offset() < writer.segment_bytes && next.row < SEGMENT_ROWS_MAX;
         writer.open = has_room.then_some((next, end));
         writer.unsynced.insert(first.segment);
-        let (state, bytes) = (&mut *self.state.lock(), end - start + wide(rows.len()));
+        let (state, bytes) = (&mut *self.state.lock(), end - start + to_u64(rows.len()));
         state.index.grow(first.segment, bytes);
         state.report.written_bytes += bytes;
         for (block, position, offset) in appended {
@@ -258,7 +259,7 @@ impl Store {
     ) {
         for (number, (position, summary)) in retained.iter().chain(used).enumerate() {
             let padding = direct::padding(1, summary.length.into()).len();
-            let bytes = u64::from(summary.length) + wide(padding + ROW_BYTES + 2 * HEADER_BYTES);
+            let bytes = u64::from(summary.length) + to_u64(padding + ROW_BYTES + 2 * HEADER_BYTES);
             if number >= retained.len() && bytes > spare_bytes {
                 return;
             }
@@ -310,7 +311,7 @@ impl Store {
             }
             Err(_) => {}
         }
-        wide(blocks.len())
+        to_u64(blocks.len())
     }
 
     fn sync_oldest(&self, writer: &mut Writer) {
@@ -473,7 +474,7 @@ impl State {
     /// The oldest queued blocks, and the most bytes that they take on disk.
     fn next_batch(&mut self, bytes_max: u64) -> (Vec<Arc<Block>>, u64) {
         let (mut batch, mut keys, mut bytes) =
-            (Vec::new(), BTreeSet::new(), wide(2 * HEADER_BYTES));
+            (Vec::new(), BTreeSet::new(), to_u64(2 * HEADER_BYTES));
         while let Some(key) = self.order.pop_front() {
             // A key that was forgotten and offered again is in `order` twice.
             if let Some(block) = self.queued.get(&key).filter(|_| keys.insert(key)) {
@@ -500,7 +501,7 @@ impl State {
             let expiries = live.iter().map(|(_, row)| row.expires_unix_ms);
             segment.expires_unix_ms = expiries.min().unwrap_or(u64::MAX);
         }
-        wide(dead.len())
+        to_u64(dead.len())
     }
 }
 

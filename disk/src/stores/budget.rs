@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::to_u64;
+
 use super::member::Space;
 use super::{Stores, scale};
-use crate::format::wide;
 
 /// The space of each open block folder, by its number.
 struct Spaces {
@@ -24,14 +25,14 @@ impl Spaces {
         let bytes = sharers()
             .map(|it| it.used_bytes)
             .fold(free_bytes, u64::saturating_add);
-        (bytes / wide(sharers().count())).max(1)
+        (bytes / to_u64(sharers().count())).max(1)
     }
 
     /// An absent folder counts as an average one, so that the others are not overfilled.
     fn available(&self) -> u64 {
         let each = self.open.values().map(|space| self.available_in(space));
         let sum = each.fold(0, u64::saturating_add);
-        scale(sum, wide(self.count), wide(self.open.len()))
+        scale(sum, to_u64(self.count), to_u64(self.open.len()))
     }
 }
 

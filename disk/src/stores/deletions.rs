@@ -9,10 +9,11 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use ultrakv_base::to_u64;
 
 use super::Stores;
 use super::member::{FolderId, Member};
-use crate::format::{CHECKSUM_BYTES, File, HEADER_BYTES, seal, wide};
+use crate::format::{CHECKSUM_BYTES, File, HEADER_BYTES, seal};
 use crate::missed::{Deletion, Missed};
 use crate::store::Trust;
 
@@ -172,7 +173,7 @@ impl Stores {
             0,
         );
         main.io()
-            .write(&name, wide(HEADER_BYTES), &[&seal(list, 0)])?;
+            .write(&name, to_u64(HEADER_BYTES), &[&seal(list, 0)])?;
         main.io().sync(&name)
     }
 

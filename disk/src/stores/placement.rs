@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
 use ultrakv_cache::BlockKey;
 
 use super::{Stores, scale};
-use crate::format::{Record, wide};
+use crate::format::Record;
 use crate::index::locate;
 
 /// A folder is passed over if its queue is longer than twice the shortest one, plus this.
@@ -57,8 +58,8 @@ impl Writable {
 /// A key's place in the table of assignments, and its tag.
 fn place_and_tag(key: &BlockKey) -> (usize, u32) {
     let (_, hash) = locate(key);
-    let place = usize::try_from(hash % wide(ASSIGNMENTS)).unwrap_or(0);
-    (place, u32::try_from(hash >> 32).unwrap_or(0))
+    let place = to_usize(hash % to_u64(ASSIGNMENTS));
+    (place, u32::try_from(hash >> 32).debug_unwrap_or(0))
 }
 
 impl Stores {
@@ -141,7 +142,7 @@ impl Placement {
         for key in &branch {
             self.assign(key, folder, 0);
         }
-        let branch_bytes = bytes.saturating_mul(wide(branch.len()));
+        let branch_bytes = bytes.saturating_mul(to_u64(branch.len()));
         let added = scale(
             LOAD_UNITS,
             branch_bytes,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use ultrakv_actors::clock::{Clock, Deadline, Stopwatch};
+use ultrakv_base::to_micros;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_inference::api::events::keep_flowing;
 use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
@@ -285,7 +286,7 @@ impl Drafting {
             reused_tokens: 0,
             computed_tokens: 0,
             first_token_us: 0,
-            latency_us: u64::try_from(self.stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX),
+            latency_us: to_micros(self.stopwatch.elapsed()),
         }
     }
 }

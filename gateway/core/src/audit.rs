@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use ultrakv_base::to_u64;
 use ultrakv_config::AuditSettings;
 
 #[doc(hidden)]
@@ -202,7 +203,7 @@ impl Rotated {
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        let length = u64::try_from(line.len()).unwrap_or(u64::MAX);
+        let length = to_u64(line.len());
         if self.bytes > 0 && self.bytes.saturating_add(length) > self.bytes_max {
             self.rotate()?;
         }

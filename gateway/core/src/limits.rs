@@ -23,6 +23,7 @@ use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_base::{to_u64, to_usize};
 
 use crate::auth::ListenerKind;
 use crate::problem::Problem;
@@ -111,9 +112,8 @@ impl Limits {
         clock: Clock,
         settings: &ultrakv_config::LimitSettings,
     ) -> Self {
-        let requests_max = usize::try_from(settings.requests_concurrent_max).unwrap_or(usize::MAX);
-        let pool_bytes =
-            u64::try_from(ultrakv_actors::buffer_limit::pool_bytes(usize::MAX)).unwrap_or(u64::MAX);
+        let requests_max = to_usize(settings.requests_concurrent_max);
+        let pool_bytes = to_u64(ultrakv_actors::buffer_limit::pool_bytes(usize::MAX));
         let bodies = (pool_bytes / settings.body_bytes_max.max(1)).clamp(2, BODIES_IN_MEMORY);
         let memory = settings.body_bytes_max.saturating_mul(bodies);
         let memory = if listener == ListenerKind::Http {
@@ -121,7 +121,7 @@ impl Limits {
         } else {
             memory
         };
-        let units = usize::try_from(memory).unwrap_or(usize::MAX) / BODY_UNIT_BYTES;
+        let units = to_usize(memory) / BODY_UNIT_BYTES;
         Self {
             listener,
             clock,
@@ -163,12 +163,12 @@ impl Limits {
 /// descriptors.
 #[must_use]
 pub fn connections_max(listener: ListenerKind, requested: u32) -> usize {
-    let requested = usize::try_from(requested).unwrap_or(usize::MAX);
+    let requested = to_usize(requested);
     let Some(descriptors) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current
     else {
         return requested;
     };
-    let descriptors = usize::try_from(descriptors).unwrap_or(usize::MAX);
+    let descriptors = to_usize(descriptors);
     let possible = descriptors.saturating_sub(DESCRIPTORS_KEPT).max(1);
     if possible < requested {
         tracing::warn!(
@@ -302,7 +302,7 @@ impl BodyReservation {
     /// # Errors
     /// 413 beyond the body's size limit, 429 if the listener's memory for bodies is used up.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Problem> {
-        self.gate.check(u64::try_from(bytes).unwrap_or(u64::MAX))?;
+        self.gate.check(to_u64(bytes))?;
         self.reserve(bytes)
     }
 
@@ -313,7 +313,7 @@ impl BodyReservation {
     pub(crate) fn keep_for_parsed(mut self, parsed_bytes: usize) -> Result<(), Problem> {
         // Every body within the limit must fit into an idle budget.
         let bytes_max = self.gate.bytes_max.saturating_mul(BODIES_IN_MEMORY / 2);
-        let parsed_bytes = parsed_bytes.min(usize::try_from(bytes_max).unwrap_or(usize::MAX));
+        let parsed_bytes = parsed_bytes.min(to_usize(bytes_max));
         self.reserve(self.units_held * BODY_UNIT_BYTES + parsed_bytes)?;
         *self.gate.parsed.lock() = self.permit.take();
         Ok(())

@@ -14,6 +14,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use ultrakv_actors::telemetry::ROUTE;
+use ultrakv_base::to_usize;
 use ultrakv_config::{Settings, WAIT_MAX_DEFAULT};
 use utoipa::ToSchema;
 
@@ -127,7 +128,7 @@ impl Services {
         let limits = settings.services.iter().map(|(name, service)| {
             let max = service.requests_concurrent_max;
             let max = max.unwrap_or(settings.limits.requests_concurrent_max);
-            let permits_max = usize::try_from(max).unwrap_or(usize::MAX);
+            let permits_max = to_usize(max);
             let permits_max = permits_max.min(Semaphore::MAX_PERMITS);
             let limits = ServiceLimits {
                 free: Arc::new(Semaphore::new(permits_max)),

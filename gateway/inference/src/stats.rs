@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Stopwatch;
 use ultrakv_actors::{ActorInfo, ActorState, Disk, DiskReport, DiskStatus, ShardReport};
+use ultrakv_base::{to_micros, to_u64};
 use ultrakv_cache::ShardStats;
 use ultrakv_cluster::{Check, ClusterHandle};
 use ultrakv_config::Settings;
@@ -176,9 +177,7 @@ impl StatsSnapshot {
             connections: sources.connections.now(),
             blocks_held: (sources.blocks_leased)(),
             draining,
-            uptime_seconds: seconds(
-                u64::try_from(sources.uptime.elapsed().as_micros()).unwrap_or(u64::MAX),
-            ),
+            uptime_seconds: seconds(to_micros(sources.uptime.elapsed())),
         }
     }
 
@@ -219,7 +218,7 @@ impl StatsSnapshot {
         let active = process
             .generations_active
             .saturating_add(process.generations_queued);
-        u64::try_from(active).unwrap_or(u64::MAX)
+        to_u64(active)
     }
 
     /// Actors that run now.

@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::device::Buffer;
 use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
+use ultrakv_base::to_usize;
 use ultrakv_cache::{Checksum, PutRefusal};
 use ultrakv_cluster::block::{Ack, ChainWriter};
 use ultrakv_gateway_core::limits::body_too_slow;
@@ -174,7 +175,7 @@ impl<'a> Upload<'a> {
         puts.truncate(admissions.as_ref().map_or(usize::MAX, Vec::len));
         let (mut admissions, mut heap) = (admissions.into_iter().flatten(), None);
         let blocks = puts.iter().map(|put| {
-            let length = usize::try_from(put.header.payload_bytes).unwrap_or(usize::MAX);
+            let length = to_usize(put.header.payload_bytes);
             let sink = match admissions.next() {
                 Some(Admission::Pages(writer)) => Sink::Pages(writer),
                 Some(Admission::Settled(stored)) => Sink::Discard(stored),

@@ -4,6 +4,7 @@ use axum::Json as JsonResponse;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
+use ultrakv_base::to_u64;
 use ultrakv_cluster::{QuotaRecord, ServiceUse};
 use ultrakv_config::BlockEncoding;
 use ultrakv_gateway_core::auth::Caller;
@@ -143,7 +144,7 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
     let block_bytes = payload_bytes
         .div_ceil(page_bytes)
         .saturating_mul(page_bytes);
-    let block_tokens = u64::try_from(info.block_tokens).unwrap_or(u64::MAX);
+    let block_tokens = to_u64(info.block_tokens);
     for (field, given, block) in [
         ("bytes_max", quota.bytes_max, block_bytes),
         ("tokens_max", quota.tokens_max, block_tokens),

@@ -11,6 +11,7 @@ use futures::StreamExt;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::{to_micros, to_usize};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::JsonOrDefault;
 use ultrakv_gateway_core::limits::ResponseDeadline;
@@ -119,7 +120,7 @@ pub(super) async fn test(
 ) -> Result<Json<TestResponse>, Problem> {
     in_bounds("iterations", body.iterations, ITERATIONS_MAX)?;
     in_bounds("concurrent", body.concurrent, CONCURRENT_MAX)?;
-    let concurrent = usize::try_from(body.concurrent).unwrap_or(1);
+    let concurrent = to_usize(body.concurrent);
     let salt = format!("self-test {}", Uuid::new_v4().simple());
     let stopwatch = state.clock.stopwatch();
     let mut tally = Tally::default();
@@ -220,7 +221,7 @@ impl Tally {
                 .map_or(0, |histogram| histogram.value_at_quantile(quantile));
             ms(us)
         };
-        let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let duration_us = to_micros(duration);
         let seconds = duration.as_secs_f64();
         TestResponse {
             success: self.errors == 0,

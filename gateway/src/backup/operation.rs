@@ -8,6 +8,7 @@ use serde::Serialize;
 use tokio::fs::File;
 use tokio::io::AsyncSeekExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::Settings;
 use ultrakv_gateway_kv::KvState;
@@ -71,7 +72,7 @@ impl Running {
             .send_replace(Progress::new(phase, total_bytes));
         let running = Arc::clone(self);
         let metered = chunks.map_ok(move |chunk| {
-            let bytes = u64::try_from(chunk.len()).unwrap_or(0);
+            let bytes = to_u64(chunk.len());
             running
                 .progress
                 .send_modify(|progress| progress.done_bytes += bytes);
@@ -167,7 +168,7 @@ impl Backups {
         let settings = &self.settings.backup;
         let retention = Retention {
             age: settings.retention,
-            newest: usize::try_from(settings.keep).unwrap_or(usize::MAX),
+            newest: to_usize(settings.keep),
         };
         let target = self.target()?;
         match target.prune(retention, self.cluster.clock().unix()).await {

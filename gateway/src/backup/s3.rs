@@ -12,6 +12,7 @@ use object_store::{
     BackoffConfig, ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore as _,
     ObjectStoreExt as _, RetryConfig, WriteMultipart,
 };
+use ultrakv_base::to_u64;
 
 use super::{BackupError, Chunks, PART_TIME_MAX, STALL, Summary, Verifier, received};
 
@@ -134,7 +135,7 @@ impl Download {
             next = self.body.next().await;
         }
         Ok(next.transpose()?.map(|chunk| {
-            self.offset += u64::try_from(chunk.len()).unwrap_or(0);
+            self.offset += to_u64(chunk.len());
             (chunk, self)
         }))
     }

@@ -3,6 +3,7 @@
 //! The shards record their own metrics, which are not listed here.
 
 use ultrakv_actors::UnixMs;
+use ultrakv_base::to_u64;
 use ultrakv_gateway_inference::process::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, seconds};
 use ultrakv_gateway_inference::stats::{StatsSnapshot, float};
 
@@ -243,5 +244,5 @@ fn flag(holds: bool) -> f64 {
 }
 
 fn count(value: usize) -> f64 {
-    float(u64::try_from(value).unwrap_or(u64::MAX))
+    float(to_u64(value))
 }

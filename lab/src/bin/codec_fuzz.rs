@@ -15,6 +15,7 @@ use std::process::ExitCode;
 use half::{bf16, f16};
 use rand::{Rng, RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use ultrakv_base::to_usize;
 use ultrakv_cache::codec::{Decoder, Encoder, Frame, Isa, RawBlock};
 use ultrakv_cache::{BlockKind, BlockLayout, Codec, Dtype};
 
@@ -91,10 +92,9 @@ impl Fuzz {
                 head_size: dims,
             }
         };
-        let bytes = layout.payload_bytes(tokens).map_or_else(
-            || self.rng.random_range(1..200),
-            |bytes| usize::try_from(bytes).unwrap_or(1),
-        );
+        let bytes = layout
+            .payload_bytes(tokens)
+            .map_or_else(|| self.rng.random_range(1..200), to_usize);
         self.plain.resize(bytes, 0);
         if large {
             self.numbers(dtype, dims);
@@ -127,7 +127,7 @@ impl Fuzz {
         let offset: f32 = self.pick(&[0.0, 1.0, 40.0]);
         let special = self.rng.random_range(0..16) == 0;
         let mut bytes = std::mem::take(&mut self.plain);
-        let width = usize::try_from(dtype.bytes()).unwrap_or(4);
+        let width = to_usize(dtype.bytes());
         for (at, slot) in bytes.chunks_exact_mut(width).enumerate() {
             let noise: f32 = (0..3).map(|_| self.rng.random_range(-1.0..1.0_f32)).sum();
             let shifted = at % usize::from(dims) % 13 == 5;
@@ -204,7 +204,7 @@ impl Fuzz {
     }
 
     fn within(&self, dtype: Dtype, bound: f32) -> Result<(), String> {
-        let width = usize::try_from(dtype.bytes()).unwrap_or(4);
+        let width = to_usize(dtype.bytes());
         for (a, b) in self
             .plain
             .chunks_exact(width)

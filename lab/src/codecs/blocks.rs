@@ -5,6 +5,7 @@
 )]
 
 use half::{bf16, f16};
+use ultrakv_base::to_usize;
 use ultrakv_cache::codec::{Decoder, Encoded, Encoder, Frame, RawBlock};
 use ultrakv_cache::{BlockKind, BlockLayout, Codec, Dtype};
 
@@ -165,7 +166,7 @@ impl Blocks {
         ];
         let heads_each = usize::from(self.layout.kv_heads).max(1);
         for (at, bytes) in decoded.iter().enumerate() {
-            let width = usize::try_from(self.layout.dtype.bytes()).unwrap_or(usize::MAX);
+            let width = to_usize(self.layout.dtype.bytes());
             let count = self.tokens_of(at);
             // A layer's keys head by head, then its values, then the next layer.
             for (part, numbers) in bytes.chunks_exact(count * dims * width).enumerate() {

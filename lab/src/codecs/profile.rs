@@ -15,6 +15,7 @@
 use clap::ValueEnum;
 use half::bf16;
 use serde::Serialize;
+use ultrakv_base::DebugUnwrap as _;
 
 use super::attention::Attention;
 use super::rng::SampleRng;
@@ -134,7 +135,10 @@ impl Sample {
     /// Attention of one head over `keys` and `values`, laid out as this sample's own.
     pub fn head<'a>(&self, head: usize, keys: &'a [f32], values: &'a [f32]) -> Attention<'a> {
         let each = self.shape.tokens * self.shape.dims;
-        let part = |all: &'a [f32]| all.get(head * each..(head + 1) * each).unwrap_or_default();
+        let part = |all: &'a [f32]| {
+            all.get(head * each..(head + 1) * each)
+                .debug_unwrap_or_default()
+        };
         Attention {
             keys: part(keys),
             values: part(values),
@@ -247,7 +251,7 @@ fn queries(
         let token = rng.below(shape.tokens);
         let target = content
             .get(token * dims..(token + 1) * dims)
-            .unwrap_or_default();
+            .debug_unwrap_or_default();
         let mut aim: Vec<f32> = target
             .iter()
             .map(|x| x + AIM_NOISE * rng.normal())
@@ -256,7 +260,9 @@ fn queries(
         aims.extend(aim);
     }
     let attention = Attention { keys, values, dims };
-    let few = aims.get(..dims * shape.queries.min(32)).unwrap_or_default();
+    let few = aims
+        .get(..dims * shape.queries.min(32))
+        .debug_unwrap_or_default();
     let (mut low, mut high) = (0.0, 8.0);
     for _ in 0..12 {
         let gain = (low + high) / 2.0;

@@ -6,6 +6,7 @@
 
 use serde::Serialize;
 use thiserror::Error;
+use ultrakv_base::{DebugUnwrap as _, to_usize};
 use ultrakv_model::{
     BeginError, ComputeError, Engine, ModelInfo, ReadTokens, RestoreError, SamplingOptions,
     TokenizeError,
@@ -159,7 +160,7 @@ impl Reading {
                 let (exact, coded) = (self.engine.logits(exact)?, self.engine.logits(coded)?);
                 let rows = exact.chunks_exact(vocab).zip(coded.chunks_exact(vocab));
                 for ((exact, coded), next) in rows.zip(next.by_ref()) {
-                    comparison.add(exact, coded, usize::try_from(*next).unwrap_or(usize::MAX));
+                    comparison.add(exact, coded, to_usize(*next));
                 }
             }
         }
@@ -186,7 +187,7 @@ fn read_all(
             sealed.extend(more.map(|block| block.payload));
         }
         let stored = stored_tokens.saturating_sub(read.first) * info.hidden;
-        states.extend_from_slice(read.states.get(stored..).unwrap_or_default());
+        states.extend_from_slice(read.states.get(stored..).debug_unwrap_or_default());
         sampler.take(&read);
         let done = read.first + read.states.len() / info.hidden;
         if 4 * done / tokens.len() > quarters {

@@ -6,6 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
+use ultrakv_base::to_u64;
 
 /// The built-in text, written for this project: a story in English and Spanish, and a program. Its second half reuses names,
 /// sentences and functions of the first, so that predicting it depends on the earlier context.
@@ -32,7 +33,7 @@ pub(super) fn read(path: Option<&Path>) -> Result<Cow<'static, str>, TextError> 
         path: path.to_owned(),
         source,
     })?;
-    if u64::try_from(length).unwrap_or(u64::MAX) > BYTES_MAX {
+    if to_u64(length) > BYTES_MAX {
         return Err(TextError::Large {
             path: path.to_owned(),
         });

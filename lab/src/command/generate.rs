@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use thiserror::Error;
+use ultrakv_base::to_usize;
 
 use crate::generate::Mix;
 use crate::trace;
@@ -47,7 +48,7 @@ fn mix_parser() -> impl TypedValueParser<Value = Mix> {
 /// # Errors
 /// [`GenerateError`] if the trace cannot be written.
 pub fn generate(args: &GenerateArgs, to: &mut dyn Write) -> Result<String, GenerateError> {
-    let requests = usize::try_from(args.requests).unwrap_or(usize::MAX);
+    let requests = to_usize(args.requests);
     let made = crate::generate::generate(args.kind, args.seed, requests);
     let written = match &args.out {
         Some(path) => File::create(path).and_then(|file| {

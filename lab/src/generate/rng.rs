@@ -2,6 +2,7 @@
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use ultrakv_base::to_u64;
 
 /// A seeded random number generator.
 pub(super) struct TraceRng(ChaCha8Rng);
@@ -69,5 +70,5 @@ pub(super) fn zipf(ranks: usize, exponent: f64) -> Vec<f64> {
 
 /// A time in whole milliseconds.
 pub(super) fn millis(ms: f64) -> u64 {
-    crate::replay::count(crate::replay::whole(ms))
+    to_u64(crate::replay::whole(ms))
 }

@@ -6,6 +6,7 @@ use std::io::BufRead;
 
 use chrono::{FixedOffset, NaiveDate, NaiveTime};
 use csv::{ByteRecord, Reader, ReaderBuilder, Terminator};
+use ultrakv_base::to_usize;
 
 use super::read::{LINE_BYTES_MAX, Lines, TraceError, excerpt, malformed, millis};
 use super::{Request, Trace};
@@ -37,7 +38,7 @@ pub(super) fn read(mut lines: Lines<impl BufRead>, trace: &mut Trace) -> Result<
         rows.get_mut().set_limit(LINE_BYTES_MAX);
         let read = rows.read_byte_record(&mut row);
         // The reader's position is past the row's line end; at the end of an unclosed quote, that is inside the row.
-        let ends = usize::try_from(rows.position().line()).unwrap_or(usize::MAX);
+        let ends = to_usize(rows.position().line());
         let inside = row.as_slice().iter().filter(|byte| **byte == b'\n').count();
         let is_open = row
             .iter()

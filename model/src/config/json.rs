@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use ultrakv_base::to_usize;
 
 use super::{DecoderConfig, limits};
 use crate::info::Architecture;
@@ -347,7 +348,7 @@ impl Check {
             }
             (_, None) => {
                 let full = raw.max_window_layers.unwrap_or(28);
-                let full = usize::try_from(full).unwrap_or(usize::MAX);
+                let full = to_usize(full);
                 Ok((0..layers)
                     .map(|layer| window.filter(|_| layer >= full))
                     .collect())

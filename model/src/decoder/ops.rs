@@ -4,6 +4,7 @@
 //! that order changes cached keys and values, and needs a new `ARITHMETIC` name in `engine.rs`.
 
 use rayon::prelude::*;
+use ultrakv_base::DebugUnwrap as _;
 
 use super::kv::KvBlocks;
 use crate::kernel::{Query, attend, isa::Isa};
@@ -102,7 +103,10 @@ fn rows_first(cells: &[f32], rows: usize, size: usize) -> Vec<f32> {
     let mut out = Vec::with_capacity(cells.len());
     for row in 0..rows {
         for head in cells.chunks_exact(rows * size) {
-            out.extend_from_slice(head.get(row * size..(row + 1) * size).unwrap_or_default());
+            out.extend_from_slice(
+                head.get(row * size..(row + 1) * size)
+                    .debug_unwrap_or_default(),
+            );
         }
     }
     out

@@ -1,6 +1,7 @@
 //! Builds a decoder by requesting from a [`WeightSource`] exactly the tensor names and shapes that the configuration implies.
 
 use rayon::prelude::*;
+use ultrakv_base::to_u64;
 
 use super::{Decoder, Layer};
 use crate::config::DecoderConfig;
@@ -126,6 +127,5 @@ pub(crate) fn count_parameters(config: &DecoderConfig) -> u64 {
         .sum();
     let layer = attention + 3 * hidden * inner + biases + 2 * hidden;
     let matrices = if config.tied { 1 } else { 2 };
-    u64::try_from(config.layers() * layer + matrices * config.vocab * hidden + hidden)
-        .unwrap_or(u64::MAX)
+    to_u64(config.layers() * layer + matrices * config.vocab * hidden + hidden)
 }

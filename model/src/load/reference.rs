@@ -6,6 +6,7 @@
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rayon::prelude::*;
+use ultrakv_base::to_u64;
 
 use super::{LoadError, Loaded};
 use crate::config::{DecoderConfig, Rope, RopeScaling, limits};
@@ -174,7 +175,7 @@ impl WeightSource for Weights {
             .enumerate()
             .for_each(|(stream, chunk)| {
                 let mut random = ChaCha8Rng::from_seed(seed);
-                random.set_stream(u64::try_from(stream).unwrap_or(u64::MAX));
+                random.set_stream(to_u64(stream));
                 chunk
                     .iter_mut()
                     .for_each(|number| *number = uniform(random.next_u32()) * bound);

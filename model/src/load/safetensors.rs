@@ -10,6 +10,7 @@ use half::{bf16, f16};
 use safetensors::tensor::TensorView;
 use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;
+use ultrakv_base::to_u64;
 
 use super::LoadError;
 use crate::config::{read_bounded, read_json};
@@ -93,7 +94,7 @@ impl Shards {
         for bytes in
             core::iter::once(config).chain(self.files.iter().map(|(_, bytes)| bytes.as_slice()))
         {
-            hasher.update(&u64::try_from(bytes.len()).unwrap_or(u64::MAX).to_le_bytes());
+            hasher.update(&to_u64(bytes.len()).to_le_bytes());
             hasher.update(bytes);
         }
         *hasher.finalize().as_bytes()

@@ -8,6 +8,7 @@ use reqwest::Body;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_actors::Clock;
+use ultrakv_base::to_u64;
 use ultrakv_gateway::backup::{self, Archive, BackupError, Location, Restored, Retention, Summary};
 
 use super::cluster::client;
@@ -97,7 +98,7 @@ async fn verify(arguments: &LocationArguments) -> Result<(), Failure> {
     let (total_bytes, chunks) = location.read().await.map_err(failure)?;
     let (mut gauge, mut done_bytes) = (Gauge::new(BAR, "read"), 0);
     let chunks = chunks.map_ok(move |chunk| {
-        done_bytes += u64::try_from(chunk.len()).unwrap_or(0);
+        done_bytes += to_u64(chunk.len());
         gauge.show(done_bytes, total_bytes);
         chunk
     });

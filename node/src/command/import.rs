@@ -8,6 +8,7 @@ use redis::{Connection, FromRedisValue, RedisError};
 use reqwest::StatusCode;
 use serde::Serialize;
 use ultrakv_actors::{Clock, Deadline};
+use ultrakv_base::to_u64;
 use ultrakv_cluster::entry::{GUARD_MARK, RECORD_BYTES_MAX};
 use ultrakv_gateway::{database_salt, redis_entry};
 
@@ -147,7 +148,7 @@ impl Import<'_> {
                 for listed in self.list(keys)?.chunk_by(are_small) {
                     self.copy(listed).await?;
                 }
-                seen += u64::try_from(keys.len()).unwrap_or(0);
+                seen += to_u64(keys.len());
                 self.gauge.show(seen.min(total), total);
             }
             cursor = next;

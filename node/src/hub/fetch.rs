@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use reqwest::StatusCode;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 
 use super::cache::ModelCache;
 use super::error::HubError;
@@ -203,7 +204,7 @@ impl Fetch<'_> {
                 break;
             };
             file.write_all(&chunk).map_err(at)?;
-            length = length.saturating_add(u64::try_from(chunk.len()).unwrap_or(u64::MAX));
+            length = length.saturating_add(to_u64(chunk.len()));
             if length > head.bytes {
                 // The next attempt starts from the beginning.
                 return Err(HubError::Damaged {
@@ -241,7 +242,7 @@ fn sync_and_verify(path: &Path, etag: &str) -> io::Result<bool> {
         if read == 0 {
             break;
         }
-        digest.update(buffer.get(..read).unwrap_or_default());
+        digest.update(buffer.get(..read).debug_unwrap_or_default());
     }
     let digest = digest.finish();
     let digits = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));

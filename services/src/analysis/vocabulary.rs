@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::to_usize;
 use unicode_normalization::UnicodeNormalization;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -38,7 +39,7 @@ impl Table {
         work: &mut Work,
     ) -> Option<u32> {
         let mask = self.slots.len() - 1;
-        let mut at = usize::try_from(hash & 0xffff_ffff).unwrap_or(0) & mask;
+        let mut at = to_usize(hash & 0xffff_ffff) & mask;
         // Half the slots stay empty, so that probing terminates.
         assert!(
             self.used * 2 < self.slots.len() + 1,

@@ -1,5 +1,7 @@
 //! A step counter, so that tests can check linear time without timing, which a busy machine would distort.
 
+use ultrakv_base::to_u64;
+
 /// A count of elementary steps: one per code point and pass, per table probe, and per signature hash.
 ///
 /// # Units Steps. Equal inputs take equal steps on every machine.
@@ -11,9 +13,7 @@ pub struct Work {
 impl Work {
     /// Adds `steps` to the count of elementary steps.
     pub(crate) fn add(&mut self, steps: usize) {
-        self.steps = self
-            .steps
-            .saturating_add(u64::try_from(steps).unwrap_or(u64::MAX));
+        self.steps = self.steps.saturating_add(to_u64(steps));
     }
 
     /// The elementary steps of text analysis counted so far.

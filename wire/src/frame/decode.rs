@@ -4,11 +4,12 @@ use std::fmt;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
+use ultrakv_base::{to_u64, to_usize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{
     CHECKED_PRELUDE_BYTES, Cover, Envelope, Kind, Limits, MAGIC, OVERHEAD_BYTES, PRELUDE_BYTES,
-    TRAILER_BYTES, VERSION, WireError, length,
+    TRAILER_BYTES, VERSION, WireError,
 };
 use crate::NodeId;
 
@@ -209,7 +210,7 @@ impl Decoder {
             return Ok(());
         }
         Err(WireError::Truncated {
-            bytes: u64::try_from(self.buffer.len()).unwrap_or(u64::MAX),
+            bytes: to_u64(self.buffer.len()),
         })
     }
 
@@ -272,7 +273,7 @@ impl Frame {
                 Self::open(bytes, prelude, limits, None)
             }
             _ => Err(WireError::Truncated {
-                bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
+                bytes: to_u64(bytes.len()),
             }),
         }
     }
@@ -390,8 +391,8 @@ impl Fields {
         }
         Ok(Prelude {
             kind_number: self.kind_number,
-            header_bytes: length(self.header_bytes),
-            payload_bytes: length(self.payload_bytes),
+            header_bytes: to_usize(self.header_bytes),
+            payload_bytes: to_usize(self.payload_bytes),
             node: self.node,
             request: self.request,
         })

@@ -3,11 +3,10 @@
 use bytes::buf::Chain;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use serde::Serialize;
+use ultrakv_base::{to_u64, to_usize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::{
-    CHECKED_PRELUDE_BYTES, Cover, Kind, Limits, MAGIC, PRELUDE_BYTES, VERSION, WireError, length,
-};
+use super::{CHECKED_PRELUDE_BYTES, Cover, Kind, Limits, MAGIC, PRELUDE_BYTES, VERSION, WireError};
 use crate::NodeId;
 
 /// A frame's kind, sender and request id.
@@ -148,10 +147,7 @@ fn bounded(
     too_large: impl FnOnce(u64, u64) -> WireError,
 ) -> Result<u32, WireError> {
     match u32::try_from(bytes) {
-        Ok(fits) if bytes <= length(bytes_max) => Ok(fits),
-        _ => Err(too_large(
-            u64::try_from(bytes).unwrap_or(u64::MAX),
-            u64::from(bytes_max),
-        )),
+        Ok(fits) if bytes <= to_usize(bytes_max) => Ok(fits),
+        _ => Err(too_large(to_u64(bytes), u64::from(bytes_max))),
     }
 }

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use ultrakv_base::DebugUnwrap as _;
 
 /// The most arguments of a command, its name included.
 pub const ARGUMENTS_MAX: usize = 1 << 20;
@@ -92,7 +93,7 @@ impl Parser {
             return Err(ParseError::Count);
         }
         while self.arguments.len() < self.count {
-            let rest = input.get(self.position..).unwrap_or_default();
+            let rest = input.get(self.position..).debug_unwrap_or_default();
             if let Some(marker) = rest.first().filter(|marker| **marker != b'$') {
                 return Err(ParseError::Marker(char::from(*marker)));
             }

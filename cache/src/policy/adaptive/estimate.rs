@@ -1,5 +1,7 @@
 //! Renews the reuse statistics from a sample of the blocks and the ghosts.
 
+use ultrakv_base::to_usize;
+
 use super::record::PRESENT;
 use super::{Adaptive, BATCH};
 use crate::policy::price::as_f32;
@@ -44,7 +46,7 @@ impl Adaptive {
 
 /// Yields the number of items remaining before each batch, for `total` items in total.
 fn batches(total: u32) -> impl Iterator<Item = usize> {
-    let total = usize::try_from(total).unwrap_or(usize::MAX);
+    let total = to_usize(total);
     (0..total).rev().step_by(BATCH).map(|left| left + 1)
 }
 

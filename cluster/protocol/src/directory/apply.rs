@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use parking_lot::RwLockWriteGuard;
+use ultrakv_base::to_u64;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::BootId;
 
@@ -92,7 +93,7 @@ impl Writer {
     }
 
     pub(super) fn charged_bytes(&self) -> u64 {
-        let charge = |count: i64, bytes: u64| u64::try_from(count).unwrap_or(0) * bytes;
+        let charge = |count: i64, bytes: u64| to_u64(count) * bytes;
         charge(self.tally.records, RECORD_CHARGE_BYTES)
             + charge(self.tally.overflow, OVERFLOW_CHARGE_BYTES)
     }
@@ -138,10 +139,10 @@ impl Writer {
             }
         }
         DirectoryStats {
-            records: u64::try_from(self.tally.records).unwrap_or(0),
+            records: to_u64(self.tally.records),
             holders,
             void_holders: invalid_holders,
-            lives: u64::try_from(incarnations.currents().count()).unwrap_or(u64::MAX),
+            lives: to_u64(incarnations.currents().count()),
             charged_bytes: self.charged_bytes(),
             bytes_max: self.bytes_max,
             refused: self.refused,

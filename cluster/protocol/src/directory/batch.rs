@@ -8,6 +8,7 @@
 //! Ids are big-endian, as they are printed. Fields that an op does not use are zero, so each update has exactly one encoding. A
 //! report is a record that gives the number of change records that follow it.
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_wire::{BootId, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -369,7 +370,7 @@ impl Record {
                 sequence,
                 changes,
             } => {
-                let number = u16::try_from(changes.len()).unwrap_or(u16::MAX);
+                let number = u16::try_from(changes.len()).debug_unwrap_or(u16::MAX);
                 let record = numbered(OP_REPORT, boot, sequence);
                 return (Self { number, ..record }, changes);
             }

@@ -9,6 +9,8 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::{DebugUnwrap as _, to_usize};
+
 use super::incarnation::{IncarnationNumber, LiveBits};
 use super::key::{DirectoryKey, Form};
 use super::table::{Entry, Table};
@@ -321,7 +323,7 @@ impl Partition {
         {
             (*incarnation, *form) = (held.incarnation, held.form.to_byte());
         }
-        let len = u32::try_from(inline.len()).unwrap_or(0);
+        let len = u32::try_from(inline.len()).debug_unwrap_or(0);
         row.state = row.state & !(7 << STATE_LEN_SHIFT) | len << STATE_LEN_SHIFT;
         let had = row.has_overflow();
         row.set(STATE_OVERFLOW, !spilled.is_empty());
@@ -347,5 +349,5 @@ fn replace(holders: &mut [Holder], at: usize, holder: Holder) {
 }
 
 fn count(len: usize) -> i64 {
-    i64::try_from(len).unwrap_or(i64::MAX)
+    i64::try_from(len).debug_unwrap_or(i64::MAX)
 }

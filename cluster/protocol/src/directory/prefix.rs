@@ -3,6 +3,7 @@
 use std::iter::Peekable;
 
 use parking_lot::{RwLock, RwLockReadGuard};
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockAddress, near};
 use ultrakv_wire::NodeId;
 
@@ -67,7 +68,7 @@ impl Prefix {
     #[must_use]
     pub fn holders(&self, run: &PrefixRun) -> &[RunHolder] {
         let (first, end) = run.holders;
-        self.holders.get(first..end).unwrap_or_default()
+        self.holders.get(first..end).debug_unwrap_or_default()
     }
 
     /// The incarnations that hold blocks of the prefix.
@@ -362,7 +363,7 @@ fn is_usable(holder: Holder, incarnations: &Incarnations, accept: Accept) -> boo
 
 /// Adds blocks to a holder of the segment whose holders start at index `first`.
 fn record_blocks(holders: &mut Vec<RunHolder>, first: usize, holder: Holder, bits: u16) {
-    let of_run = holders.get_mut(first..).unwrap_or_default();
+    let of_run = holders.get_mut(first..).debug_unwrap_or_default();
     if let Some(known) = of_run
         .iter_mut()
         .find(|known| known.number == holder.incarnation)

@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::{BootId, NodeId};
 use xxhash_rust::xxh3::Xxh3;
@@ -157,7 +158,7 @@ impl ChunkWriter {
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&[kind, 0]);
         bytes.extend_from_slice(&self.number.to_le_bytes());
-        let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
+        let length = u32::try_from(body.len()).debug_unwrap_or(u32::MAX);
         bytes.extend_from_slice(&length.to_le_bytes());
         let checksum = checksum(&bytes, body);
         bytes.extend_from_slice(&checksum.to_le_bytes());
@@ -182,7 +183,7 @@ pub(super) fn encode_head(writer: &Writer, incarnations: &Incarnations) -> Vec<u
         bytes.extend_from_slice(&sweep.slot.to_le_bytes());
         bytes.extend_from_slice(&sweep.key.to_u128().to_be_bytes());
     }
-    let length = |count: usize| u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes();
+    let length = |count: usize| u16::try_from(count).debug_unwrap_or(u16::MAX).to_le_bytes();
     bytes.extend_from_slice(&length(incarnations.iter().count()));
     for (number, numbered) in incarnations.iter() {
         bytes.extend_from_slice(&number.to_le_bytes());
@@ -483,7 +484,7 @@ impl Rebuild {
         let overflow = holders.len().saturating_sub(Partition::HOLDERS_IN_ROW);
         let tally = &mut self.writer.tally;
         tally.records += 1;
-        tally.overflow += i64::try_from(overflow).unwrap_or(0);
+        tally.overflow += i64::try_from(overflow).debug_unwrap_or(0);
         if self.writer.charged_bytes() > self.writer.bytes_max && !self.may_exceed_limit {
             return Err(SnapshotError::TooLarge {
                 bytes_max: self.writer.bytes_max,

@@ -14,6 +14,7 @@
     reason = "the dense core: places are below the vector's length by the loops that find them; 64-bit products are cut on purpose"
 )]
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::near;
 
 use super::key::DirectoryKey;
@@ -194,7 +195,7 @@ impl<E: Entry> Table<E> {
     /// The entries from this key on, in order.
     pub(super) fn iter_from(&self, key: DirectoryKey) -> impl Iterator<Item = &E> {
         let (Ok(at) | Err(at)) = self.position(key);
-        let rest = self.buckets.get(at..).unwrap_or_default();
+        let rest = self.buckets.get(at..).debug_unwrap_or_default();
         rest.iter().filter(|entry| !entry.is_gap())
     }
 

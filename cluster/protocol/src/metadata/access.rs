@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use ultrakv_base::to_u64;
 
 use super::command::{PinSet, QuotaSet, TokenSet};
 use super::is_name;
@@ -250,7 +251,7 @@ impl Access {
 }
 
 fn full(what: Bound, max: usize) -> Outcome {
-    let max = u64::try_from(max).unwrap_or(u64::MAX);
+    let max = to_u64(max);
     Outcome::Refused(Refusal::Full { what, max })
 }
 

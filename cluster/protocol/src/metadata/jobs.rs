@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 
 use super::command::{JobCreate, JobUpdate};
@@ -307,7 +308,7 @@ impl Jobs {
             return conflicting.stale();
         }
         if !self.ensure_capacity(kept) {
-            let (what, max) = (Bound::Jobs, u64::try_from(JOBS_MAX).unwrap_or(u64::MAX));
+            let (what, max) = (Bound::Jobs, to_u64(JOBS_MAX));
             return Outcome::Refused(Refusal::Full { what, max });
         }
         let start_times = members.iter().map(|(_, record)| record.started_unix_ms);

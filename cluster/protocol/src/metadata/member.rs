@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use ultrakv_base::to_u64;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::command::{MemberJoin, MemberStart};
@@ -270,7 +271,7 @@ impl Members {
         }
         if !self.0.contains_key(&join.node) && !self.ensure_capacity() {
             let what = Bound::Members;
-            let max = u64::try_from(MEMBERS_MAX).unwrap_or(u64::MAX);
+            let max = to_u64(MEMBERS_MAX);
             return Outcome::Refused(Refusal::Full { what, max });
         }
         let record = MemberRecord {

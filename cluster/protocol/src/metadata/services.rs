@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{DomainSecret, EffectiveDomain};
 use ultrakv_config::StrategyOptions;
 use ultrakv_wire::{DomainTag, Incarnation};
@@ -295,7 +296,7 @@ impl Services {
             return Outcome::Applied(Done::Already);
         }
         if former.is_none() && self.services.len() >= SERVICES_MAX {
-            let max = u64::try_from(SERVICES_MAX).unwrap_or(u64::MAX);
+            let max = to_u64(SERVICES_MAX);
             return Outcome::Refused(Refusal::Full {
                 what: Bound::Services,
                 max,

@@ -9,6 +9,8 @@
 
 use std::sync::Arc;
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::slots::{SLOTS_PIECES, Slots, SlotsRebuild, piece};
 use super::state::{Core, State, View};
 use super::{BRANCHES_SINCE, COMMANDS_VERSION};
@@ -112,10 +114,10 @@ impl State {
 impl Freeze {
     /// The snapshot's next chunk, at most [`CHUNK_BYTES_MAX`] long; `None` after the last.
     pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
-        let rest = self.core.get(self.cut..).unwrap_or_default();
+        let rest = self.core.get(self.cut..).debug_unwrap_or_default();
         if !rest.is_empty() {
             let length = rest.len().min(directory::SNAPSHOT_CHUNK_BYTES_MAX);
-            let body = rest.get(..length).unwrap_or_default();
+            let body = rest.get(..length).debug_unwrap_or_default();
             let chunk = seal(KIND_CORE, self.version, self.number, body);
             self.cut += length;
             self.number += 1;

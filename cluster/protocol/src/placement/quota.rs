@@ -10,6 +10,8 @@
 
 use std::cmp::Reverse;
 
+use ultrakv_base::{DebugUnwrap as _, to_usize};
+
 use super::Quota;
 use super::draft::{Draft, Row};
 
@@ -98,7 +100,7 @@ fn copies(draft: &Draft, slots: u32, nodes: &[Claim]) -> Vec<u32> {
     }
     let capacity = zones.iter().map(|zone| u64::from(zone.max)).sum::<u64>();
     let total =
-        u32::try_from(capacity.min(u64::from(slots) * u64::from(copies))).unwrap_or(u32::MAX);
+        u32::try_from(capacity.min(u64::from(slots) * u64::from(copies))).debug_unwrap_or(u32::MAX);
     let mut quotas = vec![0; nodes.len()];
     for (zone, total) in apportion(total, &zones).into_iter().enumerate() {
         let members = draft.draft_nodes.iter().zip(nodes).enumerate();
@@ -115,7 +117,7 @@ fn copies(draft: &Draft, slots: u32, nodes: &[Claim]) -> Vec<u32> {
 }
 
 fn count(length: usize) -> u32 {
-    u32::try_from(length).unwrap_or(u32::MAX)
+    u32::try_from(length).debug_unwrap_or(u32::MAX)
 }
 
 /// Divides `total` by weight with the largest remainder method, keeping each part within its bounds. The bounds must allow the
@@ -171,7 +173,7 @@ fn evenly(rest: u128, claims: &[Claim], fixed: Vec<Option<u32>>) -> Vec<u32> {
             ..*claim
         })
         .collect();
-    let rest = u32::try_from(rest).unwrap_or(u32::MAX);
+    let rest = u32::try_from(rest).debug_unwrap_or(u32::MAX);
     let mut parts = apportion(rest, &free).into_iter();
     let filled = fixed
         .into_iter()
@@ -180,7 +182,8 @@ fn evenly(rest: u128, claims: &[Claim], fixed: Vec<Option<u32>>) -> Vec<u32> {
 }
 
 fn by_remainder(rest: u128, weights: u128, claims: &[Claim], fixed: &[Option<u32>]) -> Vec<u32> {
-    let whole = |claim: &Claim| u32::try_from(rest * claim.weight / weights).unwrap_or(u32::MAX);
+    let whole =
+        |claim: &Claim| u32::try_from(rest * claim.weight / weights).debug_unwrap_or(u32::MAX);
     let mut parts: Vec<u32> = claims
         .iter()
         .zip(fixed)
@@ -201,7 +204,7 @@ fn by_remainder(rest: u128, weights: u128, claims: &[Claim], fixed: &[Option<u32
         .filter_map(|(.., at)| parts.get(*at))
         .map(|part| u128::from(*part))
         .sum();
-    let more = usize::try_from(rest.saturating_sub(given)).unwrap_or(usize::MAX);
+    let more = to_usize(rest.saturating_sub(given));
     for (.., at) in order.into_iter().take(more) {
         if let Some(part) = parts.get_mut(at) {
             *part += 1;

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::Targets;
 use crate::metadata::{ENTRY_BYTES_MAX, SlotsStage};
 
@@ -24,19 +26,19 @@ pub fn stages(plan: u64, present: &[Targets], next: &[Targets]) -> Vec<SlotsStag
     let (Some(first), Some(last)) = (first, last) else {
         return Vec::new();
     };
-    let mut rest = next.get(first..=last).unwrap_or_default();
-    let (mut plan, mut slot) = (plan, u16::try_from(first).unwrap_or(u16::MAX));
+    let mut rest = next.get(first..=last).debug_unwrap_or_default();
+    let (mut plan, mut slot) = (plan, u16::try_from(first).debug_unwrap_or(u16::MAX));
     let mut stages = Vec::new();
     while !rest.is_empty() {
         // One list always fits: at most eight nodes and their numbers.
         let mut length = rest.len();
-        while length > 1 && bytes(rest.get(..length).unwrap_or_default()) > STAGE_BYTES_MAX {
+        while length > 1 && bytes(rest.get(..length).debug_unwrap_or_default()) > STAGE_BYTES_MAX {
             length = length.div_ceil(2);
         }
         let (part, after) = rest.split_at_checked(length).unwrap_or((rest, &[]));
         stages.push(SlotsStage::new(plan, slot, part));
         plan = plan.saturating_add(1);
-        slot = slot.saturating_add(u16::try_from(length).unwrap_or(u16::MAX));
+        slot = slot.saturating_add(u16::try_from(length).debug_unwrap_or(u16::MAX));
         rest = after;
     }
     stages

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::to_u64;
 use ultrakv_wire::Incarnation;
 
 use super::environment::World;
@@ -47,7 +48,7 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let needed = more_bytes.saturating_add(self.list.bytes());
-        let needed = u64::try_from(needed).unwrap_or(u64::MAX);
+        let needed = to_u64(needed);
         let (epoch, committed, last) = (self.epoch(), self.list.committed(), self.list.last());
         let (resend_ms, now) = (self.timing.resend_ms, world.now);
         let Role::Owner(owner) = &mut self.role else {

@@ -1,6 +1,7 @@
 //! The follower role: prepares writes in order and commits them after the owner. It replaces its list only with the owner's
 //! complete list.
 
+use ultrakv_base::to_u64;
 use ultrakv_wire::Incarnation;
 
 use super::environment::World;
@@ -133,7 +134,7 @@ impl Replica {
             Role::Joining(joining) => (joining.copy(), joining.is_whole()),
             _ => (0, false),
         };
-        let prepared_bytes = u64::try_from(self.list.bytes()).unwrap_or(u64::MAX);
+        let prepared_bytes = to_u64(self.list.bytes());
         let progress = Progress {
             through: self.list.last(),
             committed: self.list.committed(),

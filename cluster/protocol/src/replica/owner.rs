@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::Now;
 use ultrakv_wire::Incarnation;
 

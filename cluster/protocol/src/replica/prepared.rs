@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::Now;
 
 use super::append::Append;

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
+use ultrakv_base::DebugUnwrap as _;
 
 use crate::types::{Entry, LogId};
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use ultrakv_actors::Clock;
+use ultrakv_base::{to_micros, to_usize};
 
 use super::disk::Pair;
 use super::{Disk, DiskError, LogError};
@@ -48,7 +49,7 @@ pub struct FlushStats {
 impl FlushStats {
     fn record(&mut self, took_us: u64) {
         let bits = u64::BITS - took_us.leading_zeros();
-        let bucket = usize::try_from(bits).unwrap_or(BUCKETS).min(BUCKETS - 1);
+        let bucket = to_usize(bits).min(BUCKETS - 1);
         if let Some(count) = self.buckets.get_mut(bucket) {
             *count += 1;
         }
@@ -201,9 +202,7 @@ fn write_all(disk: &dyn Disk, clock: &Clock, jobs: &Receiver<Job>, stats: &Mutex
         let flushing = clock.stopwatch();
         let outcome = written.and_then(|()| disk.flush());
         let took = flushing.elapsed();
-        stats
-            .lock()
-            .record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        stats.lock().record(to_micros(took));
         metrics::histogram!("ultrakv_raft_flush_seconds").record(took.as_secs_f64());
         let outcome = outcome.and_then(|()| {
             for done in waiting.drain(..) {

@@ -11,12 +11,13 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use ultrakv_base::to_micros;
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, View};
 use ultrakv_cluster_protocol::tenure::{Grantor, GrantorTiming, TenureRequest, WAITING_MAX};
 use ultrakv_wire::{Incarnation, NodeId};
 
 use super::TenureResponse;
-use crate::{Consensus, micros};
+use crate::Consensus;
 
 /// Interval at which the service runs a step when no request wakes it.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -141,7 +142,7 @@ struct Leadership {
 
 impl Leadership {
     fn new(consensus: Consensus, former_leader: Option<NodeId>) -> Self {
-        let election_max_us = micros(consensus.timing().election_max);
+        let election_max_us = to_micros(consensus.timing().election_max);
         let view = consensus.view();
         let former_leader = former_leader.and_then(|node| {
             let boot = view.members().get(node)?.boot;
@@ -178,7 +179,7 @@ impl Leadership {
             let now_us = self.consensus.clock().boot_us();
             let last = self.steady_us.filter(|(_, last_us)| {
                 // Nodes that could not renew while this node could not respond need time to do so.
-                now_us.saturating_sub(*last_us) < micros(self.consensus.round_timeout())
+                now_us.saturating_sub(*last_us) < to_micros(self.consensus.round_timeout())
             });
             let since_us = last.map_or(now_us, |(since_us, _)| since_us);
             self.steady_us = Some((since_us, now_us));
@@ -200,7 +201,7 @@ impl Leadership {
             .forget(|incarnation| is_alive(&view, incarnation));
         let now_us = self.consensus.clock().boot_us();
         for incarnation in self.grantor.overdue(alive(&view), now_us) {
-            let slack_us = micros(self.consensus.delays().slack_for(incarnation.node));
+            let slack_us = to_micros(self.consensus.delays().slack_for(incarnation.node));
             let is_due = steady_us >= self.grantor.steady_us_min(incarnation) + slack_us
                 && self
                     .grantor

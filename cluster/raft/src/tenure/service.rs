@@ -14,6 +14,7 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
+use ultrakv_base::to_micros;
 use ultrakv_cluster_protocol::metadata::{Command, MemberState};
 use ultrakv_cluster_protocol::tenure::{GrantorTiming, Holder, TenureRequest};
 use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
@@ -22,7 +23,7 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use super::leader::RequestQueue;
 use super::{TenureCell, TenureResponse};
-use crate::{Consensus, Loops, micros};
+use crate::{Consensus, Loops};
 
 /// Maximum tenure requests in flight. A tenure survives two lost requests.
 const REQUESTS_IN_FLIGHT_MAX: usize = 4;
@@ -95,7 +96,7 @@ impl Tenures {
         plan: TenurePlan,
         delivered_index: watch::Receiver<u64>,
     ) -> Self {
-        let election_max_us = micros(consensus.timing().election_max);
+        let election_max_us = to_micros(consensus.timing().election_max);
         let tenure_us = GrantorTiming::of_election_timeout(election_max_us).tenure_us;
         let queue = Arc::new(RequestQueue::new());
         let shared = Arc::new(Shared {
@@ -196,7 +197,7 @@ impl Shared {
 
     fn is_fresh(&self) -> bool {
         self.age_us()
-            .is_some_and(|age_us| age_us < micros(self.plan.metadata_lease))
+            .is_some_and(|age_us| age_us < to_micros(self.plan.metadata_lease))
     }
 
     /// A removed node gets no more log entries, and would go on serving blocks that were deleted. So it asks its peers in turn.
@@ -252,7 +253,7 @@ impl Shared {
                     }
                     let now_us = self.consensus.clock().boot_us();
                     if marking_up.is_empty() && now_us >= mark_up_after_us && self.is_down() {
-                        mark_up_after_us = now_us.saturating_add(micros(self.plan.back_every));
+                        mark_up_after_us = now_us.saturating_add(to_micros(self.plan.back_every));
                         marking_up.push(Arc::clone(&self).mark_up());
                     }
                 },
@@ -270,7 +271,7 @@ impl Shared {
                 Some(()) = marking_up.next() => {}
             }
             self.update_freshness(&mut points);
-            self.cell.set_slack_us(micros(self.consensus.slack()));
+            self.cell.set_slack_us(to_micros(self.consensus.slack()));
         }
     }
 
@@ -280,7 +281,7 @@ impl Shared {
         let limit = self.plan.metadata_lease + self.consensus.round_timeout();
         let now_us = self.consensus.clock().boot_us();
         let is_overdue =
-            |(sent_us, _): &(u64, u64)| now_us.saturating_sub(*sent_us) > micros(limit);
+            |(sent_us, _): &(u64, u64)| now_us.saturating_sub(*sent_us) > to_micros(limit);
         self.fresh_us.load(Ordering::SeqCst) > 0 && points.front().is_some_and(is_overdue)
     }
 
@@ -295,7 +296,7 @@ impl Shared {
             self.consensus.clock().boot_us(),
             self.fresh_us.load(Ordering::SeqCst),
         );
-        now_us.saturating_sub(fresh_us) + micros(tick) > micros(period) / 4
+        now_us.saturating_sub(fresh_us) + to_micros(tick) > to_micros(period) / 4
     }
 
     /// Sends one tenure request. The send time is read before the request leaves.

@@ -1,10 +1,10 @@
 //! A row of the catalog and its encoding, which lasts only as long as one backup.
 
 use bytes::{Buf as _, BufMut as _};
+use ultrakv_base::to_u64;
 use ultrakv_wire::{DomainTag, NodeId};
 
 use crate::backup::archive::PinKind;
-use crate::backup::count;
 use crate::backup::peer::ListedBlock;
 
 pub(super) const ROW_BYTES: usize = 158;
@@ -13,7 +13,7 @@ pub(super) const ROW_BYTES: usize = 158;
 pub(super) type Link = Option<usize>;
 
 pub(super) fn encode_link(link: Link) -> [u8; 8] {
-    link.map_or(0, |number| count(number) + 1).to_le_bytes()
+    link.map_or(0, |number| to_u64(number) + 1).to_le_bytes()
 }
 
 pub(super) fn decode_link(bytes: [u8; 8]) -> Link {

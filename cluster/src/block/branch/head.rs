@@ -5,6 +5,7 @@ use std::ops::Range;
 use futures::future::try_join;
 use ultrakv_actors::BlockPut;
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::{BlockAddress, Pin};
 use ultrakv_wire::NodeId;
 
@@ -61,7 +62,7 @@ impl Branch {
         while depth < first || !run.is_empty() {
             let largest = run.iter().map(|put| put.header.payload_bytes).max();
             let fitting = largest.map_or(1, |largest| options.frame_bytes_max / largest.max(1));
-            let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
+            let fitting = to_usize(fitting);
             let end = first.min(depth + fitting.min(options.frame_blocks_max).max(1));
             let write = async {
                 let codes = match run.is_empty() {
@@ -78,10 +79,7 @@ impl Branch {
             let Ok(((), next)) = Box::pin(try_join(write, read)).await else {
                 return false;
             };
-            telemetry::count(
-                telemetry::HEADS_COPIED,
-                u64::try_from(run.len()).unwrap_or(0),
-            );
+            telemetry::count(telemetry::HEADS_COPIED, to_u64(run.len()));
             (depth, run) = (end, next);
         }
         true

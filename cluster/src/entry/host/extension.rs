@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 use ultrakv_actors::{
     BootId, DomainTag, ExtensionContext, ExtensionMessage, ExtensionPermit, ShardExtension,
 };
+use ultrakv_base::to_u64;
 use ultrakv_cache::{EntryBox, Now, near};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
@@ -221,7 +222,7 @@ impl EntryShard {
             return;
         };
         let (committed, was_open) = (replica.committed(), replica.is_open());
-        let bytes = |replica: &Replica| u64::try_from(replica.prepared_bytes()).unwrap_or(u64::MAX);
+        let bytes = |replica: &Replica| to_u64(replica.prepared_bytes());
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes(replica));
         let mut store = BoxStore {
             entries: &mut world.entries,
@@ -514,5 +515,5 @@ fn mark(set: &mut BTreeSet<u16>, slot: u16, belongs: bool) {
 /// Returns the approximate wire size of a copy's entries.
 fn bytes_of(entries: &[CopyEntry]) -> u64 {
     let bytes: usize = entries.iter().map(CopyEntry::bytes).sum();
-    u64::try_from(bytes).unwrap_or(u64::MAX)
+    to_u64(bytes)
 }

@@ -14,6 +14,7 @@ use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use ultrakv_actors::{BootId, Deadline, DomainTag, Journal};
+use ultrakv_base::to_usize;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::metadata::{EntryLogState, View};
@@ -276,7 +277,7 @@ impl EntryLog {
             Ok(()) => {
                 self.synced.store(position, Ordering::SeqCst);
                 let mut state = self.state.lock();
-                state.file_bytes = usize::try_from(journal.bytes()).unwrap_or(usize::MAX);
+                state.file_bytes = to_usize(journal.bytes());
                 state.is_oversized = journal.needs_rewrite();
             }
             Err(error) => {

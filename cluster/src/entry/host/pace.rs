@@ -6,6 +6,7 @@
 //! The aim is to bound the share of time that a move takes. Each slot costs about the same, so the bound is a rate. It is never
 //! below the rate needed to finish within a minute, however many slots a shard has and however long its steps take.
 
+use ultrakv_base::to_u64;
 use ultrakv_cache::Now;
 
 use crate::entry::ticks::BEAT_MS;
@@ -64,7 +65,7 @@ impl Pace {
 
     /// Records how many of the shard's slots remain to be moved.
     pub(super) fn set_remaining(&mut self, slots: usize) {
-        let slots = u64::try_from(slots).unwrap_or(u64::MAX);
+        let slots = to_u64(slots);
         self.slots = if slots == 0 { 0 } else { slots.max(self.slots) };
     }
 

@@ -13,6 +13,7 @@ use std::io::Cursor;
 use bytes::Buf as _;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::BootId;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::replica::Message;
 use ultrakv_cluster_transport::peer::PeerMessage;
@@ -64,7 +65,7 @@ pub(super) fn pack(
     messages: &[ReplicationMessage],
     is_compact: bool,
 ) -> Result<Vec<PeerMessage>, WireError> {
-    let payload_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap_or(usize::MAX);
+    let payload_max = to_usize(Limits::SMALL.payload_bytes_max);
     let Some(ReplicationMessage { from, to, .. }) = messages.first() else {
         return Ok(Vec::new());
     };
@@ -151,7 +152,7 @@ pub(super) fn unpack(
         }
         messages.push(unpacked);
     }
-    if from.get_ref().position() != u64::try_from(frame.payload.len()).unwrap_or(u64::MAX) {
+    if from.get_ref().position() != to_u64(frame.payload.len()) {
         return Err(header_error(
             "trailing bytes after the last replication message".to_owned(),
         ));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use ultrakv_actors::ExtensionPermit;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::Now;
 use ultrakv_cluster_protocol::replica::SlotResponse;
 
@@ -58,7 +59,7 @@ struct Progress {
 
 impl Progress {
     fn record(&mut self, all: &mut Responses, ticket: u64, response: SlotResponse, now: Now) {
-        let index = usize::try_from(ticket - self.first_ticket).unwrap_or(usize::MAX);
+        let index = to_usize(ticket - self.first_ticket);
         if let Some(cell @ None) = all.get_mut(index) {
             *cell = Some(Elapsed::between(self.ttls_from, now).add_to(response));
             self.outstanding -= 1;
@@ -99,7 +100,7 @@ impl PendingReplies {
     /// Starts a window of `count` requests, and returns the first one's ticket. [`Self::take_complete`] or [`Self::pass_to`] ends it.
     pub(super) fn begin(&mut self, count: usize, ttls_from: Option<Now>) -> u64 {
         let first_ticket = self.next_ticket;
-        self.next_ticket += u64::try_from(count).unwrap_or(0);
+        self.next_ticket += to_u64(count);
         self.current = Progress {
             first_ticket,
             outstanding: count,

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_wire::NodeId;
 
 /// Returns the slot after which a node starts its round-robin.
 pub(super) fn first_step(me: NodeId) -> u16 {
     let spread = me.to_u128() % u128::from(ultrakv_cache::SLOT_COUNT);
-    u16::try_from(spread).unwrap_or(0)
+    u16::try_from(spread).debug_unwrap_or(0)
 }
 
 /// Returns up to `count` slots of a set, starting after where the last call stopped and wrapping around.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ultrakv_actors::DomainTag;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{Entry, EntryBox, EntryTable, Now};
 use ultrakv_cluster_protocol::replica::{
     Append, Change, CopyEntry, Full, Key, Page, Store, Stored, Version,
@@ -151,7 +152,7 @@ impl Store for BoxStore<'_, '_> {
     }
 
     fn has_room(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
-        let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);
+        let ahead_bytes = to_u64(ahead_bytes);
         let ahead_bytes = ahead_bytes.saturating_add(self.reserved_bytes);
         with_table_key(key, |table_key| {
             self.entries
@@ -165,7 +166,7 @@ impl Store for BoxStore<'_, '_> {
     /// Whether a put fits regardless of quotas. Half of the unadvertised margin stays free, for writes that other owners have in flight.
     fn has_reserve(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
         let margin = self.entries.entry_bytes_max() / RESERVE_DIVISOR / 2;
-        let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);
+        let ahead_bytes = to_u64(ahead_bytes);
         let ahead_bytes = ahead_bytes.saturating_add(self.reserved_bytes + margin);
         with_table_key(key, |table_key| {
             self.entries

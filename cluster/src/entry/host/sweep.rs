@@ -2,6 +2,7 @@
 
 use tokio::sync::oneshot;
 use ultrakv_actors::DomainTag;
+use ultrakv_base::to_usize;
 use ultrakv_cache::{EntryBox, EntryOwner, EntryTable};
 
 /// The most boxes (partitions of entries) that one step of a domain's deletion visits.
@@ -75,7 +76,7 @@ impl Sweep {
                 false => entries.remove_beginning(at, &self.tag.0, left),
             };
             self.dropped += dropped;
-            left = left.saturating_sub(usize::try_from(dropped).unwrap_or(usize::MAX));
+            left = left.saturating_sub(to_usize(dropped));
             if left == 0 {
                 return false; // There may be more in this box.
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use ultrakv_actors::{Deadline, Domain};
+use ultrakv_base::to_usize;
 use ultrakv_cache::entry_slot;
 use ultrakv_cluster_protocol::replica::{Delay, Key, OnlyIf, Op, Request, SlotResponse};
 use ultrakv_cluster_transport::peer::Refused;
@@ -95,7 +96,7 @@ type Results = Vec<Option<Result<Outcome, EntryError>>>;
 
 /// Records what became of a request.
 fn record(results: &mut Results, ticket: u64, result: Result<SlotResponse, SubmitError>) {
-    let index = usize::try_from(ticket).unwrap_or(usize::MAX);
+    let index = to_usize(ticket);
     if let Some(cell) = results.get_mut(index) {
         *cell = match result.map(classify) {
             Ok(Disposition::Final(outcome)) => Some(outcome),

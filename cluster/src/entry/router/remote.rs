@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ultrakv_actors::{Deadline, RequestError};
+use ultrakv_base::to_millis;
 use ultrakv_cluster_protocol::replica::{Ownership, Request};
 use ultrakv_cluster_transport::peer::{PeerError, PeerMessage};
 use ultrakv_wire::Incarnation;
@@ -53,7 +54,7 @@ impl Inner {
         if left.is_zero() {
             return Err(Attempt::Failed(RequestError::Deadline.into()));
         }
-        let message = encode(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
+        let message = encode(to_millis(left));
         let message = message.or(Err(Attempt::Failed(EntryError::Unavailable)))?;
         let call = self
             .shared

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_actors::device::BufferPool;
+use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Decoder, Encoded, Envelope, Frame, Limits, WireError};
 
@@ -113,7 +114,7 @@ impl Channel {
         head.copy_from_slice(&start);
         while !rest.is_empty() {
             if self.io.read_buf(&mut rest).await? == 0 {
-                let bytes = u64::try_from(frame_bytes - rest.len()).unwrap_or(u64::MAX);
+                let bytes = to_u64(frame_bytes - rest.len());
                 return Err(WireError::Truncated { bytes }.into());
             }
         }

@@ -24,6 +24,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, ReadHalf, Writ
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use ultrakv_actors::{Deadline, entry_runtime};
+use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Decoder, Encoded, Kind, Limits};
 
@@ -36,7 +37,6 @@ use crate::hello::{refusal, refused, refused_frame};
 use crate::peer::{Gathered, PeerError, PeerMessage, Refused};
 use crate::permits::{Capacity, CapacityPermit};
 use crate::respond::{respond, stopping};
-use crate::telemetry::count;
 
 const VERSION: u32 = 1;
 /// The request id of a one-way message.
@@ -297,7 +297,7 @@ impl Link {
             tokio::task::yield_now().await;
             while self.take_batch(&mut batch) {
                 for Queued { frame, .. } in &batch {
-                    shared.meters.bytes_out.increment(count(frame.len_bytes()));
+                    shared.meters.bytes_out.increment(to_u64(frame.len_bytes()));
                     for piece in frame.clone().into_pieces() {
                         writer.write_all(&piece).await?;
                     }
@@ -338,11 +338,14 @@ impl Link {
                 if envelope.node != self.peer {
                     return Err(invalid("lane_wrong_node"));
                 }
-                shared.meters.bytes_in.increment(count(message.len_bytes()));
+                shared
+                    .meters
+                    .bytes_in
+                    .increment(to_u64(message.len_bytes()));
                 self.dispatch(shared, envelope.request, message);
                 tokio::task::consume_budget().await;
             }
-            if count(decoder.expected_bytes().unwrap_or(0)) > frame_bytes_max {
+            if to_u64(decoder.expected_bytes().unwrap_or(0)) > frame_bytes_max {
                 return Err(invalid("wire_payload_too_large"));
             }
             if reader.read_buf(decoder.buffer_mut()).await? == 0 {

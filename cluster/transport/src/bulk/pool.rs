@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use ultrakv_actors::Deadline;
 use ultrakv_actors::clock::Now;
+use ultrakv_base::{to_millis, to_u64};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError, request_for};
 
@@ -22,7 +23,6 @@ use crate::backoff::Backoff;
 use crate::hello::Hello;
 use crate::peer::{Gathered, PeerError, PeerMessage, Refused};
 use crate::permits::{Capacity, CapacityPermit};
-use crate::telemetry::count;
 
 /// The connections to one peer.
 pub(super) struct Pool {
@@ -46,7 +46,7 @@ struct IdleConnection {
 
 impl IdleConnection {
     fn is_reusable(&self, now: Now, idle: Duration) -> bool {
-        let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);
+        let idle = to_millis(idle);
         now.0.saturating_sub(self.since.0) < idle && self.connection.channel.is_quiet()
     }
 }
@@ -230,7 +230,7 @@ async fn call_inner(
         connection,
         _permits: (call_permit, connection_permit),
     };
-    shared.meters.bytes_out.increment(count(bytes));
+    shared.meters.bytes_out.increment(to_u64(bytes));
     let mut guard = DrainGuard {
         within: shared.limits.drain_within,
         exchange: Some(Box::pin(exchange.run(frame))),
@@ -289,7 +289,7 @@ impl Exchange {
             (Err(fault), _) | (Ok(()), Err(fault)) => return Err(fault.for_peer(peer)),
             (Ok(()), Ok(None)) => return Err(lost("ended by the peer".to_owned())),
         };
-        let bytes = count(response.len_bytes());
+        let bytes = to_u64(response.len_bytes());
         self.shared.meters.bytes_in.increment(bytes);
         let is_expected = envelope.node == peer && envelope.request == self.request;
         match response.kind {

@@ -28,6 +28,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use ultrakv_base::{DebugUnwrap as _, to_usize};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
@@ -222,7 +223,7 @@ async fn connect(
         Ok(connection) => connection,
         Err(error) => return Ok(Err(error.to_string())),
     };
-    let index = u32::try_from(rail.index).unwrap_or(0);
+    let index = u32::try_from(rail.index).debug_unwrap_or(0);
     let request = Request::Connect {
         device: (rail.device.name().to_owned(), index),
         endpoint: connection.endpoint(),
@@ -257,7 +258,7 @@ pub(super) async fn serve(
         Request::Connect { device, endpoint } => {
             // Equal names are on the same rail of a rail-optimised network.
             let named = rdma.rails.iter().find(|it| it.device.name() == device.0);
-            let index = usize::try_from(device.1).unwrap_or(0) % rdma.rails.len().max(1);
+            let index = to_usize(device.1) % rdma.rails.len().max(1);
             let rail = named.or(rdma.rails.get(index));
             let rail = rail.ok_or_else(|| unavailable(rdma.problem.clone().unwrap_or_default()))?;
             let connected = async { Connection::new(rail).await?.connect(endpoint).await };

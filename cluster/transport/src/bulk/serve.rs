@@ -8,6 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
+use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Encoded, Kind, WireError};
 
@@ -19,7 +20,6 @@ use crate::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::hello::{Hello, refusal, refused, refused_frame};
 use crate::peer::{Gathered, Refused, discard};
 use crate::respond::{guarded, respond, stopping};
-use crate::telemetry::count;
 
 /// Pause after `accept` fails, most likely for lack of file descriptors.
 const REFUSED_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
@@ -358,11 +358,11 @@ async fn serve_early(
     let (envelope, mut message) = open(head);
     let arrived = std::mem::take(&mut message.payload);
     let [_, expected] = Encoded::around(envelope, &message.header, length)?;
-    let bytes = count(message.len_bytes() + length);
+    let bytes = to_u64(message.len_bytes() + length);
     let mut frame = (&*arrived).chain(&mut channel.io);
-    let mut rest = (&mut frame).take(count(length));
+    let mut rest = (&mut frame).take(to_u64(length));
     let payload: &mut (dyn AsyncRead + Send + Unpin) = &mut rest;
-    let payload = payload.take(count(length));
+    let payload = payload.take(to_u64(length));
     let response = async move { responder.respond_early(node, message, payload).await };
     let response = guarded(response, &shared.meters, within, node).await;
     drop(permit);
@@ -399,7 +399,10 @@ async fn serve_request(
         ..
     } = received;
     let _in_flight = InFlightGuard::begin(&shared.inbound);
-    shared.meters.bytes_in.increment(count(message.len_bytes()));
+    shared
+        .meters
+        .bytes_in
+        .increment(to_u64(message.len_bytes()));
     if envelope.node != node {
         shared.meters.frame_refused("lane_wrong_node");
         let reason = format!(
@@ -445,7 +448,7 @@ async fn reply(
         }
         Err(rejection) => refusal(&rejection).into(),
     };
-    let bytes = count(response.len_bytes());
+    let bytes = to_u64(response.len_bytes());
     let frame = Outgoing::new(shared.me(), request, response).or_else(|error| {
         shared.meters.response_failed(error.code());
         tracing::error!(code = error.code(), %error, "an answer to a peer cannot be sent");

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quinn::Connection;
 use tokio::time::timeout;
 use ultrakv_actors::Deadline;
+use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Encoded, Kind, WireError};
 
@@ -15,7 +16,6 @@ use super::stream::{
 };
 use super::{Shared, code};
 use crate::peer::{MessageStream, PeerError, PeerMessage};
-use crate::telemetry::count;
 
 /// Attempts per request: a connection that ended before anything was sent is dialled again, once.
 const TRIES: usize = 2;
@@ -57,7 +57,7 @@ async fn call_inner(
         };
         let mut send = Outgoing::new(send);
         deliver(node, &mut send, frame).await?;
-        shared.meters.bytes_out.increment(count(bytes));
+        shared.meters.bytes_out.increment(to_u64(bytes));
         read_response(shared, &up.connection, node, request, recv).await
     });
     response

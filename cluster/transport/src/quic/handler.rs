@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
+use ultrakv_base::to_u64;
 use ultrakv_wire::frame::{Kind, WireError};
 
 use super::serve::InboundConnection;
@@ -20,7 +21,6 @@ use crate::hello::{Hello, refusal, refused, refused_frame};
 use crate::peer::{PeerMessage, Refused};
 use crate::respond;
 use crate::respond::stopping;
-use crate::telemetry::count;
 
 /// Reads a request from a stream and responds to it.
 pub(super) async fn serve_request(
@@ -149,7 +149,7 @@ async fn reply(
         shared
             .meters
             .bytes_out
-            .increment(count(response.len_bytes()));
+            .increment(to_u64(response.len_bytes()));
         if shared.is_stopping() {
             // A connection close overtakes written data, so wait for the peer's acknowledgement first.
             drop(timeout(CLOSE_GRACE, send.send.stopped()).await);

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{interval, timeout};
 use ultrakv_actors::Deadline;
 use ultrakv_actors::clock::Now;
+use ultrakv_base::to_micros;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
@@ -105,7 +106,7 @@ impl Peer {
             address: up.map(|up| up.connection.remote_address().to_string()),
             connected_ms: up.map(|up| now.0.saturating_sub(up.since.0)),
             inbound,
-            rtt_us: up.map(|up| u64::try_from(up.connection.rtt().as_micros()).unwrap_or(u64::MAX)),
+            rtt_us: up.map(|up| to_micros(up.connection.rtt())),
             heard_ms_ago: (last_received > 0).then(|| now.0.saturating_sub(last_received)),
             version: up.map(|up| up.hello.version.clone()),
             calls: self.calls.count(),

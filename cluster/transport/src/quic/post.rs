@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use quinn::Connection;
 use tokio::sync::mpsc;
+use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::WireError;
 
@@ -14,7 +15,6 @@ use super::stream::{encode, open_frame};
 use super::{Shared, code};
 use crate::peer::PeerMessage;
 use crate::permits::CapacityPermit;
-use crate::telemetry::count;
 
 /// The most frames in one write.
 const BATCH_MAX: usize = 256;
@@ -101,15 +101,15 @@ async fn write_queue(
             Some(send) => send,
             None => match connection.open_uni().await {
                 Ok(send) => stream.insert(send),
-                Err(_) => return count(batch.len()),
+                Err(_) => return to_u64(batch.len()),
             },
         };
         let mut rest = batch.as_slice();
         while let Some((first, after)) = rest.split_first() {
             let (piece, left) = piece(first, after);
-            let bytes = count(piece.len());
+            let bytes = to_u64(piece.len());
             if send.write_chunk(piece).await.is_err() {
-                return count(rest.len());
+                return to_u64(rest.len());
             }
             shared.meters.bytes_out.increment(bytes);
             rest = left;

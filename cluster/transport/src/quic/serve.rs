@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use quinn::{Connection, Incoming};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
+use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
 
 use super::link::{Peer, peer_node, track_activity};
@@ -210,7 +211,7 @@ pub(super) struct InboundConnection {
 
 async fn requests(served: &Arc<InboundConnection>) -> quinn::ConnectionError {
     let shared = &served.shared;
-    let permits = usize::try_from(shared.limits.requests_per_connection_max).unwrap_or(usize::MAX);
+    let permits = to_usize(shared.limits.requests_per_connection_max);
     // The transport bounds streams; a peer that opens and resets them must not have more tasks than streams.
     let permits = Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
     loop {

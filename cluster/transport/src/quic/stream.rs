@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use quinn::{Connection, ReadError, RecvStream, SendStream, WriteError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
+use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Decoder, Encoded, Envelope, Frame, Kind, Limits, WireError};
 
@@ -293,7 +294,7 @@ pub(super) fn open_frame(
         header,
         payload,
     };
-    let bytes = crate::telemetry::count(message.len_bytes());
+    let bytes = to_u64(message.len_bytes());
     shared.meters.bytes_in.increment(bytes);
     Ok((envelope.request, message))
 }

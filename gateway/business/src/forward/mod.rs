@@ -31,6 +31,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::{to_millis, to_u64};
 use ultrakv_cluster::{ClusterHandle, EntryOptions, OnlyIf, trace};
 use ultrakv_gateway_core::outbound::{Call, OutboundError, Reply, Target, end_to_end};
 use ultrakv_gateway_inference::process::CacheControl;
@@ -38,7 +39,7 @@ use ultrakv_gateway_inference::process::CacheControl;
 use self::flights::{FlightResult, Flights, Joined, Lead};
 pub(crate) use self::rules::Defaults;
 use self::rules::allowance;
-use self::stored::{CachedResponse, build_response, ms};
+use self::stored::{CachedResponse, build_response};
 
 /// The key prefix that separates cached upstream responses from the domain's other entries. It is not UTF-8,
 /// so no client's key begins with it.
@@ -118,7 +119,7 @@ impl Fetch {
 fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
     let mut hash = blake3::Hasher::new();
     for part in parts {
-        hash.update(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_le_bytes());
+        hash.update(&to_u64(part.len()).to_le_bytes());
         hash.update(part);
     }
     *hash.finalize().as_bytes()
@@ -387,7 +388,7 @@ impl Forwarder {
         let Some(value) = cached.encode() else {
             return self.withdraw(fetch, key).await;
         };
-        let options = EntryOptions::cached(Some(ms(cached.allowance.total())));
+        let options = EntryOptions::cached(Some(to_millis(cached.allowance.total())));
         let deadline = self.cluster.clock().deadline(self.cache_timeout);
         let name = name(key);
         let put = self

@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use ultrakv_base::to_millis;
 
 use super::rules::{Freshness, age};
 
@@ -54,7 +55,7 @@ impl CachedResponse {
             form: FORMAT_VERSION,
             status: self.status.as_u16(),
             headers: headers.collect::<Option<_>>()?,
-            allowed_ms: [fresh, stale_while, stale_if].map(ms),
+            allowed_ms: [fresh, stale_while, stale_if].map(to_millis),
         };
         let head = serde_json::to_vec(&head).ok()?;
         let length = u32::try_from(head.len()).ok()?.to_le_bytes();
@@ -116,11 +117,6 @@ pub(super) fn build_response(
     let cache_status = HeaderValue::from_static(cache_status);
     response.headers_mut().insert(CACHE_STATUS, cache_status);
     response
-}
-
-/// Converts to whole milliseconds.
-pub(super) fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::to_micros;
 use ultrakv_gateway_core::auth::{Caller, ListenerKind};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::CacheControl;
@@ -99,7 +100,7 @@ impl Endpoint {
             Ok(response) => response.status(),
             Err(problem) => problem.status(),
         };
-        let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let elapsed_us = to_micros(stopwatch.elapsed());
         let status = status.as_u16();
         services.visited(
             service,

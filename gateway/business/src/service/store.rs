@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::to_millis;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
 use ultrakv_config::Profile;
@@ -92,7 +93,7 @@ impl<'a> ServiceStore<'a> {
     ) -> Result<(), EntryError> {
         let options = EntryOptions {
             class: put_options.class,
-            ttl_ms: Some(u64::try_from(put_options.ttl.as_millis()).unwrap_or(u64::MAX)),
+            ttl_ms: Some(to_millis(put_options.ttl)),
             only_if: put_options.only_if,
         };
         let value = Bytes::from(value.to_string());

@@ -14,6 +14,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::to_millis;
 use ultrakv_cluster::Incarnation;
 
 use super::attempt::Attempt;
@@ -146,8 +147,7 @@ impl RunnerState {
         if self.has_left {
             return;
         }
-        let period_ms =
-            u64::try_from(self.tasks.inner.poll_interval.as_millis()).unwrap_or(u64::MAX);
+        let period_ms = to_millis(self.tasks.inner.poll_interval);
         if is_heartbeat_due {
             // Forget the services that no longer exist.
             self.watches.retain(|service, _| services.contains(service));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ultrakv_actors::RequestError;
 use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_base::to_millis;
 use ultrakv_cluster::{EntryError, Incarnation};
 
 use super::ended::Ended;
@@ -311,7 +312,7 @@ impl Tasks {
         pause: Duration,
         deadline: Deadline,
     ) -> Result<(), TaskError> {
-        let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
+        let pause_ms = to_millis(pause);
         let records = &self.inner.records;
         let defer = records.change(index(service), deadline, |found: Option<TaskIndex>| {
             let Some(mut index) = found else {

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Domain, RequestError};
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -208,7 +209,7 @@ impl Records {
         let payload = Payload::Pieces {
             stem: record.name.to_owned(),
             count: u32::try_from(pieces.len()).unwrap_or(u32::MAX),
-            bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
+            bytes: to_u64(bytes.len()),
         };
         let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
         for (index, piece) in pieces.iter().enumerate() {
@@ -247,7 +248,7 @@ impl Records {
             Payload::Rendered { .. } => return Err(TaskError::Unreadable),
         };
         let domain = self.domain(service)?;
-        let pieces = (0..usize::try_from(count).unwrap_or(0)).map(|index| {
+        let pieces = (0..to_usize(count)).map(|index| {
             let name = piece_name(stem, index);
             async move {
                 self.cluster
@@ -270,7 +271,7 @@ impl Records {
         let Payload::Pieces { stem, count, .. } = payload else {
             return;
         };
-        for index in 0..usize::try_from(*count).unwrap_or(0) {
+        for index in 0..to_usize(*count) {
             let name = piece_name(stem, index);
             if let Err(error) = self.delete(RecordRef::of(service, &name), deadline).await {
                 tracing::debug!(

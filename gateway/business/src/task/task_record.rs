@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use ultrakv_base::to_u64;
 use ultrakv_cluster::{Incarnation, NodeId};
 use ultrakv_gateway_core::edge::trace::OrderedBy;
 use ultrakv_gateway_core::problem::spanish;
@@ -112,7 +113,7 @@ pub(crate) enum Payload {
 impl Payload {
     pub(crate) fn bytes(&self) -> u64 {
         match self {
-            Self::Text(text) => u64::try_from(text.len()).unwrap_or(u64::MAX),
+            Self::Text(text) => to_u64(text.len()),
             Self::Pieces { bytes, .. } | Self::Rendered { bytes, .. } => *bytes,
         }
     }
@@ -233,7 +234,7 @@ impl TaskRecord {
     pub(crate) fn bytes(&self) -> u64 {
         /// The estimated fixed size of a stored task record: its small fields and the store's per-entry overhead.
         const OVERHEAD_BYTES: u64 = 1024;
-        let result = u64::try_from(self.result.to_string().len()).unwrap_or(u64::MAX);
+        let result = to_u64(self.result.to_string().len());
         let payloads = self.payloads().map(Payload::bytes).sum::<u64>();
         OVERHEAD_BYTES + payloads + result
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_actors::Entropy;
 use ultrakv_actors::clock::Clock;
+use ultrakv_base::to_millis;
 use ultrakv_gateway_core::auth::{Access, Verb};
 use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Secrets, Target};
 use ultrakv_gateway_core::problem::Problem;
@@ -118,7 +119,7 @@ impl DeliveryWorker {
         let is_over = !refused.may_retry || tried.attempts >= ATTEMPTS_MAX;
         let pause = pause(tried.attempts, &self.entropy).max(refused.pause);
         let pause = pause.min(Duration::from_millis(PAUSE_MS_MAX));
-        let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(PAUSE_MS_MAX);
+        let pause_ms = to_millis(pause);
         tried.next_ms = (!is_over).then(|| self.clock.unix().0.saturating_add(pause_ms));
         let state = serde_json::to_vec(&tried).unwrap_or_default();
         job.save(state.into()).await?;

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use axum::http::StatusCode;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::{Clock, Now};
+use ultrakv_base::to_micros;
 use ultrakv_cluster::ClientKey;
 use ultrakv_cluster::crowd::{ClientTable, Record};
 use ultrakv_config::Rate;
@@ -194,7 +195,7 @@ impl FailureBucket {
 }
 
 fn window_us(rate: Rate) -> u64 {
-    u64::try_from(rate.window.as_micros()).unwrap_or(u64::MAX)
+    to_micros(rate.window)
 }
 
 /// The time in which one failure drains from the bucket.

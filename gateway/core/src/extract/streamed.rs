@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use axum::body::{BodyDataStream, Bytes, HttpBody as _};
 use axum::extract::{FromRequest as _, Request};
 use futures::StreamExt as _;
+use ultrakv_base::{to_u64, to_usize};
 
 use super::{Body, body_broken, is_encoded};
 use crate::auth::signature;
@@ -45,7 +46,7 @@ impl Streamed {
         }
         let whole = Body::from_request(request, &()).await?;
         Ok(Self {
-            left_bytes: u64::try_from(whole.bytes.len()).unwrap_or(u64::MAX),
+            left_bytes: to_u64(whole.bytes.len()),
             piece: whole.bytes.clone(),
             rest: None,
             whole: Some(whole),
@@ -82,7 +83,7 @@ impl Streamed {
             self.piece = next.map_err(|error| body_broken(&error))?;
         }
         let bytes = self.piece.split_to(bytes_max.min(self.piece.len()));
-        let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        let length = to_u64(bytes.len());
         self.left_bytes = self.left_bytes.saturating_sub(length);
         Poll::Ready(Ok(bytes))
     }
@@ -106,7 +107,7 @@ impl Streamed {
     /// As [`Self::poll_next`].
     pub async fn skip_to(&mut self, left_bytes: u64) -> Result<(), Problem> {
         while self.left_bytes > left_bytes {
-            let surplus = usize::try_from(self.left_bytes - left_bytes).unwrap_or(usize::MAX);
+            let surplus = to_usize(self.left_bytes - left_bytes);
             poll_fn(|context| self.poll_next(context, surplus)).await?;
         }
         Ok(())

@@ -12,6 +12,7 @@ use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tokio::runtime::Handle;
+use ultrakv_base::to_u64;
 use ultrakv_cluster::ClientKey;
 use ultrakv_config::Rate;
 
@@ -55,11 +56,8 @@ pub(crate) async fn meter_bytes(
             return problem.into_response();
         }
     };
-    let metered = |body, meter: Arc<ByteMeter>| {
-        observed(body, move |bytes, _| {
-            meter.add(u64::try_from(bytes).unwrap_or(u64::MAX))
-        })
-    };
+    let metered =
+        |body, meter: Arc<ByteMeter>| observed(body, move |bytes, _| meter.add(to_u64(bytes)));
     let request = request.map(|body| metered(body, Arc::clone(&meter)));
     next.run(request).await.map(|body| metered(body, meter))
 }

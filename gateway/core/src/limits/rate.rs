@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
+use ultrakv_base::to_u64;
 use ultrakv_cluster::{Allowance, ClientKey, ClusterHandle};
 use ultrakv_config::{Rate, Settings};
 
@@ -314,7 +315,7 @@ const fn seconds(ms: u64) -> u64 {
 pub fn client(class: &str, service: &str, identity: &str) -> ClientKey {
     let mut hasher = blake3::Hasher::new_derive_key("ultrakv client of a rate v1");
     for part in [class, service, identity] {
-        hasher.update(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_le_bytes());
+        hasher.update(&to_u64(part.len()).to_le_bytes());
         hasher.update(part.as_bytes());
     }
     let mut key = [0; 16];

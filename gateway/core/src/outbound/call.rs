@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::to_u64;
 
 use super::direct;
 use super::error::OutboundError;
@@ -183,7 +184,7 @@ impl Reply {
         let Some(piece) = piece else {
             return Ok(None);
         };
-        let length = u64::try_from(piece.len()).unwrap_or(u64::MAX);
+        let length = to_u64(piece.len());
         *left = left.checked_sub(length).ok_or_else(|| target.too_long())?;
         Ok(Some(piece))
     }

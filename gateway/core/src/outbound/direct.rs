@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
+use ultrakv_base::to_usize;
 
 use super::endpoint::IDLE_MAX;
 
@@ -271,9 +272,7 @@ fn decode(buffer: &mut BytesMut, next: &mut Next) -> io::Result<BytesMut> {
             _ if buffer.is_empty() => return Ok(data),
             Next::DataUntilClose => return Ok(buffer.split()),
             Next::Data { left, is_chunk } => {
-                let count = usize::try_from(left)
-                    .unwrap_or(usize::MAX)
-                    .min(buffer.len());
+                let count = to_usize(left).min(buffer.len());
                 data.unsplit(buffer.split_to(count));
                 Next::Data {
                     left: left - u64::try_from(count).map_err(invalid)?,

@@ -14,6 +14,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 use ultrakv_actors::Entropy;
 use ultrakv_actors::clock::Clock;
+use ultrakv_base::{to_millis, to_usize};
 use ultrakv_config::TargetSettings;
 use url::Url;
 use utoipa::ToSchema;
@@ -147,7 +148,7 @@ impl Target {
             calls_max: settings.calls_max,
             response_bytes_max: settings.answer_bytes_max,
             is_system: settings.system,
-            permits: Arc::new(Semaphore::new(permits(settings.calls_max))),
+            permits: Arc::new(Semaphore::new(to_usize(settings.calls_max))),
             relayed: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             breaker: Mutex::new(Breaker::new()),
             breakers_apart: Mutex::default(),
@@ -314,7 +315,7 @@ impl Target {
     /// The limit on concurrent calls.
     #[must_use]
     pub fn calls_max(&self) -> usize {
-        permits(self.inner.calls_max)
+        to_usize(self.inner.calls_max)
     }
 
     /// The number of calls to the target that are in progress.
@@ -338,7 +339,7 @@ impl Target {
             name: inner.name.clone(),
             url: self.url().to_owned(),
             circuit: breaker.circuit(),
-            pause_ms: u64::try_from(pause.as_millis()).unwrap_or(u64::MAX),
+            pause_ms: to_millis(pause),
             in_progress: self.in_progress(),
             calls: count(&inner.calls),
             failures: count(&inner.failures),
@@ -430,10 +431,6 @@ fn calls_counter(target: &str, outcome: &'static str) -> metrics::Counter {
         ("outcome", outcome.to_owned()),
     ];
     metrics::counter!("ultrakv_outbound_calls_total", &labels)
-}
-
-fn permits(calls_max: u32) -> usize {
-    usize::try_from(calls_max).unwrap_or(usize::MAX)
 }
 
 /// Reads a token file into an `authorization` header value.

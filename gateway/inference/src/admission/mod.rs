@@ -35,6 +35,7 @@ pub(crate) use queue::{Queue, Ticket};
 use ractor::ActorRef;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use ultrakv_actors::clock::{Clock, Deadline, Stopwatch};
+use ultrakv_base::{to_micros, to_usize};
 use ultrakv_config::{Settings, WEIGHT_DEFAULT};
 
 use self::pace::SpeedEstimate;
@@ -78,7 +79,6 @@ impl AdmissionPlan {
     /// Builds the configuration from the settings.
     #[must_use]
     pub fn from_settings(settings: &Settings, clock: Clock) -> Self {
-        let size = |limit: u32| usize::try_from(limit).unwrap_or(usize::MAX);
         let weights = settings.services.iter().map(|(name, service)| {
             // Each priority level doubles the weight.
             let priority = service.priority.as_deref().and_then(Priority::from_name);
@@ -88,8 +88,8 @@ impl AdmissionPlan {
             (name.clone(), weight)
         });
         Self {
-            slots_max: size(settings.process.generations_concurrent_max),
-            queue_max: size(settings.process.queue_max),
+            slots_max: to_usize(settings.process.generations_concurrent_max),
+            queue_max: to_usize(settings.process.queue_max),
             weights: weights.collect(),
             clock,
         }
@@ -515,7 +515,7 @@ impl Admission {
         let now = self.shared.clock.now();
         let pace = self.shared.pace.lock();
         let least = |waiter: &Waiter| pace.forecast(waiter.request.work) / SPEEDUP_MAX;
-        let cost = |waiter: &Waiter| u64::try_from(least(waiter).as_micros()).unwrap_or(u64::MAX);
+        let cost = |waiter: &Waiter| to_micros(least(waiter));
         queue.take_late(cost, |before, waiter| {
             let wait = Duration::from_micros(before) / slots;
             waiter.request.deadline.remaining(now) < wait.saturating_add(least(waiter))

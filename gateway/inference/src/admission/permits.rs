@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ultrakv_base::{to_u64, to_usize};
 
 /// All queue permits of the node: a shared pool, and a reserve for each service.
 #[derive(Debug)]
@@ -26,10 +27,10 @@ impl QueuePermits {
             .saturating_add(queue_max)
             .min(Semaphore::MAX_PERMITS);
         let total_weight: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
-        let divided = u64::try_from(queue_max / 2).unwrap_or(u64::MAX);
+        let divided = to_u64(queue_max / 2);
         let part = |weight: u32| {
             let part = divided.saturating_mul(u64::from(weight)) / total_weight.max(1);
-            usize::try_from(part).unwrap_or(usize::MAX)
+            to_usize(part)
         };
         let reserved = weights.iter().map(|(name, weight)| (name, part(*weight)));
         let reserved: BTreeMap<&String, usize> = reserved.collect();

@@ -1,6 +1,7 @@
 //! The block chain of one generation: the addresses of its full blocks, which of them may be looked up, and whether a cached
 //! block is usable. No I/O.
 
+use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Codec, KeyInputs, KeySpace};
 
 use crate::backend::SealedBlock;
@@ -21,9 +22,7 @@ impl Chain {
     /// The chain of a prompt.
     pub(crate) fn new(space: KeySpace, inputs: KeyInputs, prompt: &[u32]) -> Self {
         let addresses = space.chain(prompt);
-        let block_tokens = usize::try_from(inputs.block_tokens)
-            .unwrap_or(usize::MAX)
-            .max(1);
+        let block_tokens = to_usize(inputs.block_tokens).max(1);
         Self {
             space,
             inputs,

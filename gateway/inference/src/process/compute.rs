@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::{Deadline, Stopwatch};
+use ultrakv_base::to_u64;
 use ultrakv_cache::prefetch::{SessionHint, SessionName};
 use ultrakv_cache::{BlockAddress, KeySpace};
 use ultrakv_cluster::prompt::PromptLookup;
@@ -166,8 +167,8 @@ impl RequestContext {
             0
         };
         let block_tokens = u64::from(backend.key_inputs().block_tokens);
-        let cached = u64::try_from(cached).unwrap_or(0) * block_tokens;
-        let prompt_tokens = u64::try_from(prompt.tokens.len()).unwrap_or(u64::MAX);
+        let cached = to_u64(cached) * block_tokens;
+        let prompt_tokens = to_u64(prompt.tokens.len());
         Work {
             prompt_tokens: prompt_tokens.saturating_sub(cached),
             output_tokens: self.output_tokens_max(),

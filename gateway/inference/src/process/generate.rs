@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Stopwatch;
+use ultrakv_base::to_micros;
 
 use crate::admission::{GenerationPermit, Spent};
 use crate::backend::{Generation, Prefill};
@@ -221,7 +222,7 @@ impl Job {
 
 /// Microseconds since the stopwatch was started.
 pub(super) fn elapsed_us(stopwatch: &Stopwatch) -> u64 {
-    u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX)
+    to_micros(stopwatch.elapsed())
 }
 
 /// A count of tokens; no context is longer than `u32::MAX`.

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde::Serialize;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::Now;
 
 use crate::process::error::ProcessError;
@@ -299,7 +300,7 @@ impl Throughput {
     fn record(&mut self, now: Now) {
         let second = now.0 / 1_000;
         self.first_second.get_or_insert(second);
-        let index = usize::try_from(second).unwrap_or(0) % THROUGHPUT_WINDOW_S;
+        let index = to_usize(second) % THROUGHPUT_WINDOW_S;
         if let Some(slot) = self.seconds.get_mut(index) {
             if slot.0 != second {
                 *slot = (second, 0);
@@ -314,7 +315,7 @@ impl Throughput {
             return 0.0;
         };
         let second = now.0 / 1_000;
-        let window = u64::try_from(THROUGHPUT_WINDOW_S).unwrap_or(u64::MAX);
+        let window = to_u64(THROUGHPUT_WINDOW_S);
         let successes = self
             .seconds
             .iter()

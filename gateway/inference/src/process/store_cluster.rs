@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockPut, Domain, LeasedBlock, Stored};
+use ultrakv_base::{to_millis, to_usize};
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::prefetch::{SessionHint, SessionName};
 use ultrakv_cache::{BlockAddress, Pin};
@@ -161,7 +162,7 @@ impl Store for ClusterHandle {
                 pin: if hints.pin { Pin::Soft } else { Pin::None },
                 ttl_ms: hints.ttl_ms,
             };
-            let first = usize::try_from(depth).unwrap_or(usize::MAX);
+            let first = to_usize(depth);
             let mut writer = match written.writer.take().filter(|writer| first < writer.end()) {
                 Some(writer) => writer,
                 None => {
@@ -231,7 +232,7 @@ impl Store for ClusterHandle {
         async move {
             let options = EntryOptions {
                 only_if: replaces.map_or(OnlyIf::Absent, OnlyIf::Version),
-                ..EntryOptions::kept(Some(millis(entry.ttl)))
+                ..EntryOptions::kept(Some(to_millis(entry.ttl)))
             };
             let entries = cluster.entries(cluster.strongest_entry_ack());
             let put = entries.put(&domain, &entry.key, entry.value, options, deadline);
@@ -248,7 +249,7 @@ impl Store for ClusterHandle {
     ) -> BoxFuture<'static, Result<(), CacheUnavailable>> {
         let cluster = self.clone();
         async move {
-            let options = EntryOptions::cached(Some(millis(entry.ttl)));
+            let options = EntryOptions::cached(Some(to_millis(entry.ttl)));
             let put = cluster
                 .entry_put(&domain, &entry.key, entry.value, options, deadline)
                 .await;
@@ -257,10 +258,6 @@ impl Store for ClusterHandle {
         }
         .boxed()
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn cached(block: LeasedBlock) -> CachedBlock {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{EffectiveDomain, opaque_key};
 use ultrakv_cluster::metadata::TENANTS_SINCE;
 use ultrakv_cluster::prompt::IN_MEMORY_SUFFIX;
@@ -229,7 +230,7 @@ impl RequestContext {
         lead: &Lead,
     ) -> Result<(Completed, u64), ProcessError> {
         let work = Work {
-            prompt_tokens: u64::try_from(raw.prompt_tokens()).unwrap_or(u64::MAX),
+            prompt_tokens: to_u64(raw.prompt_tokens()),
             output_tokens: self.output_tokens_max(),
         };
         let permits = self.enter(servers, &raw, self.slot_request(work)).await?;

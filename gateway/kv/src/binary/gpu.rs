@@ -8,6 +8,7 @@ use std::sync::Arc;
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use ultrakv_actors::CacheHandle;
+use ultrakv_base::to_usize;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gpu::{DeviceRanges, Gpu, GpuError, Import, STEP_BYTES, Uuid};
 use ultrakv_wire::client::{GpuPages, Item};
@@ -132,7 +133,7 @@ impl GpuRegion {
     pub(super) fn window_length(&self, cache: &CacheHandle) -> usize {
         let fitting = |bytes: u64| bytes / self.block_bytes.max(1);
         let blocks = (WINDOW_STEPS * fitting(STEP_BYTES)).min(fitting(cache.bytes_max() / 32));
-        usize::try_from(blocks.clamp(1, WINDOW_BLOCKS_MAX)).unwrap_or(1)
+        to_usize(blocks.clamp(1, WINDOW_BLOCKS_MAX))
     }
 
     /// Receives all blocks of an upload from the items' pages.

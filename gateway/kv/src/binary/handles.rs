@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use ultrakv_actors::Entropy;
+use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockAddress, Namespace};
 use ultrakv_gateway_core::problem::Problem;
 
@@ -87,7 +88,7 @@ impl Table {
 
 impl Handles {
     pub(super) fn new(budget_bytes: u64) -> Self {
-        let keys = usize::try_from(budget_bytes / BUDGET_BYTES_PER_KEY).unwrap_or(usize::MAX);
+        let keys = to_usize(budget_bytes / BUDGET_BYTES_PER_KEY);
         Self(Mutex::new(Table {
             keys_max: keys.max(KEYS_MIN),
             ..Table::default()

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut as _, Bytes};
 use ultrakv_actors::buffer_limit::pool_bytes;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
 use ultrakv_cluster::block::{self, CountUse, Destination, ReadBlock, ReadItem, ReadRequest};
 use ultrakv_gateway_core::problem::Problem;
@@ -152,7 +153,7 @@ impl Session {
 
 pub(super) fn window_bytes_max() -> u64 {
     let bytes = pool_bytes(WINDOWS_PER_POOL * WINDOW_BYTES_MAX) / WINDOWS_PER_POOL;
-    u64::try_from(bytes).unwrap_or(u64::MAX)
+    to_u64(bytes)
 }
 
 /// The number of `items` in the first window, the batch of blocks that a `LOAD` handles at a time.

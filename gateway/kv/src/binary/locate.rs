@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::BufMut as _;
 use parking_lot::Mutex;
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cluster::block::Location;
@@ -118,7 +119,7 @@ impl Session {
             let number = *numbers.entry(location.node).or_insert_with(|| {
                 nodes.push(cluster.endpoint(location.node));
                 // A cluster has at most 1 024 members.
-                u16::try_from(nodes.len() - 1).unwrap_or(0)
+                u16::try_from(nodes.len() - 1).debug_unwrap_or(0)
             });
             body.put_u16_le(if location.is_cached {
                 number | CACHED

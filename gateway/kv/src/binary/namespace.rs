@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::{BlockAddress, BlockLayout, TTL_ADMITTED};
 use ultrakv_cluster::Tenant;
 use ultrakv_cluster::prompt::{extend_hashes, hash_parts};
@@ -90,8 +91,7 @@ impl Request {
         if start >= prefix.kept + chain.keys.len() {
             return Err(invalid("start must be less than the chain's length"));
         }
-        metrics::counter!("ultrakv_binary_keys_total")
-            .increment(u64::try_from(chain.keys.len()).unwrap_or(0));
+        metrics::counter!("ultrakv_binary_keys_total").increment(to_u64(chain.keys.len()));
         let tenant = options
             .user
             .as_ref()
@@ -188,7 +188,8 @@ impl Request {
 
     /// One part's share of a block's tokens, so that budgets and costs count them once.
     pub(super) fn part_tokens(&self) -> u32 {
-        self.tokens.div_ceil(u32::try_from(self.parts).unwrap_or(1))
+        self.tokens
+            .div_ceil(u32::try_from(self.parts).debug_unwrap_or(1))
     }
 
     /// Whether a `STORE` must wait for the writers of the other parts.

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use serde::Deserialize;
+use ultrakv_base::to_u64;
 use ultrakv_cache::TTL_ADMITTED;
 use ultrakv_cluster::prompt::{EngineLookup, PromptLookup, PromptStore, Ticket};
 use ultrakv_cluster::{ClusterHandle, NodeId};
@@ -46,7 +47,7 @@ impl Request {
     }
 
     pub(super) fn tokens_of(&self, blocks: usize) -> u64 {
-        u64::try_from(blocks).unwrap_or(0) * u64::from(self.tokens)
+        to_u64(blocks) * u64::from(self.tokens)
     }
 
     /// Has later erasures name the client, if its blocks may lack their user.

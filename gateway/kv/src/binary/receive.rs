@@ -1,5 +1,6 @@
 //! Receives the bytes of a `STORE`, from the socket or from the client's shared memory or GPU pages.
 
+use ultrakv_base::to_u64;
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, VERSION};
@@ -147,7 +148,7 @@ impl Input for ClientInput<'_> {
         let (items, _) = items.split_at(items.len().min(RUN_BLOCKS_MAX));
         let run_bytes = match self.are_in_memory(items) {
             true => window_bytes_max(),
-            false => u64::try_from(STRIDE_BYTES).unwrap_or(u64::MAX),
+            false => to_u64(STRIDE_BYTES),
         };
         window_length(items, run_bytes.min(cache.bytes_max() / 32))
     }

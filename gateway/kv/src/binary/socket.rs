@@ -19,6 +19,7 @@ use tokio::io::{
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
+use ultrakv_base::to_u64;
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Stream, Transport};
@@ -146,7 +147,7 @@ impl Socket {
         while bytes > 0 {
             buffer.resize(step(bytes), 0);
             self.read_exact(&mut buffer).await?;
-            bytes -= u64::try_from(buffer.len()).unwrap_or(bytes);
+            bytes -= to_u64(buffer.len());
         }
         Ok(())
     }

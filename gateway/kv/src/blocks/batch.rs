@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
+use ultrakv_base::to_usize;
 use ultrakv_gateway_core::extract::{Json, Params, Streamed};
 use ultrakv_gateway_core::limits::{ResponseDeadline, discard};
 use ultrakv_gateway_core::problem::Problem;
@@ -165,7 +166,7 @@ pub(super) async fn put_blocks(
     let mut results = Vec::new();
     while body.left_bytes() > 0 {
         let left_bytes = body.left_bytes();
-        let head_bytes = OFFERED_HEAD_BYTES.min(usize::try_from(left_bytes).unwrap_or(usize::MAX));
+        let head_bytes = OFFERED_HEAD_BYTES.min(to_usize(left_bytes));
         let head = body.read(head_bytes).await?;
         let head =
             Head::parse(&head, left_bytes, results.len(), BATCH_BLOCKS_MAX).map_err(invalid)?;

@@ -13,6 +13,7 @@
 
 use bytes::{Buf, Bytes};
 use thiserror::Error;
+use ultrakv_base::{to_u64, to_usize};
 
 /// The media type of an HTTP body that holds several blocks, each in a frame.
 pub(crate) const FRAMES: &str = "application/vnd.ultrakv.blocks";
@@ -69,9 +70,9 @@ pub(crate) enum FrameError {
 pub(crate) fn check(mut body: &[u8], frames_max: usize) -> Result<(), FrameError> {
     let mut frame = 0;
     while !body.is_empty() {
-        let left_bytes = u64::try_from(body.len()).unwrap_or(u64::MAX);
+        let left_bytes = to_u64(body.len());
         let head = Head::parse(body, left_bytes, frame, frames_max)?;
-        body.advance(usize::try_from(head.frame_bytes).unwrap_or(body.len()));
+        body.advance(to_usize(head.frame_bytes));
         frame += 1;
     }
     Ok(())

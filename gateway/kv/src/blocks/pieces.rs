@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use axum::body::{Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 use ultrakv_actors::BlockLease;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockKey, Checksum};
 
 /// Verifies a block's checksum against its key; a mismatch counts as a miss. `visit` sees each chunk in the same pass over memory.
@@ -66,7 +67,7 @@ pub(super) struct Pieces {
 
 impl Pieces {
     pub(super) fn push(&mut self, piece: Bytes) {
-        let bytes = u64::try_from(piece.len()).unwrap_or(u64::MAX);
+        let bytes = to_u64(piece.len());
         self.left_bytes = self.left_bytes.saturating_add(bytes);
         self.pieces.push_back(piece);
     }
@@ -83,7 +84,7 @@ impl HttpBody for Pieces {
         let Some(piece) = self.pieces.pop_front() else {
             return Poll::Ready(None);
         };
-        let bytes = u64::try_from(piece.len()).unwrap_or(u64::MAX);
+        let bytes = to_u64(piece.len());
         self.left_bytes = self.left_bytes.saturating_sub(bytes);
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }

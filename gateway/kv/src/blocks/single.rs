@@ -6,6 +6,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::BlockLease;
+use ultrakv_base::to_usize;
 use ultrakv_gateway_core::extract::{Params, Streamed};
 use ultrakv_gateway_core::limits::{ResponseDeadline, discard};
 use ultrakv_gateway_core::problem::Problem;
@@ -103,7 +104,7 @@ fn block_response(
     checksum: u64,
     range: Option<&str>,
 ) -> Result<Response, Problem> {
-    let length = usize::try_from(block.header.payload_bytes).unwrap_or(usize::MAX);
+    let length = to_usize(block.header.payload_bytes);
     let (status, part, content_range) = match range::resolve(range, length) {
         RequestedRange::Whole => (StatusCode::OK, 0..length, None),
         RequestedRange::Part(part) => {

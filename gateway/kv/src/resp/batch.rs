@@ -4,6 +4,7 @@
 //! anything but a plain string runs again as any other command.
 
 use bytes::Bytes;
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 use ultrakv_cluster::{EntryCall, EntryError, EntryReply, OnlyIf};
 

@@ -5,6 +5,7 @@
 use axum::http::StatusCode;
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
 use ultrakv_cluster::OnlyIf;
 use ultrakv_cluster::block::Ack;
@@ -171,7 +172,7 @@ async fn begin<'a>(
     ttl_ms: Option<u64>,
 ) -> Outcome<Option<Upload<'a>>> {
     let (state, domain) = (&scope.state, &scope.domain);
-    let length = u64::try_from(length).unwrap_or(u64::MAX);
+    let length = to_u64(length);
     let tokens = state.settings.cache.block_tokens;
     check_block(length, tokens, state.cluster.cache().block_bytes_max()).map_err(failed)?;
     let put = BlockPut {

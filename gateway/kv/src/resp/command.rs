@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::resp::integer;
 
@@ -98,7 +99,7 @@ impl Command {
     }
 
     pub(super) fn arguments(&self) -> &[Bytes] {
-        self.argv.get(1..).unwrap_or_default()
+        self.argv.get(1..).debug_unwrap_or_default()
     }
 
     /// Returns the keys. An invalid key count yields none, and the command then fails when it runs.

@@ -11,6 +11,7 @@ pub(super) mod strings;
 
 use bytes::Bytes;
 use indexmap::IndexSet;
+use ultrakv_base::to_usize;
 
 use super::error::syntax;
 use super::keyspace::{ScanOptions, is_match};
@@ -26,7 +27,7 @@ const MATCH_STEPS_MAX: usize = 1 << 28;
 /// Draws random positions for `SRANDMEMBER` and similar commands: distinct ones, or exactly `-count` with repeats if `count` is
 /// negative.
 fn draw(count: i64, length: usize) -> Outcome<Vec<usize>> {
-    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    let wanted = to_usize(count.unsigned_abs());
     if count >= 0 && wanted < length / 2 {
         let mut drawn = IndexSet::with_capacity(wanted);
         while drawn.len() < wanted {

@@ -4,6 +4,7 @@
 
 use indexmap::IndexMap;
 use parking_lot::Mutex;
+use ultrakv_base::to_usize;
 
 use super::value::Data;
 use crate::store::{Name, Old};
@@ -49,7 +50,7 @@ pub(super) struct DecodedCache {
 
 impl DecodedCache {
     pub(super) fn new(entry_bytes_max: u64) -> Self {
-        let bytes_max = usize::try_from(entry_bytes_max / BUDGET_DIVISOR).unwrap_or(usize::MAX);
+        let bytes_max = to_usize(entry_bytes_max / BUDGET_DIVISOR);
         Self {
             items: Mutex::default(),
             bytes_max: bytes_max.max(BYTES_MIN),

@@ -41,6 +41,7 @@ use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use ultrakv_actors::clock::Stopwatch;
+use ultrakv_base::to_usize;
 use ultrakv_cluster::entry::EntrySlots;
 use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
@@ -102,7 +103,7 @@ impl RespProtocol {
         }
         let window_permits = state.settings.limits.requests_concurrent_max.div_ceil(2);
         let shared = Arc::new(Shared {
-            window_permits: Semaphore::new(usize::try_from(window_permits).unwrap_or(1)),
+            window_permits: Semaphore::new(to_usize(window_permits)),
             next_client_id: AtomicI64::new(1),
             commands: metrics::counter!("ultrakv_resp_commands_total"),
             uptime: state.clock.stopwatch(),

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use ultrakv_actors::clock::Deadline;
+use ultrakv_base::to_usize;
 use ultrakv_cluster::EntryRouter;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -94,8 +95,7 @@ impl Service {
     pub(super) fn new(state: &KvState, name: &str, index: usize) -> Self {
         let settings = state.settings.services.get(name);
         let values = settings.and_then(|it| it.resp_values.as_deref());
-        let requests_max =
-            usize::try_from(state.settings.limits.requests_concurrent_max).unwrap_or(1);
+        let requests_max = to_usize(state.settings.limits.requests_concurrent_max);
         Self {
             name: name.to_owned(),
             has_blocks: values == Some("blocks"),

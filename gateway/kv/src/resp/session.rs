@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use tokio::sync::SemaphorePermit;
+use ultrakv_base::to_u64;
 use ultrakv_cluster::entry::EntrySlots;
 use ultrakv_gateway_core::auth::Verb;
 use ultrakv_gateway_core::gate::{Account, Admitted, Credential};
@@ -534,9 +535,7 @@ impl<'a> Session<'a> {
         let bytes = admission
             .bytes
             .saturating_add(self.reply_budget.bytes() - admission.earlier_reply_bytes);
-        admission
-            .admitted
-            .add_bytes(u64::try_from(bytes).unwrap_or(0));
+        admission.admitted.add_bytes(to_u64(bytes));
         drop((admission.permits, admission.calls));
         if let Some(account) = &self.account
             && admission.uncounted > 0

@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use ultrakv_actors::buffer_limit::block_pool_bytes;
 use ultrakv_actors::device::{Buffer, BufferPool};
+use ultrakv_base::to_usize;
 use ultrakv_gateway_core::problem::Problem;
 
 /// An upload waits for its share of the reservable memory for 1 ms per this many bytes, and for two seconds at most. Then it uses
@@ -33,7 +34,7 @@ pub(crate) struct Pools {
 impl Pools {
     pub(crate) fn new(budget_bytes: u64) -> Self {
         let fast_kib_max = kib(budget_bytes / 4).max(1);
-        let permits = usize::try_from(fast_kib_max).unwrap_or(Semaphore::MAX_PERMITS);
+        let permits = to_usize(fast_kib_max);
         let buffers = Arc::default();
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(release_unused(Arc::downgrade(&buffers)));

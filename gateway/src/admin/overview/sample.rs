@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ultrakv_actors::{GpuShardReport, WriteCounts};
+use ultrakv_base::to_millis;
 use ultrakv_gateway_inference::process::LATENCY_BOUNDS_US;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 
@@ -38,7 +39,7 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
     });
     Some(NodeStats {
         boot_id: cluster.boot_id().to_string(),
-        uptime_ms: u64::try_from(state.stats.uptime.elapsed().as_millis()).unwrap_or(u64::MAX),
+        uptime_ms: to_millis(state.stats.uptime.elapsed()),
         counters: counters(state, &stats, &writes),
         models: cluster.model_lookups(),
         misses: cluster.prompts().miss_counts(),

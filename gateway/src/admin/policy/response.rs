@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use ultrakv_actors::PolicyReport;
+use ultrakv_base::to_u64;
 use ultrakv_cache::{ArenaId, BlockStatus, EntryClass, Pin};
 use ultrakv_cluster::block::ChainPart;
 use ultrakv_cluster::{ClusterHandle, EntryFound};
@@ -293,7 +294,7 @@ impl BlockStatusResponse {
             because: Numbers::new(),
             can_go: entry.class == EntryClass::Cached,
             reason: reason.to_owned(),
-            bytes: u64::try_from(entry.value.len()).unwrap_or(u64::MAX),
+            bytes: to_u64(entry.value.len()),
             ttl_ms: entry.ttl_ms,
             block: None,
             chain: Vec::new(),

@@ -14,6 +14,7 @@ use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_wire::client::{BODY_BYTES_MAX, CACHED, Chain, HEAD_BYTES, Item, Kind, MAGIC};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -76,10 +77,6 @@ pub(super) struct Connection {
     is_registered: bool,
 }
 
-fn offset(bytes: usize) -> u64 {
-    u64::try_from(bytes).unwrap_or(u64::MAX)
-}
-
 fn no_memory(error: io::Error) -> Failure {
     Failure::caused("using shared memory", &error)
 }
@@ -100,14 +97,13 @@ fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
 
 impl Prompt {
     pub(super) fn new(blocks: u32, block_bytes: u32) -> Result<Self, Failure> {
-        let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let bytes = size(blocks * block_bytes);
+        let bytes = to_usize(blocks * block_bytes);
         let create = || {
             let file = rustix::fs::memfd_create(
                 "ultrakv-bench",
                 MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING,
             )?;
-            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, 2 * offset(bytes))?;
+            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, 2 * to_u64(bytes))?;
             rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK)?;
             Ok(File::from(file))
         };
@@ -115,7 +111,7 @@ impl Prompt {
         fastrand::Rng::new().fill(&mut pages);
         Ok(Self {
             blocks,
-            block_bytes: size(block_bytes),
+            block_bytes: to_usize(block_bytes),
             keys: Vec::new(),
             received: pages.clone(),
             pages,
@@ -283,7 +279,7 @@ impl Connection {
     /// Compares the blocks of the last load with those that were stored.
     pub(super) fn verify(&self, prompt: &mut Prompt, count: u32) -> Result<(), Failure> {
         if self.is_local {
-            let start = offset(prompt.pages.len());
+            let start = to_u64(prompt.pages.len());
             prompt
                 .shared
                 .read_exact_at(&mut prompt.received, start)
@@ -308,11 +304,11 @@ impl Connection {
 
     /// Sends a request about the prompt's first `count` blocks.
     fn request(&mut self, kind: Kind, prompt: &Prompt, count: u32) -> Result<(), Failure> {
-        let (length, is_store) = (offset(prompt.block_bytes), kind == Kind::Store);
+        let (length, is_store) = (to_u64(prompt.block_bytes), kind == Kind::Store);
         let start = if is_store {
             0
         } else {
-            offset(prompt.pages.len())
+            to_u64(prompt.pages.len())
         };
         let item = |index| Item {
             index,

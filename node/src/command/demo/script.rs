@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use ultrakv_actors::clock::Clock;
+use ultrakv_base::to_u64;
 use ultrakv_cluster::{LayoutReport, NodeId};
 
 use super::client::{Caching, DemoClient};
@@ -281,7 +282,7 @@ fn entries_of(status: &Value, node: NodeId, entries: &Entries) -> u64 {
             holds && range.get("owner").and_then(Value::as_str) == Some(node.as_str())
         })
     };
-    u64::try_from(entries.names().filter(is_owned).count()).unwrap_or(u64::MAX)
+    to_u64(entries.names().filter(is_owned).count())
 }
 
 #[cfg(test)]

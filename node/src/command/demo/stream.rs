@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
+use ultrakv_base::to_u64;
 
 use super::client::{Caching, DemoClient, Generated};
 use super::cluster::DemoCluster;
@@ -84,7 +85,7 @@ impl<'a> Stream<'a> {
         progress: &impl Progress,
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
-        let all = u64::try_from(entries.len()).unwrap_or(u64::MAX);
+        let all = to_u64(entries.len());
         let driven = async {
             let driven = self.drive(cluster, victim, all, progress).await;
             self.results

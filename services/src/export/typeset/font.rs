@@ -8,6 +8,7 @@ use skrifa::charmap::Charmap;
 use skrifa::instance::{LocationRef, Size};
 use skrifa::metrics::GlyphMetrics;
 use skrifa::{GlyphId, MetadataProvider as _};
+use ultrakv_base::to_usize;
 
 use crate::export::block::{Block, Span, TextStyle, walk};
 use crate::export::document::Document;
@@ -149,7 +150,7 @@ impl Fonts {
             id: info.glyph_id,
             advance: em(position.x_advance),
             offset: [position.x_offset, position.y_offset].map(em),
-            source: [usize::try_from(info.cluster).unwrap_or(0), word.len()],
+            source: [to_usize(info.cluster), word.len()],
         }));
         if is_rtl {
             glyphs.reverse();

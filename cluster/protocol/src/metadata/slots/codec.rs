@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use bytes::Buf as _;
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
@@ -44,7 +45,7 @@ pub(in super::super) fn piece(slots: &Slots, number: u16) -> Vec<u8> {
         bytes.extend(ownership.epoch.0.to_le_bytes());
         bytes.extend(ownership.founded.0.to_le_bytes());
         let counts = [ownership.in_sync.len(), targets.len()];
-        bytes.extend(counts.map(|count| u8::try_from(count).unwrap_or(u8::MAX)));
+        bytes.extend(counts.map(|count| u8::try_from(count).debug_unwrap_or(u8::MAX)));
         for member in &ownership.in_sync {
             member.put(&mut bytes);
         }

@@ -5,6 +5,7 @@
 
 use tokio::time::timeout;
 use ultrakv_actors::{Deadline, ExtensionContext, ExtensionPort, RequestError};
+use ultrakv_base::to_u64;
 use ultrakv_cache::{EntryBox, EntryTable, Now, near};
 use ultrakv_cluster_protocol::replica::{
     Delay, Event, Op, Refusal, Replica, Request, SlotResponse,
@@ -50,7 +51,7 @@ pub(in crate::entry::host) struct Window {
 impl Window {
     fn payload_bytes(&self) -> u64 {
         let bytes: usize = self.requests.iter().map(|it| it.1.op.payload_bytes()).sum();
-        u64::try_from(bytes).unwrap_or(u64::MAX)
+        to_u64(bytes)
     }
 }
 

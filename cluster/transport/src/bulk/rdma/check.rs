@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
+use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
 
 use super::device::Rail;
@@ -257,7 +258,7 @@ fn lost(peer: NodeId, fault: ReadError) -> Failure {
 
 /// Returns the start of the test pattern, in which no two pages are equal.
 pub(super) fn pattern(shared: &Shared, rdma: &Rdma, bytes: u32) -> io::Result<Bytes> {
-    let length = |bytes: u32| usize::try_from(bytes.min(PATTERN_BYTES)).unwrap_or(0);
+    let length = |bytes: u32| to_usize(bytes.min(PATTERN_BYTES));
     let mut pattern = rdma.pattern.lock();
     if pattern.is_empty() {
         let mut buffer = shared.buffers.take(length(PATTERN_BYTES))?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Envelope, Kind, Limits};
 
@@ -13,7 +14,6 @@ use super::{Connection, Rdma, Transfer, ended, read, write};
 use crate::bulk::Shared;
 use crate::bulk::channel::{Channel, Outgoing, ReadError, acquire_budget, encode, open};
 use crate::peer::PeerMessage;
-use crate::telemetry::count;
 
 /// Fewer bytes cost less on the connection than the messages around a read do.
 const BYTES_MIN: usize = 64 << 10;
@@ -56,7 +56,7 @@ pub(in crate::bulk) async fn send(
         };
         channel.rdma = connection.expose(memory, offer).await?;
         if channel.rdma.is_some() {
-            rdma.meters.bytes_out.increment(count(bytes));
+            rdma.meters.bytes_out.increment(to_u64(bytes));
             let frame = encode(shared.me(), request, message)?;
             return Ok(channel.write(frame).await?);
         }
@@ -108,7 +108,7 @@ pub(in crate::bulk) async fn receive(
     let request = first.envelope.request;
     drop(first);
     let bytes: u64 = extents.iter().map(|it| u64::from(it.bytes)).sum();
-    let length = usize::try_from(bytes).unwrap_or(usize::MAX);
+    let length = to_usize(bytes);
     if bytes > u64::from(Limits::BULK.payload_bytes_max) {
         return Err(ReadError::Lost(format!("the peer offered {bytes} bytes")));
     }
@@ -166,7 +166,7 @@ async fn pull(
     extents: Vec<Extent>,
     length: usize,
 ) -> io::Result<(Connection, Bytes)> {
-    rdma.admit(count(length)).await;
+    rdma.admit(to_u64(length)).await;
     let mut buffer = shared.buffers.take(length)?;
     let range = addresses(buffer.as_mut());
     let registered = connection.rail.register(vec![range], |it| it.local_key);

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use ultrakv_base::to_micros;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::OnlyIf;
 use ultrakv_gateway_core::problem::Problem;
@@ -204,7 +205,7 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
                 json!([in_language(LEXICAL, call.language)]),
             );
         }
-        let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let elapsed_us = to_micros(stopwatch.elapsed());
         result.insert("analysis_time".to_owned(), json!(seconds(elapsed_us)));
         result.insert("cache_hit".to_owned(), json!(cache_hit));
     }

@@ -13,6 +13,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use ultrakv_base::to_micros;
 use ultrakv_config::Method;
 use ultrakv_gateway_core::outbound::Target;
 use ultrakv_gateway_core::problem::Problem;
@@ -313,7 +314,7 @@ async fn record_call(
 ) -> Value {
     let stopwatch = call.state.clock.stopwatch();
     let (status, response) = pending.await;
-    let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
+    let elapsed_us = to_micros(stopwatch.elapsed());
     let (ok, processing_time) = (status.is_success(), seconds(elapsed_us));
     let detail = response.get("detail").and_then(Value::as_str);
     let error = (!ok).then(|| detail.unwrap_or("failed").to_owned());
@@ -376,7 +377,7 @@ async fn describe_system(
 ) -> (String, Value) {
     let stopwatch = call.state.clock.stopwatch();
     let stats = call.state.processor.services().stats(service.name).await;
-    let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
+    let elapsed_us = to_micros(stopwatch.elapsed());
     let (status, error) = match (stats, readiness) {
         (None, _) => ("offline", Some("the service's actor does not respond")),
         (Some(_), ReadinessStatus::Ready) if service.lacks_model(&call.state) => {

@@ -6,6 +6,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use ultrakv_base::to_u64;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::draft;
 use ultrakv_services::export::FileFormat;
@@ -340,7 +341,7 @@ async fn totals(call: &Call) -> Result<Value, TaskError> {
     let service = &call.caller.service;
     let (open, totals) = tasks.totals(service, call.deadline).await?;
     let is_halted = tasks.is_halted(service, call.deadline).await?;
-    let open = u64::try_from(open).unwrap_or(u64::MAX);
+    let open = to_u64(open);
     let ended = totals.completed + totals.failed + totals.cancelled;
     let mean_ms = totals.busy_ms.checked_div(totals.completed).unwrap_or(0);
     Ok(json!({

@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 use futures::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use ultrakv_base::to_u64;
 
 use super::keys::{BYTES_MAX, KeySet, KeysError};
 use crate::reloadable::Reloadable;
@@ -51,7 +52,7 @@ impl Source {
             let path = PathBuf::from(text);
             let files = vec![path.clone()];
             let read = move || {
-                let bytes_max = u64::try_from(BYTES_MAX).unwrap_or(u64::MAX);
+                let bytes_max = to_u64(BYTES_MAX);
                 let text = ultrakv_config::text::read(&path, bytes_max).map_err(|error| {
                     KeysError::Unreadable {
                         path: path.clone(),

@@ -9,6 +9,7 @@ use axum::http::{Method, header};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use ultrakv_actors::clock::Clock;
+use ultrakv_base::to_u64;
 
 use crate::outbound::{Call, Reply, Target};
 
@@ -45,7 +46,7 @@ pub(super) async fn run(
 }
 
 pub(super) fn count_dropped(spans: usize) {
-    metrics::counter!("ultrakv_spans_dropped_total").increment(u64::try_from(spans).unwrap_or(0));
+    metrics::counter!("ultrakv_spans_dropped_total").increment(to_u64(spans));
 }
 
 /// Returns the response with which the collector has accepted the batch, if it has.

@@ -5,6 +5,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use ultrakv_base::to_micros;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::edge::RequestId;
 use ultrakv_gateway_core::extract::{Document, Json};
@@ -140,7 +141,7 @@ pub(crate) async fn process_batch(
         succeeded,
         failed: results.len() - succeeded,
         results,
-        latency_ms: ms(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)),
+        latency_ms: ms(to_micros(elapsed)),
     };
     let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
     Ok((no_store, axum::Json(response)).into_response())

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use ultrakv_base::to_millis;
 use ultrakv_config::PREFILL_PREFIX;
 use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Reply, Target};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -187,7 +188,7 @@ impl Server {
     }
 
     pub(super) fn timeout_ms(&self) -> u64 {
-        u64::try_from(self.target.timeout().as_millis()).unwrap_or(u64::MAX)
+        to_millis(self.target.timeout())
     }
 
     pub(super) fn is_draining(&self) -> bool {

@@ -5,6 +5,7 @@ mod usage;
 use bytes::Bytes;
 use memchr::memmem::{self, Finder};
 use memchr::{memchr, memchr_iter};
+use ultrakv_base::to_u64;
 use ultrakv_cluster::prompt::KEEP_MS_MAX;
 
 pub(crate) use self::usage::CacheUsage;
@@ -218,12 +219,11 @@ fn mark_at(request: &RawRequest, position: Position, seconds: u64) -> Mark {
     // A token has at least one byte. That does not hold for a picture, or for a conversation that the server has stored.
     let has_media = has_reference(before) || memmem::find(before, b"base64").is_some();
     let is_text = !has_media && text("previous_response_id").is_empty();
-    let wide = |bytes: usize| u64::try_from(bytes).unwrap_or(u64::MAX);
     Mark {
         seconds,
         tokens_after: words(after),
         tokens_max: is_text.then_some(bytes + TEMPLATE_TOKENS_MAX),
-        share_ppm: wide(bytes).saturating_mul(MILLION) / wide(bytes + after.len()).max(1),
+        share_ppm: to_u64(bytes).saturating_mul(MILLION) / to_u64(bytes + after.len()).max(1),
     }
 }
 

@@ -41,6 +41,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::Clock;
+use ultrakv_base::to_usize;
 use ultrakv_cluster::{ClusterHandle, OnlyIf};
 use ultrakv_config::ModelSettings;
 use ultrakv_gateway_core::outbound::{Outbound, OutboundError, end_to_end, sanitize_headers};
@@ -382,8 +383,7 @@ impl Servers {
             model: raw.model.clone(),
             stored_at: raw.server.clone(),
             rank: raw.rank(),
-            context_tokens: usize::try_from(tokens * u64::from(raw.api.generates()))
-                .unwrap_or(usize::MAX),
+            context_tokens: to_usize(tokens * u64::from(raw.api.generates())),
             prompt,
             is_stream: raw.is_stream(),
             is_relayed: request.form != Form::Text,

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use memchr::{memchr2, memchr3_iter};
 use parking_lot::Mutex;
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cluster::prompt::Novelty;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -93,7 +94,7 @@ impl Texts {
     fn add(&self, hash: u64) -> bool {
         let (index, tag) = (
             hash >> (u64::BITS - INDEX_BITS),
-            u32::try_from(hash & 0xFFFF_FFFF).unwrap_or(0),
+            u32::try_from(hash & 0xFFFF_FFFF).debug_unwrap_or(0),
         );
         let entry = usize::try_from(index)
             .ok()

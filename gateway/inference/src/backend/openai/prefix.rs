@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The minimum distance in bytes between two prefix digests of a prompt: about 64 tokens of English.
@@ -46,14 +47,14 @@ impl Prefixes {
         for end in &*ENDS {
             let end = usize::try_from(*end).map_or(text.len(), |end| end.min(text.len()));
             let before = digests.last().copied().unwrap_or(seed);
-            let step = text.get(start..end).unwrap_or_default();
+            let step = text.get(start..end).debug_unwrap_or_default();
             digests.push(xxh3_64_with_seed(step, before));
             start = end;
             if end == text.len() {
                 break;
             }
         }
-        let bytes = u64::try_from(start).unwrap_or(u64::MAX);
+        let bytes = to_u64(start);
         Self { digests, bytes }
     }
 

@@ -4,6 +4,7 @@
 //! kept of a response that can be neither continued nor cached.
 
 use serde_json::Value;
+use ultrakv_base::DebugUnwrap as _;
 
 use super::Form;
 use super::chunks::{choices, merge, whole_of};
@@ -126,7 +127,7 @@ impl Progress {
         self.id
             .get_or_insert_with(|| chunk.get("id").cloned().unwrap_or_default());
         if self.is_resumed {
-            is_rewritten |= continue_in(chunk, self.text.get(before..).unwrap_or_default());
+            is_rewritten |= continue_in(chunk, self.text.get(before..).debug_unwrap_or_default());
         }
         if let Some(sum) = &mut self.sum {
             merge(sum, chunk);
@@ -138,7 +139,10 @@ impl Progress {
                 .ok_or(Diverged)?;
             self.give_up();
         }
-        Ok((self.text.get(before..).unwrap_or_default(), is_rewritten))
+        Ok((
+            self.text.get(before..).debug_unwrap_or_default(),
+            is_rewritten,
+        ))
     }
 
     /// Returns the text, or the merged response as JSON if there is one. Fails if the server that took over ended before it had

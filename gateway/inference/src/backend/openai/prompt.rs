@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use memchr::memchr;
 use memchr::memmem::{self, Finder};
+use ultrakv_base::DebugUnwrap as _;
 
 use super::api::Api;
 use super::request::RawRequest;
@@ -68,7 +69,10 @@ fn without_unseen(json: &[u8]) -> Cow<'_, [u8]> {
     spans.sort_unstable();
     let (mut kept, mut from) = (Vec::with_capacity(json.len()), 0);
     for (start, end) in spans {
-        let before = json.get(from..start).unwrap_or_default().trim_ascii_end();
+        let before = json
+            .get(from..start)
+            .debug_unwrap_or_default()
+            .trim_ascii_end();
         kept.extend_from_slice(before.strip_suffix(b",").unwrap_or(before));
         from = from.max(end);
         // The first field of an object has its comma after it.
@@ -78,7 +82,7 @@ fn without_unseen(json: &[u8]) -> Cow<'_, [u8]> {
             from = json.len() - rest.trim_ascii_start().len();
         }
     }
-    kept.extend_from_slice(json.get(from..).unwrap_or_default());
+    kept.extend_from_slice(json.get(from..).debug_unwrap_or_default());
     kept.into()
 }
 
@@ -88,7 +92,7 @@ pub(super) fn has_reference(json: &[u8]) -> bool {
         memmem::find_iter(json, key).any(|at| {
             let rest = json
                 .get(at + key.len()..)
-                .unwrap_or_default()
+                .debug_unwrap_or_default()
                 .trim_ascii_start();
             let value = rest.strip_prefix(b":").map(<[u8]>::trim_ascii_start);
             value.is_some_and(|it| it.starts_with(b"\"") && !it.starts_with(b"\"data:"))

@@ -8,6 +8,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::prefix::{Cache, Match, Prefixes};

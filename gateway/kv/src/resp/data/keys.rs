@@ -1,6 +1,7 @@
 //! Commands for keys of any type.
 
 use bytes::Bytes;
+use ultrakv_base::to_usize;
 use ultrakv_cache::{ENTRY_OVERHEAD_BYTES, EntryClass};
 
 use crate::resp::command::Command;
@@ -62,7 +63,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
             Ok(Reply::flag(is_copied))
         }
         ("memory", [arg, key, ..]) if keyword(arg) == "usage" => {
-            let overhead = usize::try_from(ENTRY_OVERHEAD_BYTES).unwrap_or(0) + key.len();
+            let overhead = to_usize(ENTRY_OVERHEAD_BYTES) + key.len();
             let bytes = snapshot.value(key).map(|it| it.data.encoded_bytes());
             Ok(bytes.map_or(Reply::Null, |bytes| Reply::count(overhead + bytes)))
         }

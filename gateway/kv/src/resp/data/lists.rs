@@ -1,6 +1,7 @@
 //! Lists.
 
 use bytes::Bytes;
+use ultrakv_base::to_usize;
 
 use super::multi_pop;
 use crate::resp::collection::{self, Edit, Editor, Elements};
@@ -105,7 +106,7 @@ fn edit(list: &mut List<'_>, name: &str, arguments: &[Bytes]) -> Outcome {
                 number(count)?,
                 list.iter().filter(|it| *it == element).count(),
             );
-            let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+            let wanted = to_usize(count.unsigned_abs());
             let removed = if count == 0 { found } else { wanted.min(found) };
             let first = if count < 0 { found - removed } else { 0 };
             let [start, end] = [first, first + removed].map(collection::position);

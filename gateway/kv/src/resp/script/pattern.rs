@@ -2,6 +2,7 @@
 //! can keep it busy for years.
 
 use mlua::{Error, Lua, LuaString, MultiValue, Value};
+use ultrakv_base::DebugUnwrap as _;
 
 use super::lua::stop;
 
@@ -36,7 +37,7 @@ pub(super) fn search(
     is_stopped: &dyn Fn() -> bool,
 ) -> mlua::Result<MultiValue> {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-    let number = |at: usize| Value::Integer(i64::try_from(at).unwrap_or(0));
+    let number = |at: usize| Value::Integer(i64::try_from(at).debug_unwrap_or(0));
     let nothing = MultiValue::from_vec(vec![Value::Nil]);
     if is_plain {
         let found = text
