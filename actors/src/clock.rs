@@ -79,7 +79,8 @@ impl Clock {
     /// Creates a clock that follows the machine's time. Its zero is the start of the wall clock's current millisecond.
     #[must_use]
     pub fn machine() -> Self {
-        let (unix, now) = (since_epoch(), Instant::now());
+        let unix = since_epoch();
+        let now = Instant::now();
         let origin_ms = to_millis(unix);
         let origin = now
             .checked_sub(unix.saturating_sub(Duration::from_millis(origin_ms)))

@@ -154,7 +154,8 @@ impl Node {
         tracing::info!(%boot_id, shards = cache.shards(), "node started");
 
         let (end, ended) = watch::channel(None);
-        let (task_tree, task_cache) = (tree.clone(), cache.clone());
+        let task_tree = tree.clone();
+        let task_cache = cache.clone();
         let stop_requested = Arc::new(AtomicBool::new(false));
         let is_stop_requested = Arc::clone(&stop_requested);
         // The only task outside the tree. It waits for the root to exit, and ends with it.

@@ -83,7 +83,8 @@ impl Shrinker {
     }
 
     async fn shrink_one(&self, shard: &Arc<ShardPort>, candidate: Candidate, deadline: Deadline) {
-        let (key, is_move) = (candidate.key, candidate.contract_id == ContractId::NONE);
+        let key = candidate.key;
+        let is_move = candidate.contract_id == ContractId::NONE;
         let is_done = self.try_shrink(shard, candidate, deadline).await.is_some();
         if is_move {
             return;
@@ -105,8 +106,9 @@ impl Shrinker {
         candidate: Candidate,
         deadline: Deadline,
     ) -> Option<()> {
-        let (key, is_first, contract_id) =
-            (candidate.key, candidate.is_first, candidate.contract_id);
+        let key = candidate.key;
+        let is_first = candidate.is_first;
+        let contract_id = candidate.contract_id;
         let block = LeasedBlock::from(candidate.block.open().ok()??);
         let put = BlockPut {
             address: BlockAddress { key, run: key },

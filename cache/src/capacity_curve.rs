@@ -78,8 +78,10 @@ impl Prediction {
     pub fn look_up_after(&mut self, chain: &HashedChain<'_>, local: usize, now: Now) {
         if now.since_ms(*self.halved.get_or_insert(now)) >= HALVING_MS {
             self.halved = Some(now);
-            (self.tokens, self.missed_tokens) = (self.tokens / 2, self.missed_tokens / 2);
-            (self.evicted, self.evicted_age_ms) = (self.evicted / 2, self.evicted_age_ms / 2);
+            self.tokens = self.tokens / 2;
+            self.missed_tokens = self.missed_tokens / 2;
+            self.evicted = self.evicted / 2;
+            self.evicted_age_ms = self.evicted_age_ms / 2;
         }
         self.sample(chain);
         let forest = self.simulation.forest();
@@ -113,7 +115,8 @@ impl Prediction {
 
     fn store_from(&mut self, start: usize, chain: &HashedChain<'_>) {
         let (before, rest) = self.sampled.split_at(start);
-        let (mut parent, tokens) = (before.last().map(|(key, _)| key), chain.block_tokens);
+        let mut parent = before.last().map(|(key, _)| key);
+        let tokens = chain.block_tokens;
         for (key, depth) in rest {
             let info = BlockInfo {
                 bytes: chain.block_bytes,

@@ -72,7 +72,8 @@ impl Checksum {
         while length > 0 {
             // SAFETY: the rest of the caller's ranges.
             let copied = unsafe { self.copy_some(from, to, length, is_streamed) };
-            (from, to) = (from.wrapping_add(copied), to.wrapping_add(copied));
+            from = from.wrapping_add(copied);
+            to = to.wrapping_add(copied);
             length -= copied;
         }
     }

@@ -53,7 +53,8 @@ pub struct BlockKey([u8; 32]);
 impl BlockKey {
     /// A uniformly distributed key for simulations and benchmarks. It costs far less than a digest, and anyone can predict it.
     pub fn pseudorandom(seed: u64) -> Self {
-        let (mut bytes, mut rng) = ([0; 32], crate::policy::rng::SplitMix64::new(seed));
+        let mut bytes = [0; 32];
+        let mut rng = crate::policy::rng::SplitMix64::new(seed);
         bytes
             .as_chunks_mut()
             .0

@@ -285,7 +285,8 @@ impl Prefetcher {
         let reached = query.blocks.iter().zip(held);
         let reached = reached.take_while(|(_, held)| **held != BlockLocation::Nowhere);
         let mut wanted = Vec::new();
-        let (mut before, mut blocks) = (query.before, 0_u32);
+        let mut before = query.before;
+        let mut blocks = 0_u32;
         let mut first = None;
         for (address, held) in reached {
             if let BlockLocation::There { link, bytes } = *held {
@@ -423,7 +424,8 @@ impl Prefetcher {
         };
         let outcomes = outcomes.iter().copied();
         let outcomes = outcomes.chain(std::iter::repeat(FetchOutcome::Failed));
-        let (mut sent, mut received) = (0, 0);
+        let mut sent = 0;
+        let mut received = 0;
         let expires = flight.until.max(now.add_ms(self.config.hold_ms));
         for ((key, bytes), outcome) in flight.blocks.iter().zip(outcomes) {
             sent += bytes;

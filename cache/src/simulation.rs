@@ -79,7 +79,8 @@ impl Simulation {
         };
         let is_new = self.forest.find(key).is_none();
         while is_new && self.free_bytes < info.bytes {
-            let (policy, forest) = (self.policy.as_mut(), &self.forest);
+            let policy = self.policy.as_mut();
+            let forest = &self.forest;
             let victim = victim_excluding(policy, forest, Some(&incoming), parent, || Rank::Normal);
             let victim = victim.ok_or(NotStored::Full)?;
             if !policy.admits(forest, &incoming, victim) {

@@ -252,7 +252,8 @@ impl Reconciler {
         }
         if let Some(transports) = &shared.transports {
             let others = peers().filter(|(node, _)| *node != shared.me);
-            let (mut control, mut bulk) = (BTreeMap::new(), BTreeMap::new());
+            let mut control = BTreeMap::new();
+            let mut bulk = BTreeMap::new();
             for (node, record) in others {
                 control.insert(node, (record.addresses.control.clone(), record.boot));
                 bulk.insert(node, (record.addresses.bulk.clone(), record.boot));

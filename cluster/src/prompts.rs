@@ -86,7 +86,8 @@ impl ClusterHandle {
         domain: &Domain,
         deadline: Deadline,
     ) -> Result<usize, EntryError> {
-        let (entries, mut deleted) = (self.entries(self.strongest_entry_ack()), 0);
+        let entries = self.entries(self.strongest_entry_ack());
+        let mut deleted = 0;
         for slots in [EntrySlots::All, EntrySlots::Copies] {
             let mut next = Some(0);
             while let Some(cursor) = next {

@@ -298,7 +298,8 @@ impl Inner {
         match known {
             LocalDecision::Settled(allowance) => Some(allowance),
             LocalDecision::RenewalDue(allowance) => {
-                let (inner, client) = (Arc::clone(self), *client);
+                let inner = Arc::clone(self);
+                let client = *client;
                 // At most one task per loan, bounded by the lender's timeout.
                 tokio::spawn(async move {
                     inner.refill_bucket(&client, rate, lender, nodes).await;

@@ -249,7 +249,8 @@ fn branch(
         rebalancing::child(plan, node, reconciler_shared),
     ];
     if let Some(log) = reconciler_shared.host.log() {
-        let (host, log) = (reconciler_shared.host.clone(), Arc::clone(log));
+        let host = reconciler_shared.host.clone();
+        let log = Arc::clone(log);
         children.push(worker("entry_log", "EntryLogActor", move || {
             host.clone().write_log(Arc::clone(&log))
         }));
@@ -286,7 +287,9 @@ async fn start_control_plane(
     let control =
         ControlRuntime::start(plan.member.is_some()).map_err(ClusterStartError::Threads)?;
     let network = {
-        let (member, node, handlers) = (plan.member.clone(), node.clone(), Arc::clone(handlers));
+        let member = plan.member.clone();
+        let node = node.clone();
+        let handlers = Arc::clone(handlers);
         let listener_runtime = Handle::current();
         let started = control.run(async move {
             start_network(member.as_ref(), &node, &handlers, &listener_runtime)
@@ -310,7 +313,8 @@ async fn start_control_plane(
     };
     let published_index = watch::Sender::new(0);
     let tenures = {
-        let (consensus, published_index) = (consensus.clone(), published_index.subscribe());
+        let consensus = consensus.clone();
+        let published_index = published_index.subscribe();
         control.run(async move {
             Tenures::start(consensus, TenurePlan::new(incarnation), published_index)
         })
@@ -389,10 +393,8 @@ fn entry_host(
         let failover_ms = to_millis(failover);
         host.unserved_ms_max = host.unserved_ms_max.max(failover_ms);
         // Where Raft is given more time, so are replicas. Otherwise they are removed, copied and removed again.
-        let (timing, election_ms) = (
-            &mut host.timing,
-            failover_ms / u64::from(FAILOVER_ELECTIONS),
-        );
+        let timing = &mut host.timing;
+        let election_ms = failover_ms / u64::from(FAILOVER_ELECTIONS);
         timing.silence_ms_max = timing.silence_ms_max.max(election_ms);
         timing.propose_ms = timing.propose_ms.max(election_ms / 4);
     }
@@ -453,7 +455,8 @@ fn start_network(
     handlers: &Arc<Handlers>,
     listener_runtime: &Handle,
 ) -> Result<NodeNetwork, ClusterStartError> {
-    let (control, bulk) = (PeerAddresses::default(), PeerAddresses::default());
+    let control = PeerAddresses::default();
+    let bulk = PeerAddresses::default();
     let Some(member) = member else {
         return Ok(NodeNetwork {
             me: NodeId::draw(node.entropy())?,
@@ -468,7 +471,8 @@ fn start_network(
     };
     let credentials = Credentials::load(&member.certs, node.clock().unix())?;
     let identity = Identity::new(&credentials)?;
-    let (me, cluster_name) = (identity.node(), identity.cluster().clone());
+    let me = identity.node();
+    let cluster_name = identity.cluster().clone();
     let responder: Arc<dyn Responder> = Arc::<Handlers>::clone(handlers);
     let quic = QuicPlan {
         identity: identity.clone(),
@@ -662,9 +666,11 @@ impl TenureCheck for NodeTenure {
 }
 
 fn proposals_child(consensus: &Consensus, proposals: &Arc<SlotProposals>) -> ChildSpec {
-    let (consensus, proposals) = (consensus.clone(), Arc::clone(proposals));
+    let consensus = consensus.clone();
+    let proposals = Arc::clone(proposals);
     worker("slots", "SlotActor", move || {
-        let (consensus, proposals) = (consensus.clone(), Arc::clone(&proposals));
+        let consensus = consensus.clone();
+        let proposals = Arc::clone(&proposals);
         async move { proposals.run(&consensus).await }
     })
 }

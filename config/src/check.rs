@@ -184,7 +184,8 @@ fn check_listeners(loaded: &Loaded, problems: &mut Vec<Problem>) {
     if settings.auth.asks_proof() {
         return;
     }
-    let (http, admin) = (settings.http.bind, settings.admin.bind);
+    let http = settings.http.bind;
+    let admin = settings.admin.bind;
     let mut listening = vec![
         ("http.bind", http.ip(), http.to_string()),
         ("admin.bind", admin.ip(), admin.to_string()),

@@ -18,7 +18,8 @@ pub(crate) struct Line {
 
 /// Parses the environment file `path`, whose content is `text`, into its variables and its problems.
 pub(crate) fn read(path: &str, text: &str) -> (Vec<Line>, Vec<Problem>) {
-    let (mut lines, mut problems) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut problems = Vec::new();
     for (number, line) in (1_u64..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {

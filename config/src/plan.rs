@@ -175,7 +175,8 @@ pub fn plan(request: &PlanRequest<'_>) -> Plan {
 
 /// Returns a warning for each budget that cannot hold one block.
 fn too_small(cache: &CacheSettings, block_paged_bytes: u64) -> Vec<PlanWarning> {
-    let (bytes, tokens) = (cache.bytes_max, cache.tokens_max);
+    let bytes = cache.bytes_max;
+    let tokens = cache.tokens_max;
     let mut warnings = Vec::new();
     if bytes < block_paged_bytes {
         warnings.push(PlanWarning {

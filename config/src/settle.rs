@@ -384,7 +384,8 @@ fn derive(loaded: &mut Loaded) {
 /// Sets a gateway's defaults, which let through what its model servers take. A GPU server batches hundreds of sequences, and has a
 /// queue of its own.
 fn derive_for_servers(settings: &mut Settings, is_set: impl Fn(&str) -> bool) {
-    let (process, limits) = (&mut settings.process, &mut settings.limits);
+    let process = &mut settings.process;
+    let limits = &mut settings.limits;
     for (path, count, default) in [
         (
             "process.generations_concurrent_max",

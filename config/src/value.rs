@@ -298,7 +298,8 @@ fn parse_time(text: &str, min_ms: u64, max_ms: u64) -> Result<Value, Refusal> {
     let hint = "use a number with a unit, such as `500ms`, `30s` or `1h`";
     let time =
         humantime::parse_duration(text).map_err(|_| wrong_type("is not a duration", Some(hint)))?;
-    let (min, max) = (Duration::from_millis(min_ms), Duration::from_millis(max_ms));
+    let min = Duration::from_millis(min_ms);
+    let max = Duration::from_millis(max_ms);
     if time < min {
         let least = humantime::format_duration(min);
         Err(out_of_range(format!("must be at least {least}"), None))

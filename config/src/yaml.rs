@@ -264,7 +264,8 @@ impl<'a> Reader<'a> {
     }
 
     fn input_location(&self, written: &str, location: Location) -> InputLocation {
-        let (line, column) = (location.line(), location.column());
+        let line = location.line();
+        let column = location.column();
         let origin = Origin::File {
             path: self.name.to_owned(),
             line,

@@ -38,14 +38,13 @@ pub(crate) fn padding(offset: u64, payload_bytes: u64) -> Vec<u8> {
 
 /// Reads the aligned range around the wanted one, and returns a view of the wanted one.
 pub(crate) fn read(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
-    let (skipped, start) = (excess(offset), offset - to_u64(excess(offset)));
+    let skipped = excess(offset);
+    let start = offset - to_u64(excess(offset));
     let aligned_length = (skipped + length).next_multiple_of(ALIGNMENT);
     let mut buffer = vec![0; aligned_length + ALIGNMENT];
     let first = shortfall(address(&buffer));
-    let (aligned, mut done) = (
-        buffer.split_at_mut(first).1.split_at_mut(aligned_length).0,
-        0,
-    );
+    let aligned = buffer.split_at_mut(first).1.split_at_mut(aligned_length).0;
+    let mut done = 0;
     while done < skipped + length {
         match file.read_at(aligned.split_at_mut(done).1, start + to_u64(done)) {
             // Only the end of the file stops a read inside a sector.
@@ -73,7 +72,8 @@ pub(crate) fn write(
     write_all(buffered, offset, &range(pieces, 0, head))?;
     for start in (head..tail).step_by(STEP_BYTES) {
         let end = tail.min(start + STEP_BYTES);
-        let (step, offset) = (range(pieces, start, end), offset + to_u64(start));
+        let step = range(pieces, start, end);
+        let offset = offset + to_u64(start);
         if step
             .iter()
             .all(|piece| excess(address(piece) | to_u64(piece.len())) == 0)
@@ -99,10 +99,8 @@ pub(crate) fn write(
 fn range<'a>(pieces: &[&'a [u8]], mut start: usize, mut end: usize) -> Vec<&'a [u8]> {
     let parts = pieces.iter().filter_map(|piece| {
         let part = piece.get(start..end.min(piece.len()));
-        (start, end) = (
-            start.saturating_sub(piece.len()),
-            end.saturating_sub(piece.len()),
-        );
+        start = start.saturating_sub(piece.len());
+        end = end.saturating_sub(piece.len());
         part.filter(|part| !part.is_empty())
     });
     parts.collect()

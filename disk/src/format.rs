@@ -248,7 +248,8 @@ impl Record {
         let domain = DomainTag(take(&mut rest));
         let header: [u8; ultrakv_cache::HEADER_BYTES] = take(&mut rest);
         let header = BlockHeader::decode(&header).ok()?;
-        let (expires_unix_ms, offset) = (rest.get_u64_le(), rest.get_u32_le());
+        let expires_unix_ms = rest.get_u64_le();
+        let offset = rest.get_u32_le();
         let record = Self {
             key,
             run: Some(run).filter(|key| *key != NO_KEY),

@@ -113,14 +113,16 @@ impl Journal {
     /// # Errors
     /// If it cannot be copied.
     pub fn copy_aside(&self, suffix: &str) -> io::Result<String> {
-        let (name, bytes) = (self.unused_name(suffix)?, self.contents()?);
+        let name = self.unused_name(suffix)?;
+        let bytes = self.contents()?;
         self.storage.write(&name, 0, bytes.as_deref().as_slice())?;
         self.storage.sync(&name)?;
         Ok(name)
     }
 
     fn unused_name(&self, suffix: &str) -> io::Result<String> {
-        let (files, mut name) = (self.storage.list()?, format!("entries.{suffix}"));
+        let files = self.storage.list()?;
+        let mut name = format!("entries.{suffix}");
         let mut number = 1;
         while files.iter().any(|(file, _)| *file == name) {
             number += 1;

@@ -139,7 +139,8 @@ impl Storage for Simulated {
 
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.wait_until_resumed();
-        let (mut disk, start) = (self.disk.lock(), to_usize(offset));
+        let mut disk = self.disk.lock();
+        let start = to_usize(offset);
         let rest = disk.file(name)?.current.get(start..);
         io::Read::read_exact(&mut rest.unwrap_or_default(), buffer)
     }
@@ -150,7 +151,8 @@ impl Storage for Simulated {
 
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
         self.wait_until_resumed();
-        let (mut disk, mut bytes) = (self.disk.lock(), pieces.concat());
+        let mut disk = self.disk.lock();
+        let mut bytes = pieces.concat();
         disk.check_writable()?;
         let length = disk
             .files

@@ -259,7 +259,8 @@ impl Store {
     /// Queues a block, unless it is already stored or cannot be stored. The payload is dropped once written, so the caller bounds
     /// the queue by limiting the memory that it lends.
     pub fn offer(&self, record: Record, payload: Vec<Bytes>, now_unix_ms: u64) {
-        let (key, mut state) = (record.key, self.state.lock());
+        let key = record.key;
+        let mut state = self.state.lock();
         let known = state.find(&key, now_unix_ms);
         if known.is_some_and(|known| known.has_checksum(record.header.checksum)) {
             return;

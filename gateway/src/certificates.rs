@@ -49,7 +49,8 @@ impl Certificate {
             None => ("certs_expired", "has expired".to_owned()),
             Some(WARN_FROM_SECONDS..) => return None,
             Some(left) => {
-                let (days, hours) = (left / DAY_SECONDS, left % DAY_SECONDS / 3600);
+                let days = left / DAY_SECONDS;
+                let hours = left % DAY_SECONDS / 3600;
                 ("certs_expiring", format!("expires in {days} d {hours} h"))
             }
         };

@@ -355,12 +355,11 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
             seed,
         ))
         .with_audit(audit);
-    let (http_limits, admin_limits) = (&settings.limits, admin_limits(&settings.limits));
+    let http_limits = &settings.limits;
+    let admin_limits = admin_limits(&settings.limits);
     let certificates = Certificates::new(&settings, &cluster, http.tls(), admin.tls());
-    let (http, admin) = (
-        listen(ListenerKind::Http, http)?,
-        listen(ListenerKind::Admin, admin)?,
-    );
+    let http = listen(ListenerKind::Http, http)?;
+    let admin = listen(ListenerKind::Admin, admin)?;
     let resp = resp::listen_all(resp)?;
     let services = services.into_iter();
     let services = services.map(|(listener, bound)| Ok((listener, listen(listener, bound)?)));
@@ -623,7 +622,8 @@ fn listener_hint(listener: ListenerKind, error: Option<&io::Error>) -> String {
         let hint = "set binary.socket to an unused path of at most 107 bytes, in a directory that this user can write to";
         return hint.to_owned();
     }
-    let (port, address) = (listener.port_key(), listener.address_key());
+    let port = listener.port_key();
+    let address = listener.address_key();
     match error.map(io::Error::kind) {
         Some(io::ErrorKind::AddrInUse) => format!(
             "another process listens there, perhaps another node: stop it, or choose another port with {port} \

@@ -57,7 +57,8 @@ impl Gpu {
     ) -> Result<Bytes, GpuError> {
         let map = TileMap::new(codec, layout, tokens, exact_tokens).ok_or(GpuError::Unsupported)?;
         check_length(&map, &from)?;
-        let (plain, mut payload) = (self.download(from).await?, Vec::new());
+        let plain = self.download(from).await?;
+        let mut payload = Vec::new();
         let block = RawBlock {
             exact_tokens,
             ..RawBlock::new(layout, tokens, &plain)
@@ -86,7 +87,8 @@ fn check_length(map: &TileMap, ranges: &DeviceRanges) -> Result<(), GpuError> {
 fn add_tiles(batches: &mut Vec<Tiles>, payload: &[u8], to: &DeviceRanges) -> Result<(), GpuError> {
     let map = supported(payload)?;
     check_length(&map, to)?;
-    let (frame, mut remaining) = (map.frame(), Remaining::of(to));
+    let frame = map.frame();
+    let mut remaining = Remaining::of(to);
     let shape = [
         frame.layout.dtype.code().into(),
         frame.tokens.into(),

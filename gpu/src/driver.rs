@@ -124,10 +124,8 @@ pub fn discover() -> Result<Vec<GpuInfo>, Unavailable> {
 
 /// Returns whether the GPU's compute mode lets at most one process have a context. Creates no context.
 pub fn is_exclusive(gpu: &GpuInfo) -> bool {
-    let (mut mode, attribute) = (
-        COMPUTE_MODE_DEFAULT,
-        sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_MODE,
-    );
+    let mut mode = COMPUTE_MODE_DEFAULT;
+    let attribute = sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_COMPUTE_MODE;
     let read = load().is_ok()
         && device(gpu.ordinal).is_ok_and(|device| {
             // SAFETY: the pointer is to a local.
@@ -162,7 +160,9 @@ fn device(ordinal: u32) -> Result<sys::CUdevice, Failure> {
 fn describe(ordinal: u32) -> Result<GpuInfo, Failure> {
     const NAME_BYTES: c_int = 255;
     let device = device(ordinal)?;
-    let (mut name, mut uuid, mut total) = ([0_u8; 256], [0_u8; 16], 0);
+    let mut name = [0_u8; 256];
+    let mut uuid = [0_u8; 16];
+    let mut total = 0;
     // SAFETY: the array is longer than `NAME_BYTES`.
     unsafe {
         call!(cuDeviceGetName(
@@ -235,7 +235,8 @@ impl Context {
 
     pub(crate) fn new(ordinal: u32) -> Result<Self, Unavailable> {
         let mut this = Self::attach(ordinal)?;
-        let (ptx, mut module) = (CString::new(PTX).unwrap_or_default(), null_mut());
+        let ptx = CString::new(PTX).unwrap_or_default();
+        let mut module = null_mut();
         // SAFETY: the image is text that ends in a zero byte.
         unsafe { call!(cuModuleLoadData(&raw mut module, ptx.as_ptr().cast())) }?;
         this.module = module;
@@ -286,7 +287,8 @@ impl Context {
         if let Some(copy_batch) = self.copy_batch.get().filter(|_| moves.len() > 1) {
             let (to, from): (Vec<u64>, Vec<u64>) = moves.iter().map(|it| (it.to, it.from)).unzip();
             let sizes: Vec<usize> = moves.iter().map(|it| to_usize(it.len)).collect();
-            let (count, mut failed) = (moves.len(), 0);
+            let count = moves.len();
+            let mut failed = 0;
             // SAFETY: the arrays have `count` elements and are read before it returns. The memory is left alone until the copies end.
             let result = unsafe {
                 copy_batch(
@@ -340,7 +342,8 @@ impl Context {
     }
 
     pub(crate) fn free_bytes(&self) -> Result<u64, Failure> {
-        let (mut free, mut total) = (0, 0);
+        let mut free = 0;
+        let mut total = 0;
         // SAFETY: the pointers are to locals.
         unsafe { call!(cuMemGetInfo_v2(&raw mut free, &raw mut total)) }?;
         Ok(to_u64(free))
@@ -358,11 +361,11 @@ impl Context {
     /// Maps another process's allocation.
     pub(crate) fn import(&self, handle: [u8; HANDLE_BYTES]) -> Result<Range<u64>, Failure> {
         let reserved = handle.map(|byte| c_char::from_ne_bytes([byte]));
-        let (handle, flags) = (
-            sys::CUipcMemHandle { reserved },
-            IPC_LAZY_ENABLE_PEER_ACCESS,
-        );
-        let (mut address, mut base, mut bytes) = (0, 0, 0);
+        let handle = sys::CUipcMemHandle { reserved };
+        let flags = IPC_LAZY_ENABLE_PEER_ACCESS;
+        let mut address = 0;
+        let mut base = 0;
+        let mut bytes = 0;
         // SAFETY: the pointer is to a local; the driver validates the handle.
         unsafe { call!(cuIpcOpenMemHandle_v2(&raw mut address, handle, flags)) }?;
         // SAFETY: the pointers are to locals.
@@ -399,7 +402,8 @@ impl Context {
         bytes: usize,
         pin: bool,
     ) -> Result<Slot, Failure> {
-        let (mut event, mut pinned) = (null_mut(), null_mut());
+        let mut event = null_mut();
+        let mut pinned = null_mut();
         // SAFETY: the pointer is to a local.
         unsafe { call!(cuEventCreate(&raw mut event, EVENT_DISABLE_TIMING)) }?;
         self.events.push(event);
@@ -439,7 +443,8 @@ impl Context {
             .iter_mut()
             .map(|value| ptr::from_mut(value).cast());
         let mut pointers: Vec<*mut c_void> = pointers.collect();
-        let (list, extra) = (pointers.as_mut_ptr(), null_mut());
+        let list = pointers.as_mut_ptr();
+        let extra = null_mut();
         // SAFETY: there is a pointer for each parameter, which the driver reads before it returns. A 32-bit parameter is the first
         // half of its little-endian argument.
         unsafe {

@@ -394,7 +394,8 @@ impl Gpu {
     /// A watchdog: marks the GPU lost once this kind of work has made no progress for the stall limit. It runs in the caller's task,
     /// because the GPU's thread may be stuck in the driver.
     async fn stalled(&self, track: Track) {
-        let (limit, progress) = (*self.0.stall_limit.lock(), self.shared().progress(track));
+        let limit = *self.0.stall_limit.lock();
+        let progress = self.shared().progress(track);
         let mut ticks = 0;
         while ticks < STALL_TICKS {
             let before = progress.load(Relaxed);

@@ -66,19 +66,23 @@ pub(crate) struct Span {
 
 impl Span {
     pub(crate) fn of(bytes: &[u8]) -> Self {
-        let (address, len) = (bytes.as_ptr().expose_provenance(), bytes.len());
+        let address = bytes.as_ptr().expose_provenance();
+        let len = bytes.len();
         Self { address, len }
     }
 
     pub(crate) fn of_mut(bytes: &mut [u8]) -> Self {
-        let (address, len) = (bytes.as_mut_ptr().expose_provenance(), bytes.len());
+        let address = bytes.as_mut_ptr().expose_provenance();
+        let len = bytes.len();
         Self { address, len }
     }
 
     /// Splits off and returns the first `len` bytes of the host range, or all of it if it is shorter.
     pub(crate) fn split_front(&mut self, len: usize) -> Self {
-        let (address, len) = (self.address, len.min(self.len));
-        (self.address, self.len) = (address + len, self.len - len);
+        let address = self.address;
+        let len = len.min(self.len);
+        self.address = address + len;
+        self.len = self.len - len;
         Self { address, len }
     }
 
@@ -304,7 +308,8 @@ pub(crate) fn direct(copies: &[(Span, u64)]) -> Option<(Vec<Move>, Vec<Arc<Pin>>
             }
             // One copy must not span two pinned ranges.
             let part = span.split_front(pins.last()?.addresses.end - span.address);
-            let (from, len) = (to_u64(part.address), to_u64(part.len));
+            let from = to_u64(part.address);
+            let len = to_u64(part.len);
             moves.push(Move { from, to, len });
             to += len;
         }

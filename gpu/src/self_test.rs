@@ -59,16 +59,15 @@ fn compare(operation: &str, found: &[u8], expected: &[u8]) -> Outcome {
 }
 
 async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
-    let (whole, front) = (
-        range(memory, 0, memory.len())?,
-        range(memory, 0, BLOCK_BYTES)?,
-    );
+    let whole = range(memory, 0, memory.len())?;
+    let front = range(memory, 0, BLOCK_BYTES)?;
     let mut expected = block.repeat(3);
     gpu.upload(vec![block.clone(); 3], whole.clone()).await?;
     compare("a copy", &gpu.download(whole.clone()).await?, &expected)?;
 
     // Pieces with gaps between them, every second one unaligned.
-    let (mut pieces, len) = (DeviceRanges::new(), BLOCK_BYTES / PIECES);
+    let mut pieces = DeviceRanges::new();
+    let len = BLOCK_BYTES / PIECES;
     for (index, part) in block.chunks(to_usize(len)).enumerate() {
         let offset = BLOCK_BYTES + to_u64(index) * (len + 32) + to_u64(index % 2) + 16;
         pieces.push(memory, offset, len)?;
@@ -83,7 +82,8 @@ async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
 }
 
 async fn codecs(gpu: &Gpu, ranges: DeviceRanges, codec: Codec, block: &Bytes) -> Outcome {
-    let (mut payload, mut decoded) = (Vec::new(), vec![0; block.len()]);
+    let mut payload = Vec::new();
+    let mut decoded = vec![0; block.len()];
     Encoder::default().encode(codec, &RawBlock::new(LAYOUT, TOKENS, block), &mut payload)?;
     Decoder::default().decode(&Frame::parse(&payload)?, &payload, &mut decoded)?;
 
@@ -99,7 +99,8 @@ pub(crate) fn time_driver(
     len: u64,
     rounds: u32,
 ) -> Result<[Duration; 2], Failure> {
-    let (stream, to) = (context.stream()?, context.allocate(len)?);
+    let stream = context.stream()?;
+    let to = context.allocate(len)?;
     let mut slot = context.slot(stream, to_usize(len), true)?;
     let from = slot.lend(&(0..to_usize(len)))?;
     let mut time = |copy: Move| {

@@ -95,8 +95,10 @@ pub(crate) fn pair(
     ranges: &DeviceRanges,
     step: fn(Copies) -> Step,
 ) -> Option<Vec<Step>> {
-    let (mut steps, mut remaining) = (Vec::new(), Remaining::of(ranges));
-    let (mut copies, mut free_bytes) = (Vec::new(), STEP_BYTES);
+    let mut steps = Vec::new();
+    let mut remaining = Remaining::of(ranges);
+    let mut copies = Vec::new();
+    let mut free_bytes = STEP_BYTES;
     for mut span in spans {
         while span.len > 0 {
             let piece = remaining.next(free_bytes.min(to_u64(span.len)))?;
@@ -113,7 +115,8 @@ pub(crate) fn pair(
 }
 
 pub(crate) fn copy(from: &DeviceRanges, to: &DeviceRanges) -> Vec<Step> {
-    let (mut moves, mut targets) = (Vec::new(), Remaining::of(to));
+    let mut moves = Vec::new();
+    let mut targets = Remaining::of(to);
     for mut source in from.pieces.iter().copied() {
         moves.extend(targets.take(source.len).map(|target| Move {
             from: source.split_front(target.len).address,

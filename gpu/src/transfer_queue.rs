@@ -136,7 +136,8 @@ impl TransferQueue {
 
     fn queue(&self, context: &Context, slot: &mut Slot, step: Step) -> Result<Queued, Failure> {
         let direct = |copies: &[(Span, u64)]| self.may_pin.then(|| host::direct(copies))?;
-        let (mut staged_for, mut pins) = (Vec::new(), Vec::new());
+        let mut staged_for = Vec::new();
+        let mut pins = Vec::new();
         let moves;
         match step {
             Step::Upload(copies) => {
@@ -209,7 +210,8 @@ impl TransferQueue {
     /// Returns the host-to-device copy that uploads the copy kernel's table of moves; `None` if the table is empty.
     fn table_move(&self, slot: &mut Slot, moves: &Moves) -> Result<Option<Move>, Failure> {
         let len = moves.in_table * MOVE_BYTES;
-        let (from, to) = (slot.lend(&(0..len))?, self.table);
+        let from = slot.lend(&(0..len))?;
+        let to = self.table;
         Ok((len > 0).then(|| Move {
             from,
             to,

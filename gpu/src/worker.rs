@@ -163,7 +163,8 @@ impl<'a> Worker<'a> {
         reason = "paces the probes of a real device"
     )]
     fn serve(&mut self, commands: &Receiver<Command>) -> Result<(), Failure> {
-        let (mut pause, mut probed) = (PROBE_INTERVAL, Instant::now());
+        let mut pause = PROBE_INTERVAL;
+        let mut probed = Instant::now();
         loop {
             let received = commands.recv_timeout(pause);
             if self.shared.loss.borrow().is_some() {

@@ -174,7 +174,8 @@ impl Cache {
                 .map_or(0, |(depth, _)| depth + 1)
         };
         // Requests enter at the nodes round-robin, and each node prefers its own copy.
-        let (count, entry) = (self.nodes.len(), to_usize(self.saved.requests));
+        let count = self.nodes.len();
+        let entry = to_usize(self.saved.requests);
         let holder = (entry + 1..=entry + count)
             .map(|at| at % count)
             .max_by_key(|at| length(*at));

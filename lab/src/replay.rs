@@ -212,7 +212,8 @@ pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) ->
     let block_bytes = u64::from(trace.block_tokens).saturating_mul(plan.token_bytes);
     let total = touches * to_u64(plan.capacities.len()) * (to_u64(plan.contenders.len()) + 1);
     let mut done = 0;
-    let (mut cells, mut paces) = (Vec::new(), Vec::new());
+    let mut cells = Vec::new();
+    let mut paces = Vec::new();
     for contender in &plan.contenders {
         let mut seconds = 0.0_f64;
         for limit in &plan.capacities {
@@ -299,7 +300,8 @@ fn cell(policy: &str, share: f64, capacity: usize, saved: &SavingStats, block_by
     reason = "counts of a trace are far below 2^53"
 )]
 pub(crate) fn ratio<N: TryInto<u64>>(a: N, b: N) -> f64 {
-    let (a, b) = (a.try_into().unwrap_or(0), b.try_into().unwrap_or(0));
+    let a = a.try_into().unwrap_or(0);
+    let b = b.try_into().unwrap_or(0);
     if b == 0 { 0.0 } else { a as f64 / b as f64 }
 }
 

@@ -55,7 +55,8 @@ const COLOURS: [RGBColor; 8] = [
 
 /// Returns the distinct policies and capacity shares, each in order of appearance.
 fn axes(table: &Table) -> (Vec<&str>, Vec<f64>) {
-    let (mut policies, mut shares): (Vec<&str>, Vec<f64>) = (Vec::new(), Vec::new());
+    let mut policies: Vec<&str> = Vec::new();
+    let mut shares: Vec<f64> = Vec::new();
     for cell in &table.cells {
         if !policies.contains(&cell.policy.as_str()) {
             policies.push(&cell.policy);

@@ -80,7 +80,8 @@ impl Config {
             return Err(bad("model_type", kind.to_string(), why));
         }
         let config: Self = read_json(file)?;
-        let (width, heads) = (config.hidden_size, config.num_attention_heads.into());
+        let width = config.hidden_size;
+        let heads = config.num_attention_heads.into();
         let sizes = [
             width,
             config.intermediate_size,
@@ -125,8 +126,10 @@ impl Encoder {
     pub fn load(folder: &Path) -> Result<Self, LoadError> {
         let config = Config::read(&folder.join(files::CONFIG))?;
         let vocab = to_usize(config.vocab_size);
-        let (text, weights) = (Text::read(folder, vocab)?, Shards::read(folder)?);
-        let (width, inner) = (config.hidden_size.into(), config.intermediate_size.into());
+        let text = Text::read(folder, vocab)?;
+        let weights = Shards::read(folder)?;
+        let width = config.hidden_size.into();
+        let inner = config.intermediate_size.into();
         let norm = |name: &str| {
             Ok::<_, LoadError>(Norm {
                 scale: weights.tensor(&format!("{name}.LayerNorm.weight"), &[width])?,
@@ -187,7 +190,8 @@ impl Encoder {
     /// # Errors
     /// If the tokenizer fails.
     pub fn embed(&self, text: &str) -> Result<Vec<f32>, TokenizeError> {
-        let (tokens, mut mean) = (self.text.encode(text, true)?, vec![0.0; self.width]);
+        let tokens = self.text.encode(text, true)?;
+        let mut mean = vec![0.0; self.width];
         Isa::detect().run(Embedding {
             encoder: self,
             tokens: &tokens,
@@ -231,8 +235,10 @@ impl Encoder {
     fn attend<V: Lanes>(&self, layer: &Layer, rows: &[f32]) -> Vec<f32> {
         let [queries, keys, values] =
             [&layer.query, &layer.key, &layer.value].map(|matrix| matrix.multiply(rows));
-        let (size, scale) = (self.head_size, float(self.head_size).sqrt());
-        let (heads, mut out) = (self.width / size, vec![0.0; rows.len()]);
+        let size = self.head_size;
+        let scale = float(self.head_size).sqrt();
+        let heads = self.width / size;
+        let mut out = vec![0.0; rows.len()];
         let mut weights = vec![0.0; rows.len() / self.width];
         let pairs = queries.chunks_exact(size).zip(out.chunks_exact_mut(size));
         for (head, (query, out)) in (0..heads).cycle().zip(pairs) {

@@ -237,7 +237,8 @@ impl Engine {
     /// [`ComputeError::Tensors`] if the numbers are not whole states.
     pub fn logits(&self, states: &[f32]) -> Result<Vec<f32>, ComputeError> {
         let shared = &self.shared;
-        let (count, hidden) = (states.len(), shared.info.hidden);
+        let count = states.len();
+        let hidden = shared.info.hidden;
         if !count.is_multiple_of(hidden) {
             let why = format!("{count} values are not a multiple of the hidden size {hidden}");
             return Err(ComputeError::Tensors(why.into()));

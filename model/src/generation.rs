@@ -230,7 +230,8 @@ impl Generation {
             return Ok(None);
         }
         let shared = &self.engine.shared;
-        let (kv, first) = (&mut self.kv, self.filled);
+        let kv = &mut self.kv;
+        let first = self.filled;
         let end = first + rows;
         let tokens = self.tokens.get(first..end).debug_unwrap_or_default();
         let read = shared.compute(|decoder| decoder.read(kv, tokens, first));
@@ -262,7 +263,8 @@ impl Generation {
     /// Computes keys and values up to `end`, with logits if that is `last`.
     fn compute(&mut self, end: usize, last: usize) {
         let shared = &self.engine.shared;
-        let (kv, first) = (&mut self.kv, self.filled);
+        let kv = &mut self.kv;
+        let first = self.filled;
         let tokens = self.tokens.get(first..end).debug_unwrap_or_default();
         let logits = shared.compute(|decoder| decoder.forward(kv, tokens, first, end == last));
         self.filled = end;
@@ -362,7 +364,8 @@ impl Generation {
             && !leading.is_empty()
         {
             let shared = &self.engine.shared;
-            let (kv, first) = (&mut self.kv, self.filled);
+            let kv = &mut self.kv;
+            let first = self.filled;
             let read = shared.compute(|decoder| decoder.read(kv, leading, first));
             logits.extend(self.engine.logits(&read.states)?);
         }

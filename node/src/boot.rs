@@ -68,7 +68,8 @@ pub(crate) async fn boot(
     warnings.extend(budgets.into_iter().flatten().chain(beyond_memory));
     warnings.iter().for_each(log_warning);
 
-    let (enabled, bytes_max) = (settings.cache.enabled, settings.cache.bytes_max);
+    let enabled = settings.cache.enabled;
+    let bytes_max = settings.cache.bytes_max;
     let strategy = settings.cache.strategy.name();
     tracing::info!(enabled, strategy, bytes_max, "cache settings");
 

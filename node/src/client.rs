@@ -184,7 +184,8 @@ impl NodeClient {
         response: Response,
         url: String,
     ) -> Result<NodeResponse, Failure> {
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         let text = self.body(response, &url).await?;
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             return Err(Failure::new(
@@ -361,7 +362,8 @@ pub(crate) fn one_line(text: &str) -> String {
 /// Reads a token from a file: that of the preferred service if a line names it, or else that of the first line that is not a
 /// comment, with or without a service name before the token. So a node's own token file works too.
 pub(crate) fn read_token(path: &Path, preferred: Option<&str>) -> Result<String, Failure> {
-    let (shown, text) = (path.display(), read_text(path)?);
+    let shown = path.display();
+    let text = read_text(path)?;
     let lines = text.lines().filter_map(|line| line.split('#').next());
     let lines: Vec<_> = lines.map(|line| text::fields(line, 2)).collect();
     let of_preferred = lines.iter().find_map(|fields| match fields.as_slice() {

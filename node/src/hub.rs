@@ -95,7 +95,8 @@ async fn resolve(
     let Some(cached) = hub.cached(part) else {
         return Err(error.into());
     };
-    let (model, commit) = (cached.model, cached.commit);
+    let model = cached.model;
+    let commit = cached.commit;
     progress.warn(&format!(
         "{error}; using the cached copy of {model}, at commit {commit}"
     ));
@@ -205,7 +206,8 @@ impl Hub {
             }
         }
         if !unconfirmed.is_empty() {
-            let (hub, files) = (fetch.remote.hub(), unconfirmed.join(", "));
+            let hub = fetch.remote.hub();
+            let files = unconfirmed.join(", ");
             progress.warn(&format!(
                 "{hub} returned 404 without a reason for {files}; continuing without, and asking again next time"
             ));

@@ -61,7 +61,8 @@ fn after_thinking(mut text: &str) -> Option<&str> {
 
 /// Removes the reasoning that begins a later line outside a listing.
 fn without_later_thinking(mut text: &str) -> String {
-    let (mut kept, mut is_code) = (String::new(), false);
+    let mut kept = String::new();
+    let mut is_code = false;
     let mut tags = Vec::from(THINKING);
     while let Some(line) = text.split_inclusive('\n').next() {
         is_code ^= fence_label(line).is_some();

@@ -220,7 +220,8 @@ impl<'a> Chain<'a> {
         let options = take(body, options_bytes)?;
         let mut prefix = Prefix::default();
         if version > VERSION {
-            (prefix.handle, prefix.kept) = (body.try_get_u64_le()?, count(body)?);
+            prefix.handle = body.try_get_u64_le()?;
+            prefix.kept = count(body)?;
         }
         let key_count = count(body)?;
         let length = key_count.saturating_add(prefix.kept);
@@ -341,9 +342,11 @@ impl GpuPages {
     /// For counts or sizes out of range, and for a body of another length.
     pub fn parse(mut body: &[u8]) -> Result<Self, Malformed> {
         let body = &mut body;
-        let (region, gpu) = (body.try_get_u32_le()?, array(body)?);
+        let region = body.try_get_u32_le()?;
+        let gpu = array(body)?;
         let page_count = body.try_get_u32_le()?;
-        let (handle_count, tensor_count) = (count(body)?, count(body)?);
+        let handle_count = count(body)?;
+        let tensor_count = count(body)?;
         let counts = 1..=GPU_TENSORS_MAX;
         if region == 0
             || page_count == 0
@@ -352,7 +355,8 @@ impl GpuPages {
         {
             return Err(Malformed::GpuPages);
         }
-        let (mut handles, mut tensors) = (Vec::new(), Vec::new());
+        let mut handles = Vec::new();
+        let mut tensors = Vec::new();
         for _ in 0..handle_count {
             handles.push(array(body)?);
         }

@@ -209,7 +209,8 @@ impl Coder {
             begin: inner.hints.lock().begin(layout, encoding),
             page_bytes: inner.page_bytes,
         };
-        let (inner, kept) = (Arc::clone(inner), put.clone());
+        let inner = Arc::clone(inner);
+        let kept = put.clone();
         let coded = tokio::task::spawn_blocking(move || {
             let coded = inner.encode(&request, put);
             drop(permit);
@@ -376,7 +377,8 @@ impl Inner {
         jobs: Vec<(Job, Option<OwnedSemaphorePermit>)>,
     ) -> Vec<(usize, Option<LeasedBlock>)> {
         let watch = self.clock.stopwatch();
-        let (mut plain_bytes, mut stored_bytes) = (0, 0);
+        let mut plain_bytes = 0;
+        let mut stored_bytes = 0;
         let decoded = self.with(|worker| {
             let decode = |(job, memory): (Job, Option<OwnedSemaphorePermit>)| {
                 let block = match worker.decode(&job.key, &job.block) {

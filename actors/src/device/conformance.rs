@@ -45,7 +45,8 @@ fn a_fresh_memory_is_zero_and_takes_up_nothing() {
 #[test]
 fn written_bytes_are_read_back_and_nothing_else_changes() {
     each_device(|device, memory| {
-        let (offset, bytes) = (3 * PAGE + 17, pattern(5 * PAGE));
+        let offset = 3 * PAGE + 17;
+        let bytes = pattern(5 * PAGE);
         memory.write(offset, &bytes).unwrap();
         assert_eq!(read(&memory, offset, 5 * PAGE), bytes, "{device:?}");
         assert_eq!(read(&memory, offset - 1, 1), [0], "{device:?}");

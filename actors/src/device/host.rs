@@ -58,7 +58,8 @@ impl Device for HostDevice {
         if huge.is_empty() || !mapping.advise_huge(huge.clone(), true) {
             huge = 0..0;
         }
-        let (mapping, page_bytes) = (Arc::new(mapping), system_page_bytes());
+        let mapping = Arc::new(mapping);
+        let page_bytes = system_page_bytes();
         let residency = Arc::new(Mutex::new(Residency {
             huge,
             ..Residency::default()
@@ -132,7 +133,8 @@ impl Residency {
         while !pages.is_empty()
             && let Some(word) = self.bits.get_mut(pages.start / 64)
         {
-            let (first, count) = (pages.start % 64, pages.len().min(64 - pages.start % 64));
+            let first = pages.start % 64;
+            let count = pages.len().min(64 - pages.start % 64);
             let mask = u64::MAX >> (64 - count) << first;
             self.pages -= u64::from(word.count_ones());
             *word = if is_resident {

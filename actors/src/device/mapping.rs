@@ -120,12 +120,11 @@ impl Mapping {
     pub(super) fn prefer_numa_node(&self, node: u16) -> io::Result<()> {
         let mut mask = vec![0_u64; usize::from(node / 64)];
         mask.push(1 << (node % 64));
-        let (start, len) = (self.map.as_ptr(), self.map.len());
+        let start = self.map.as_ptr();
+        let len = self.map.len();
         // The kernel ignores the last bit of the given mask length.
-        let (mode, bits) = (
-            libc::c_long::from(libc::MPOL_PREFERRED),
-            mask.len() * 64 + 1,
-        );
+        let mode = libc::c_long::from(libc::MPOL_PREFERRED);
+        let bits = mask.len() * 64 + 1;
         // SAFETY: the mask has these bits, and a policy changes no byte of the mapping.
         match unsafe {
             libc::syscall(
@@ -145,7 +144,8 @@ impl Mapping {
 
     /// Makes a [checked](Self::range) range resident, and returns whether the kernel did so. That needs Linux 5.14.
     pub(super) fn populate(&self, range: Range<usize>) -> bool {
-        let (offset, advice) = (self.start + range.start, Advice::PopulateWrite);
+        let offset = self.start + range.start;
+        let advice = Advice::PopulateWrite;
         self.map.advise_range(advice, offset, range.len()).is_ok()
     }
 

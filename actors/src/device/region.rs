@@ -102,7 +102,8 @@ impl Region {
 
     /// Returns a job that makes these pages resident. It goes backwards, so that it meets a writer that follows only once.
     pub(crate) fn touch(self: &Arc<Self>, pages: &Range<u32>) -> impl FnOnce() + use<> {
-        let (region, discards) = (Arc::clone(self), *self.discards.read());
+        let region = Arc::clone(self);
+        let discards = *self.discards.read();
         let (memory, start, len) = self.locate(pages);
         let memory = Arc::clone(memory);
         // A discard waits for one step at most.

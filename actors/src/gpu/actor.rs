@@ -68,7 +68,8 @@ impl Actor for GpuActor {
                 let serial = Arc::clone(&promotions.serial);
                 promotions.tasks.spawn(async move {
                     let _guard = serial.lock().await;
-                    let (domain, addresses) = (&promotion.domain, &promotion.addresses);
+                    let domain = &promotion.domain;
+                    let addresses = &promotion.addresses;
                     promotion.cache.upload_all(&shard, domain, addresses).await;
                     drop(permit);
                 });

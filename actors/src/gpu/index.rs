@@ -140,7 +140,8 @@ impl Index {
         let mut first = [0; 32];
         first.split_at_mut(4).0.copy_from_slice(&from.to_be_bytes());
         let limit = to_usize(blocks_max);
-        let (mut page, mut last) = (Vec::new(), from);
+        let mut page = Vec::new();
+        let mut last = from;
         for (key, (_, block)) in self.blocks.range(BlockKey::from_bytes(first)..) {
             let [a, b, c, d, ..] = *key.as_bytes();
             let cursor = u32::from_be_bytes([a, b, c, d]);

@@ -51,7 +51,8 @@ impl SelectedGpu {
 
     /// Opens and self-tests the GPU, unless it is already open. After a failure, the next call tries again.
     pub(crate) async fn open(&self) -> Result<&Gpu, GpuProblem> {
-        let (gpu, budget) = (self.info.uuid, self.budget);
+        let gpu = self.info.uuid;
+        let budget = self.budget;
         let open = async || {
             let opened = Gpu::open(self.info.clone(), budget, self.pin_memory).await;
             let opened = opened.map_err(|why| {

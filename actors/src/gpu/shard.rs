@@ -88,7 +88,8 @@ impl GpuShard {
 
     /// Counts a use of the block, and returns whether it is on this GPU.
     pub(crate) fn touch(&self, key: &BlockKey) -> bool {
-        let (now, mut index) = (self.clock.now(), self.index.lock());
+        let now = self.clock.now();
+        let mut index = self.index.lock();
         index.touch(key);
         index.get(key).is_some_and(|block| !block.is_expired(now))
     }
@@ -173,7 +174,8 @@ impl GpuShard {
             self.withdraw_if_lost();
             return None;
         };
-        let (key, extents) = (&block.address.key, std::slice::from_ref(&payload));
+        let key = &block.address.key;
+        let extents = std::slice::from_ref(&payload);
         if self.verify(key, &block.header, extents).await {
             return Some(payload);
         }
@@ -206,7 +208,8 @@ impl GpuShard {
         blocks_max: u32,
         is_announced: bool,
     ) -> Result<BlockPage, RequestError> {
-        let (now, index) = (self.clock.now(), self.index.lock());
+        let now = self.clock.now();
+        let index = self.index.lock();
         let (blocks, next) = index.page(from, blocks_max);
         let live = blocks.iter().filter(|block| !block.is_expired(now));
         let blocks: Vec<_> = live.map(|block| block.listed(now)).collect();
@@ -224,7 +227,8 @@ impl GpuShard {
     }
 
     pub(super) fn report(&self) -> GpuShardReport {
-        let (info, counts) = (self.info(), self.counts.lock().clone());
+        let info = self.info();
+        let counts = self.counts.lock().clone();
         let problem = self.gpu.problem.lock().clone().map(|it| it.detail);
         let error = self.loss().map(|it| it.to_string()).or(problem);
         let limit_bytes = error.as_ref().map_or_else(|| self.budget(), |_| 0);

@@ -223,7 +223,8 @@ impl CacheHandle {
 
 impl NodeLimits {
     fn check(&self, budget: &Budget) -> Result<(), BudgetError> {
-        let (bytes, entry_bytes) = (budget.bytes_max, budget.entry_bytes_max);
+        let bytes = budget.bytes_max;
+        let entry_bytes = budget.entry_bytes_max;
         let shards = to_u64(self.shards);
         let bytes_min = shards.saturating_mul(u64::from(self.page_bytes));
         let bytes_max = self.capacity_bytes;

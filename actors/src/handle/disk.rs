@@ -93,7 +93,8 @@ impl CacheHandle {
         let Ok(permit) = Arc::clone(&tier.prefetches).try_acquire_owned() else {
             return;
         };
-        let (cache, order) = (self.clone(), Arc::clone(&tier.prefetch_order));
+        let cache = self.clone();
+        let order = Arc::clone(&tier.prefetch_order);
         let deadline = tier.disk.deadline(PROMOTE_WITHIN);
         tokio::spawn(async move {
             let _first = order.lock().await;
@@ -158,7 +159,8 @@ impl CacheHandle {
         let blocks = disk.read(domain, missing, deadline).await?;
         let mut puts = Vec::with_capacity(blocks.len());
         for ((address, lease), DiskBlock { record, payload }) in blocks {
-            let (header, ttl_ms) = (record.header, disk.ttl_ms(record.expires_unix_ms));
+            let header = record.header;
+            let ttl_ms = disk.ttl_ms(record.expires_unix_ms);
             let extents = vec![payload.clone()];
             *lease = Some(BlockLease {
                 header,
@@ -192,11 +194,9 @@ impl CacheHandle {
         let Ok(permit) = Arc::clone(&tier.promotions).try_acquire_owned() else {
             return;
         };
-        let (cache, order, deadline) = (
-            self.clone(),
-            Arc::clone(&tier.order),
-            tier.disk.deadline(PROMOTE_WITHIN),
-        );
+        let cache = self.clone();
+        let order = Arc::clone(&tier.order);
+        let deadline = tier.disk.deadline(PROMOTE_WITHIN);
         tokio::spawn(async move {
             let _guard = order.lock().await;
             cache.promote(&domain, puts, deadline).await;

@@ -84,7 +84,8 @@ impl CacheHandle {
         let deadline = || shard.clock.deadline(STEP_TIMEOUT);
         self.memory_restored(deadline()).await?;
         // From the top down, the way that blocks are demoted.
-        let (mut keys, gpus) = (Vec::new(), self.inner.gpus.shards.iter());
+        let mut keys = Vec::new();
+        let gpus = self.inner.gpus.shards.iter();
         for part in Vec::from_iter(gpus.map(|gpu| gpu.part).chain([shard.index])) {
             let mut next = Some(0);
             while let Some(from) = next {

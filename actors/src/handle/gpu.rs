@@ -181,8 +181,10 @@ impl CacheHandle {
         address: BlockAddress,
         left: &mut u64,
     ) -> Option<()> {
-        let (epoch, now) = (shard.epoch(), shard.clock.now());
-        let (key, deadline) = (address.key, shard.clock.deadline(HOST_WITHIN));
+        let epoch = shard.epoch();
+        let now = shard.clock.now();
+        let key = address.key;
+        let deadline = shard.clock.deadline(HOST_WITHIN);
         let leases = self
             .lend_resident(domain, &[address], false, deadline)
             .await;
@@ -255,7 +257,8 @@ impl CacheHandle {
                 return allocated.ok();
             }
             shard.count(|counts| counts.out_of_memory += 1);
-            let (gpu, budget) = (shard.info().uuid, shard.budget());
+            let gpu = shard.info().uuid;
+            let budget = shard.budget();
             tracing::warn!(%gpu, budget, "a GPU is out of memory; its budget shrinks to what it holds");
         }
         None

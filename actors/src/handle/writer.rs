@@ -185,8 +185,11 @@ impl BlockWriter {
         let Some(last) = run.last_mut() else {
             return Ok(Vec::new());
         };
-        let (shard, incarnation) = (Arc::clone(&last.shard), last.reservation.incarnation());
-        let (permit, timer, link) = (last.permit.clone(), last.timer.take(), last.link.take());
+        let shard = Arc::clone(&last.shard);
+        let incarnation = last.reservation.incarnation();
+        let permit = last.permit.clone();
+        let timer = last.timer.take();
+        let link = last.link.take();
         let run = run
             .into_iter()
             .map(|it| (it.reservation, it.checksum.finish(), it.condition));
@@ -258,7 +261,8 @@ impl BlockWriter {
         source: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Poll<Result<bool, TierError>> {
         while self.written_bytes < self.payload_bytes {
-            let (before, mut polled) = (self.written_bytes, Poll::Pending);
+            let before = self.written_bytes;
+            let mut polled = Poll::Pending;
             self.write_with(|pages| {
                 let mut pages = ReadBuf::new(pages);
                 polled = Pin::new(&mut *source).poll_read(context, &mut pages);

@@ -70,8 +70,8 @@ impl FolderPort {
     ) -> Result<T, RequestError> {
         let run = async {
             let permit = Arc::clone(&self.jobs).try_acquire_owned();
-            let (permit, (reply, response)) =
-                (permit.map_err(|_| RequestError::Busy)?, oneshot::channel());
+            let permit = permit.map_err(|_| RequestError::Busy)?;
+            let (reply, response) = oneshot::channel();
             self.send(PersistenceMsg::Run(Box::new(move |store| {
                 // The caller may have given up.
                 let _ = reply.send(job(store));
@@ -108,8 +108,9 @@ impl FolderPort {
     pub(super) async fn fetch(&self, key: BlockKey) -> Option<(Record, Bytes)> {
         let fetch = async {
             let permit = Arc::clone(&self.readers).acquire_owned().await.ok()?;
-            let (stores, folder, now) =
-                (Arc::clone(&self.stores), self.folder, self.clock.unix().0);
+            let stores = Arc::clone(&self.stores);
+            let folder = self.folder;
+            let now = self.clock.unix().0;
             let read = spawn_blocking(move || {
                 let _thread = permit;
                 stores.get(folder).fetch(&key, now)
@@ -209,8 +210,10 @@ impl Actor for PersistenceActor {
         message: PersistenceMsg,
         syncing: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        let (disk, folder) = (&self.0, self.1);
-        let (port, now) = (disk.port(folder), disk.now());
+        let disk = &self.0;
+        let folder = self.1;
+        let port = disk.port(folder);
+        let now = disk.now();
         match message {
             PersistenceMsg::Write => {
                 port.is_woken.store(false, Ordering::SeqCst);

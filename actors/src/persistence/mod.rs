@@ -241,7 +241,8 @@ impl Disk {
             let is_saved = disk.store().save_list();
             if is_saved {
                 disk.activate();
-                let (blocks, seconds) = (disk.report().blocks, watch.elapsed().as_secs_f64());
+                let blocks = disk.report().blocks;
+                let seconds = watch.elapsed().as_secs_f64();
                 tracing::info!(blocks, seconds, "the disk tier is loaded");
             }
             is_saved
@@ -441,8 +442,8 @@ impl Disk {
 
     /// Reports one page of blocks to the watcher. The result has the next cursor but no blocks.
     pub(crate) fn announce(&self, from: u32, blocks_max: u32) -> Result<BlockPage, RequestError> {
-        let (incarnation, (folder, cursor)) =
-            (self.incarnation()?, self.store().split_cursor(from));
+        let incarnation = self.incarnation()?;
+        let (folder, cursor) = self.store().split_cursor(from);
         let next = self.store().get(folder).announce(cursor, blocks_max);
         Ok(BlockPage {
             life: incarnation,

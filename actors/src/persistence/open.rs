@@ -56,7 +56,8 @@ struct Opening {
 
 impl Opening {
     fn begin(path: PathBuf, main: Option<Identity>, mounts: Mounts) -> io::Result<Self> {
-        let (files, (sender, opened)) = (Arc::new(AtomicU64::new(0)), sync_channel(1));
+        let files = Arc::new(AtomicU64::new(0));
+        let (sender, opened) = sync_channel(1);
         let counter = Arc::clone(&files);
         thread::Builder::new().spawn(move || {
             let progress = || _ = counter.fetch_add(1, Ordering::Relaxed);
@@ -104,7 +105,8 @@ pub(super) fn stores(
     for (path, opening) in block_paths.iter().zip(openings) {
         let Opened { identity, folder } = opening.wait();
         if let Some((_, first)) = seen.iter().find(|(seen, _)| Some(*seen) == identity) {
-            let (first, second) = (PathBuf::clone(first), path.clone());
+            let first = PathBuf::clone(first);
+            let second = path.clone();
             return Err(OpenError::SameFolder { first, second });
         }
         seen.extend(identity.map(|identity| (identity, path.clone())));

@@ -95,7 +95,8 @@ impl Disk {
         deadline: Deadline,
     ) -> Result<Vec<(T, DiskBlock)>, RequestError> {
         let call_bytes_max = u32::try_from(block_pool_bytes(CALL_BYTES_MAX)).unwrap_or(u32::MAX);
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for (tag, key) in wanted {
             let block = self.store().find(&key, self.now());
             let Some((folder, summary)) = block.filter(|(_, it)| it.is_in(&domain.tag)) else {
@@ -144,7 +145,8 @@ impl Disk {
     ) -> Read {
         let mut running = self.inner.reads.running.lock();
         let read = running.entry(key).or_insert_with(|| {
-            let (disk, ahead) = (self.clone(), self.inner.reads.ahead.lock().remove(&key));
+            let disk = self.clone();
+            let ahead = self.inner.reads.ahead.lock().remove(&key);
             let ahead = ahead.filter(|ahead| ahead.summary.is_same_block(summary));
             // A task, so that it ends even if its callers give up.
             let task = tokio::spawn(async move {
@@ -168,12 +170,14 @@ impl Disk {
 
     /// Starts reading blocks that are expected to be wanted soon, in order, as far as `AHEAD_BYTES_MAX` allows.
     pub(crate) fn read_ahead(&self, keys: Vec<BlockKey>) {
-        let (reads, until) = (&self.inner.reads, self.deadline(AHEAD_KEPT_FOR));
+        let reads = &self.inner.reads;
+        let until = self.deadline(AHEAD_KEPT_FOR);
         for key in keys {
             let Some((folder, summary)) = self.store().find(&key, self.now()) else {
                 continue;
             };
-            let (running, mut ahead) = (reads.running.lock(), reads.ahead.lock());
+            let running = reads.running.lock();
+            let mut ahead = reads.ahead.lock();
             if running.contains_key(&key) || ahead.contains_key(&key) {
                 continue;
             }
@@ -194,7 +198,8 @@ impl Disk {
 
     /// Frees the blocks that were read ahead in vain.
     pub(super) fn expire_read_aheads(&self) {
-        let (now, mut ahead) = (self.inner.clock.now(), self.inner.reads.ahead.lock());
+        let now = self.inner.clock.now();
+        let mut ahead = self.inner.reads.ahead.lock();
         ahead.retain(|_, ahead| !(ahead.until.passed(now) && ahead.task.is_finished()));
     }
 }

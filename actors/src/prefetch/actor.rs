@@ -232,7 +232,8 @@ impl PrefetchActor {
             };
             return send_result(myself, landed, None);
         };
-        let (clock, actor) = (self.clock.clone(), myself.clone());
+        let clock = self.clock.clone();
+        let actor = myself.clone();
         let deadline = clock.deadline(FETCH_WITHIN);
         // Bounded by the permit and by its deadline.
         tokio::spawn(async move {

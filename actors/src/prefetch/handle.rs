@@ -168,7 +168,8 @@ impl PrefetchHandle {
         if chain.len() < 2 || !self.is_connected() || !self.reads_ahead() {
             return Ok(());
         }
-        let (arena, chain) = (domain.arena, chain.to_vec());
+        let arena = domain.arena;
+        let chain = chain.to_vec();
         self.notify(Some(*domain), PrefetchEvent::Listed { arena, chain })
     }
 

@@ -290,8 +290,10 @@ fn get(state: &mut ShardState, wanted: GetBlocks) -> LentBlocks {
 }
 
 fn remove(state: &mut ShardState, keys: Vec<BlockKey>) -> u32 {
-    let (disk, gpus) = (state.link.disk.as_ref(), &state.link.gpus);
-    let (now, mut only_outside) = (state.link.port.clock.now(), 0);
+    let disk = state.link.disk.as_ref();
+    let gpus = &state.link.gpus;
+    let now = state.link.port.clock.now();
+    let mut only_outside = 0;
     // In the same step, so that no demotion or promotion happens between the removals from the tiers.
     for key in &keys {
         let is_outside =
@@ -337,7 +339,8 @@ fn evict(state: &mut ShardState, step: EvictionStep) -> EvictionOutcome {
 
     state.settle_budget();
     state.set_demotion(Demotion::Background);
-    let (budget, usage) = (state.budget, state.shard.usage_after_demotion());
+    let budget = state.budget;
+    let usage = state.shard.usage_after_demotion();
     let begin = if step.is_continuation {
         budget.watermark_low
     } else {

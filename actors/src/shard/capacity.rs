@@ -46,7 +46,8 @@ impl ShardState {
         let by_blocks = block_bytes.map_or(u64::MAX, |each| each.saturating_mul(blocks_max));
         let by_budget = in_bytes(self.budget.bytes_max.min(by_blocks), self.budget.tokens_max);
         let by_quota = in_bytes(quota.bytes_max, quota.tokens_max);
-        let (block_bytes, usage) = (block_bytes.unwrap_or(0), self.shard.stats().usage);
+        let block_bytes = block_bytes.unwrap_or(0);
+        let usage = self.shard.stats().usage;
         let level = self.budget.watermark_low.saturating_sub(FULL_MARGIN);
         let is_quota_used =
             used.block_bytes + used.entry_bytes + block_bytes > by_quota - by_quota / 10;

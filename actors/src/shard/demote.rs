@@ -26,7 +26,8 @@ impl ShardPort {
         deadline: Deadline,
     ) -> Result<Vec<Reserved>, RequestError> {
         let wait = DISK_WAIT_MAX.min(self.clock.remaining(deadline) / 2);
-        let (until, mut has_timed_out) = (self.clock.deadline(wait), false);
+        let until = self.clock.deadline(wait);
+        let mut has_timed_out = false;
         loop {
             let released = self.released.notified();
             let may_wait = !has_timed_out && !self.is_disk_stalled.load(Ordering::Relaxed);

@@ -238,7 +238,8 @@ impl Reservation {
                 condition,
             }
         });
-        let (run, (reply, response)) = (run.collect(), oneshot::channel());
+        let run = run.collect();
+        let (reply, response) = oneshot::channel();
         incarnation.run_or_send(ShardMsg::Commit { run, permit, reply })?;
         Ok(response)
     }

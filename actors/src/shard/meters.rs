@@ -92,10 +92,8 @@ impl Meters {
 
     /// Updates every metric from the report.
     pub(crate) fn publish(&mut self, report: ShardReport) {
-        let (now, last) = (
-            report.stats,
-            self.last.replace(report).map(|last| last.stats),
-        );
+        let now = report.stats;
+        let last = self.last.replace(report).map(|last| last.stats);
         let last = last.unwrap_or_default();
         let add_delta = |counter: &Counter, now: u64, last: u64| {
             counter.increment(now.saturating_sub(last));

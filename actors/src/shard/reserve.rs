@@ -45,7 +45,8 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
     }
     state.shard.prefer_part(run.arena_part);
     let mut outcomes = Vec::with_capacity(run.blocks.len());
-    let (mut condition, mut anchor) = (run.condition, None);
+    let mut condition = run.condition;
+    let mut anchor = None;
     for block in &run.blocks {
         // A parent that is only reserved is not in the forest, so the policy weighs the block behind the last one that is.
         let parent = anchor.unwrap_or(block.parent);
@@ -63,7 +64,10 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
                 let now = state.link.port.clock.now();
                 anchor = Some(parent.filter(|parent| state.shard.contains(parent, now)));
             }
-            Reserved::Known => (anchor, condition) = (None, Condition::None),
+            Reserved::Known => {
+                anchor = None;
+                condition = Condition::None;
+            }
             Reserved::Refused(_) if !outcomes.is_empty() => break,
             Reserved::NotAdmitted | Reserved::Refused(_) => {}
         }

@@ -214,7 +214,8 @@ impl ShardState {
         step: impl FnOnce(&mut dyn ShardExtension, &mut ExtensionContext<'_>),
     ) -> bool {
         self.refresh_quotas();
-        let (shard, incarnation) = (self.link.port.index, self.incarnation.boot_id);
+        let shard = self.link.port.index;
+        let incarnation = self.incarnation.boot_id;
         if self.extension.is_none() {
             let factory = self.link.extensions.get();
             self.extension = factory.map(|factory| factory.begin(shard, incarnation));

@@ -70,7 +70,8 @@ macro_rules! kernel {
                             *sum = $add(*sum, $multiply(mixed, $right::<32>(mixed)));
                             *plain = $add(*plain, data);
                         }
-                        (from, to) = (from.wrapping_add(1), to.wrapping_add(1));
+                        from = from.wrapping_add(1);
+                        to = to.wrapping_add(1);
                     };
                     if length == ROUND_STRIPES {
                         // With a known length the loop is unrolled.
@@ -78,7 +79,8 @@ macro_rules! kernel {
                     } else {
                         (position..position + length).for_each(&mut step);
                     }
-                    (sums.stripes, count) = (sums.stripes + length, count - length);
+                    sums.stripes = sums.stripes + length;
+                    count = count - length;
                     let keys = vectors(sums.key(SCRAMBLE_AT));
                     for ((sum, plain), key) in words.iter_mut().zip(plain).zip(keys) {
                         // Each word is added to its neighbour's sum. Doing this once for all stripes keeps the shuffle out of the loop.

@@ -75,13 +75,15 @@ pub(super) fn encode<E: Element, const BITS: usize>(
 #[inline(always)]
 fn measure<E: Element>(rows: &[E::Bytes], low: &mut [f32], high: &mut [f32]) -> bool {
     let dims = low.len();
-    let (mut least, mut greatest) = ([E::HIGHEST; LOSSY_DIMS_MAX], [E::LOWEST; LOSSY_DIMS_MAX]);
+    let mut least = [E::HIGHEST; LOSSY_DIMS_MAX];
+    let mut greatest = [E::LOWEST; LOSSY_DIMS_MAX];
     let mut pairs = rows.chunks_exact(dims * 2);
     for pair in &mut pairs {
         let (first, second) = pair.split_at(dims);
         let columns = first.iter().zip(second);
         for ((a, b), (least, greatest)) in columns.zip(least.iter_mut().zip(&mut greatest)) {
-            let (a, b) = (E::key(*a), E::key(*b));
+            let a = E::key(*a);
+            let b = E::key(*b);
             *least = (*least).min(a.min(b));
             *greatest = (*greatest).max(a.max(b));
         }
@@ -181,14 +183,17 @@ fn expand_nibbles<E: Element, S: Simd>(
     scales: &[f32],
     rows: &mut [E::Bytes],
 ) {
-    let (dims, half) = (zeros.len(), zeros.len() / 2);
+    let dims = zeros.len();
+    let half = zeros.len() / 2;
     for from in (0..half).step_by(LANES) {
         let width = (half - from).min(LANES);
         let line = |numbers: &[f32], from: usize| {
             lanes(numbers.get(from..from + width).debug_unwrap_or_default())
         };
-        let (low_zeros, low_scales) = (line(zeros, from), line(scales, from));
-        let (high_zeros, high_scales) = (line(zeros, half + from), line(scales, half + from));
+        let low_zeros = line(zeros, from);
+        let low_scales = line(scales, from);
+        let high_zeros = line(zeros, half + from);
+        let high_scales = line(scales, half + from);
         for (row, codes) in rows.chunks_exact_mut(dims).zip(codes.chunks_exact(half)) {
             let codes = codes.get(from..from + width).debug_unwrap_or_default();
             let [low, high] = S::nibbles(&lanes(codes));

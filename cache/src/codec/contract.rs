@@ -53,11 +53,9 @@ impl Contract {
 
     /// The lossy codecs to try, smallest output first. Exact codecs are the fallback.
     fn candidates(&self) -> impl Iterator<Item = Codec> + use<> {
-        let (accepts, archive, coarsest) = (
-            self.output_error_max > 0.0,
-            self.archive,
-            self.coarsest.code(),
-        );
+        let accepts = self.output_error_max > 0.0;
+        let archive = self.archive;
+        let coarsest = self.coarsest.code();
         let smallest_first = [
             Codec::Archive,
             Codec::Entropy,
@@ -220,7 +218,8 @@ impl<'a> Evaluator<'a> {
     }
 
     fn evaluate(&self, coded: &[u8]) -> Evidence {
-        let (dtype, tensor) = (self.block.layout.dtype, self.shape.first);
+        let dtype = self.block.layout.dtype;
+        let tensor = self.shape.first;
         let mut worst = Evidence::EXACT;
         let layers = self.block.plain.chunks_exact(self.shape.layer_bytes);
         let pairs = layers.zip(coded.chunks_exact(self.shape.layer_bytes));
@@ -228,13 +227,14 @@ impl<'a> Evaluator<'a> {
             if exact == coded {
                 continue;
             }
-            let (exact, coded) = (numbers(dtype, exact), numbers(dtype, coded));
-            let (mut error, mut with_margin, mut norm) = (0.0, 0.0, 0.0);
+            let exact = numbers(dtype, exact);
+            let coded = numbers(dtype, coded);
+            let mut error = 0.0;
+            let mut with_margin = 0.0;
+            let mut norm = 0.0;
             for (head, probes) in probes.iter().enumerate() {
-                let (exact, coded) = (
-                    head_of(&exact, &tensor, head),
-                    head_of(&coded, &tensor, head),
-                );
+                let exact = head_of(&exact, &tensor, head);
+                let coded = head_of(&coded, &tensor, head);
                 if are_same(exact.keys, coded.keys) && are_same(exact.values, coded.values) {
                     // The head is unchanged. One that is stored exactly because it has NaN adds no norm.
                     norm += Some(probes.norm())

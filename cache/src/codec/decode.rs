@@ -121,7 +121,9 @@ impl Decoder {
         body: &mut Cursor<'_>,
         plain: &mut [u8],
     ) -> Result<(), DecodeError> {
-        let (isa, scratch, unpack) = (self.isa, &mut self.scratch, &mut self.unpack);
+        let isa = self.isa;
+        let scratch = &mut self.scratch;
+        let unpack = &mut self.unpack;
         match codec {
             Codec::Raw => plain.copy_from_slice(body.take(plain.len())?),
             Codec::Exponent => exponent::decode::<E>(isa, body, plain)?,

@@ -231,7 +231,8 @@ impl Element for F32 {
 
     #[inline(always)]
     fn from_halves(low: u16, high: u16) -> [u8; 4] {
-        let ([a, b], [c, d]) = (low.to_le_bytes(), high.to_le_bytes());
+        let [a, b] = low.to_le_bytes();
+        let [c, d] = high.to_le_bytes();
         [a, b, c, d]
     }
 

@@ -211,7 +211,9 @@ impl Encoder {
         plain: &[u8],
         out: &mut PayloadWriter<'_>,
     ) -> Outcome {
-        let (isa, scratch, pack) = (self.isa, &mut self.scratch, &mut self.pack);
+        let isa = self.isa;
+        let scratch = &mut self.scratch;
+        let pack = &mut self.pack;
         let step = match (codec, tensor.role) {
             (_, Role::Key) => KEY_STEP,
             (Codec::Archive, Role::Value) => ARCHIVE_VALUE_STEP,

@@ -91,8 +91,10 @@ impl<E: Element> Encode<'_, '_, E> {
             factor: inverses,
             ..
         } = self.scratch;
-        let (mut step_max, mut mean_max) = (0.0_f32, 0.0_f32);
-        let (mut rest, mut symbols) = (self.tile, self.symbols);
+        let mut step_max = 0.0_f32;
+        let mut mean_max = 0.0_f32;
+        let mut rest = self.tile;
+        let mut symbols = self.symbols;
         let tag_at = self.out.len().checked_sub(2)?;
         let mut symbol_bits = 0;
         let mut means_at = Vec::new();
@@ -101,7 +103,8 @@ impl<E: Element> Encode<'_, '_, E> {
             rest = after;
             let (own, after) = symbols.split_at_mut_checked(tokens * dims)?;
             symbols = after;
-            let (sums, squares) = (sized(sums, dims, 0.0), sized(squares, dims, 0.0));
+            let sums = sized(sums, dims, 0.0);
+            let squares = sized(squares, dims, 0.0);
             let count = moments::<E>(rows, sums, squares);
             let inverses = sized(inverses, dims, 0.0);
             let at = self.out.len();
@@ -151,7 +154,8 @@ impl<E: Element> Encode<'_, '_, E> {
     #[inline(always)]
     fn values(self, unit: Unit) -> Option<f32> {
         let dims = self.tensor.dims;
-        let (mut step_max, mut symbol_bits) = (0.0_f32, 0);
+        let mut step_max = 0.0_f32;
+        let mut symbol_bits = 0;
         let rows = self
             .tile
             .chunks_exact(dims)
@@ -176,7 +180,8 @@ impl<E: Element> Encode<'_, '_, E> {
 /// Drops the high bytes of the means that begin at the offsets `means_at`, and closes the gaps.
 fn narrow(out: &mut PayloadWriter<'_>, means_at: &[usize], dims: usize) -> Option<()> {
     let written = out.written_mut();
-    let (end, mut to) = (written.len(), *means_at.first()?);
+    let end = written.len();
+    let mut to = *means_at.first()?;
     for (at, next) in means_at.iter().zip(means_at.iter().skip(1).chain([&end])) {
         for from in (*at..).step_by(2).take(dims) {
             *written.get_mut(to)? = *written.get(from)?;
@@ -253,10 +258,8 @@ pub(super) fn encode<E: Element>(
     out: &mut PayloadWriter<'_>,
 ) -> Outcome {
     let mut outcome = Outcome::default();
-    let (each, exact_bytes) = (
-        tensor.coded_numbers(),
-        tensor.exact * tensor.dims * E::BYTES,
-    );
+    let each = tensor.coded_numbers();
+    let exact_bytes = tensor.exact * tensor.dims * E::BYTES;
     let mut symbols = std::mem::take(&mut scratch.symbols);
     sized(&mut symbols, each * tensor.heads, 0);
     let mut coded_tiles = 0;
@@ -353,7 +356,8 @@ impl<E: Element> Kernel for Decode<'_, E> {
             narrow,
             bytes,
         } = self.params;
-        let (dims, mut params) = (self.tensor.dims, Cursor::new(bytes));
+        let dims = self.tensor.dims;
+        let mut params = Cursor::new(bytes);
         let steps = sized(&mut self.scratch.low, dims, 0.0);
         let middle = f32::from(64_u8);
         if self.tensor.role == Role::Value {
@@ -370,7 +374,8 @@ impl<E: Element> Kernel for Decode<'_, E> {
             return Ok(());
         }
         let means = sized(&mut self.scratch.high, dims, 0.0);
-        let (mut rest, mut symbols) = (self.tile, self.symbols);
+        let mut rest = self.tile;
+        let mut symbols = self.symbols;
         for tokens in self.tensor.segments(SEGMENT_MAX) {
             let (rows, after) = rest
                 .split_at_mut_checked(tokens * dims)

@@ -81,7 +81,8 @@ impl TileCodec for Fp8 {
         scratch: &mut Scratch,
         out: &mut PayloadWriter<'_>,
     ) -> Option<f32> {
-        let (dims, tokens) = (tensor.dims, tensor.coded());
+        let dims = tensor.dims;
+        let tokens = tensor.coded();
         let (least, greatest) = extent::<E>(tile)?;
         let largest = least.abs().max(greatest.abs());
         let unit = Unit::of(largest, 1)?;
@@ -123,7 +124,8 @@ impl TileCodec for Fp8 {
         scratch: &mut Scratch,
         tile: &mut [E::Bytes],
     ) -> Result<(), DecodeError> {
-        let (dims, tokens) = (tensor.dims, tensor.coded());
+        let dims = tensor.dims;
+        let tokens = tensor.coded();
         let unit = Unit::from_code(body.byte()?)?.value();
         let means = sized(&mut scratch.low, dims, 0.0);
         means.fill(0.0);

@@ -52,7 +52,8 @@ pub(super) type Row<T> = [T; LANES];
 
 #[inline(always)]
 fn butterfly2<T: Term>(a: &Row<T>, b: &Row<T>) -> (Row<T>, Row<T>) {
-    let (mut sum, mut difference) = ([T::default(); LANES], [T::default(); LANES]);
+    let mut sum = [T::default(); LANES];
+    let mut difference = [T::default(); LANES];
     for ((dest, a), b) in sum.iter_mut().zip(a).zip(b) {
         *dest = a.plus(*b);
     }
@@ -68,7 +69,8 @@ fn pass<T: Term, S: Simd>(rows: &mut [Row<T>], stride: usize) -> usize {
     if rows.len() >= stride * 4 {
         for block in rows.chunks_exact_mut(stride * 4) {
             let (ab, cd) = block.split_at_mut(stride * 2);
-            let ((a, b), (c, d)) = (ab.split_at_mut(stride), cd.split_at_mut(stride));
+            let (a, b) = ab.split_at_mut(stride);
+            let (c, d) = cd.split_at_mut(stride);
             for (((a, b), c), d) in a.iter_mut().zip(b).zip(c).zip(d) {
                 T::butterfly4::<S>([a, b, c, d]);
             }

@@ -165,7 +165,8 @@ impl Simd for Portable {
 
     #[inline(always)]
     fn nibbles(bytes: &[u8; LANES]) -> [[u16; LANES]; 2] {
-        let (mut low, mut high) = ([0; LANES], [0; LANES]);
+        let mut low = [0; LANES];
+        let mut high = [0; LANES];
         for (half, byte) in low.iter_mut().zip(bytes) {
             *half = u16::from(byte & 15);
         }
@@ -218,8 +219,10 @@ fn butterfly4<T: Copy + Default>(
     plus: impl Fn(T, T) -> T,
     minus: impl Fn(T, T) -> T,
 ) {
-    let (sum_ab, sum_cd) = (merge(a, b, &plus), merge(c, d, &plus));
-    let (diff_ab, diff_cd) = (merge(a, b, &minus), merge(c, d, &minus));
+    let sum_ab = merge(a, b, &plus);
+    let sum_cd = merge(c, d, &plus);
+    let diff_ab = merge(a, b, &minus);
+    let diff_cd = merge(c, d, &minus);
     *a = merge(&sum_ab, &sum_cd, &plus);
     *b = merge(&diff_ab, &diff_cd, &plus);
     *c = merge(&sum_ab, &sum_cd, &minus);

@@ -130,7 +130,8 @@ fn is_compressible(bytes: &[u8]) -> bool {
         return bytes.len() > 16;
     }
     let mut counts = [0_u32; 256];
-    let (mut seen, mut matches) = (0_u32, 0_u32);
+    let mut seen = 0_u32;
+    let mut matches = 0_u32;
     for piece in bytes.chunks(bytes.len() / PROBE_PIECES) {
         let mut before = [0_u8; 8];
         for eight in piece

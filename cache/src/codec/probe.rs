@@ -139,7 +139,9 @@ impl Probes {
         let moments: Vec<(f32, f32)> = (0..dims)
             .map(|dim| moment(head.keys.iter().skip(dim).step_by(dims).copied()))
             .collect();
-        let (mut queries, mut weights, mut length_max) = (Vec::new(), Vec::new(), 0.0_f32);
+        let mut queries = Vec::new();
+        let mut weights = Vec::new();
+        let mut length_max = 0.0_f32;
         let mut outputs = vec![0.0; count * dims];
         for output in outputs.chunks_exact_mut(dims) {
             let query = head.aim(&moments, deviation, rng);
@@ -162,7 +164,9 @@ impl Probes {
     /// Measures how far the probe queries' attention outputs move when `coded` replaces `exact`.
     pub(super) fn change(&self, exact: &Head<'_>, coded: &Head<'_>) -> Change {
         let dims = exact.dims;
-        let (mut weights, mut after, mut between) = (Vec::new(), vec![0.0; dims], vec![0.0; dims]);
+        let mut weights = Vec::new();
+        let mut after = vec![0.0; dims];
+        let mut between = vec![0.0; dims];
         let mut change = Change::default();
         for (query, before) in self
             .queries
@@ -246,7 +250,8 @@ fn length(vector: &[f32]) -> f32 {
 
 /// Returns the mean and the standard deviation.
 fn moment(numbers: impl Iterator<Item = f32> + Clone) -> (f32, f32) {
-    let (mut count, mut sum) = (0.0_f32, 0.0_f32);
+    let mut count = 0.0_f32;
+    let mut sum = 0.0_f32;
     for number in numbers.clone() {
         count += 1.0;
         sum += number;

@@ -77,7 +77,8 @@ impl Ranges {
     /// because they might overlap.
     #[inline(always)]
     pub(super) fn covering(low: &Row<f32>, high: &Row<f32>, levels: f32, unit: Unit) -> Self {
-        let (value, inverse) = (unit.value(), unit.inverse());
+        let value = unit.value();
+        let inverse = unit.inverse();
         let mut zero_codes = [0; LANES];
         for (code, low) in zero_codes.iter_mut().zip(low) {
             *code = half::below(*low * inverse);
@@ -221,7 +222,8 @@ pub(super) fn code(number: f32, zero: f32, inverse: f32) -> u8 {
 /// Returns the minimum and maximum of a non-empty slice, or `None` if a value is not finite.
 #[inline(always)]
 pub(super) fn extent<E: Element>(numbers: &[E::Bytes]) -> Option<(f32, f32)> {
-    let (mut least, mut greatest) = (E::HIGHEST, E::LOWEST);
+    let mut least = E::HIGHEST;
+    let mut greatest = E::LOWEST;
     for number in numbers {
         let key = E::key(*number);
         least = least.min(key);

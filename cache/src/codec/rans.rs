@@ -85,7 +85,8 @@ impl Frequencies {
     }
 
     pub(super) fn read(body: &mut Cursor<'_>) -> Result<Self, DecodeError> {
-        let (first, count) = (usize::from(body.byte()?), usize::from(body.byte()?));
+        let first = usize::from(body.byte()?);
+        let count = usize::from(body.byte()?);
         let mut frequencies = [0; SYMBOLS];
         let dests = frequencies
             .get_mut(first..first + count)

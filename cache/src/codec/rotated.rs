@@ -154,7 +154,8 @@ fn quantize<const BITS: usize>(
     dests: &mut [u8],
     count: usize,
 ) -> f32 {
-    let (mut low, mut high) = ([f32::INFINITY; LANES], [f32::NEG_INFINITY; LANES]);
+    let mut low = [f32::INFINITY; LANES];
+    let mut high = [f32::NEG_INFINITY; LANES];
     for row in rows {
         for ((number, low), high) in row.iter().zip(&mut low).zip(&mut high) {
             *low = if *number < *low { *number } else { *low };
@@ -163,13 +164,15 @@ fn quantize<const BITS: usize>(
     }
     for (low, high) in low.iter_mut().zip(&mut high).skip(count) {
         // There is no token in this lane.
-        (*low, *high) = (0.0, 0.0);
+        *low = 0.0;
+        *high = 0.0;
     }
     let ranges = Ranges::covering(&low, &high, levels(BITS), unit);
     let (zero_out, scale_out) = scales.split_at_mut(count * 2);
     put(zero_out.as_chunks_mut().0, &ranges.zero_codes);
     put(scale_out.as_chunks_mut().0, &ranges.scale_codes);
-    let (zeros, inverses) = (&ranges.zeros, &ranges.inverses);
+    let zeros = &ranges.zeros;
+    let inverses = &ranges.inverses;
     if BITS == 8 {
         for (row, dests) in rows.iter().zip(dests.chunks_exact_mut(count)) {
             put(dests, &codes(row, zeros, inverses));
@@ -227,7 +230,8 @@ pub(super) fn decode<E: Element, S: Simd, const BITS: usize>(
                 scales: [0.0; LANES],
                 means,
             };
-            let (zeros, scales) = (&mut group.zeros, &mut group.scales);
+            let zeros = &mut group.zeros;
+            let scales = &mut group.scales;
             range::read(
                 zero_codes,
                 wide,
@@ -263,7 +267,8 @@ impl Group<'_> {
         rows: &mut [Row<u16>],
         tokens: &mut [E::Bytes],
     ) {
-        let (dims, start_mask) = (self.means.len(), plan.start_mask());
+        let dims = self.means.len();
+        let start_mask = plan.start_mask();
         let squares = rows.as_chunks_mut::<LANES>().0.iter_mut();
         for (square, from) in squares.zip((self.from..).step_by(LANES)) {
             S::transpose(square);

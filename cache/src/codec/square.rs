@@ -29,12 +29,14 @@ fn join<E: Element>(low: &[u16; LANES], high: &[u16; LANES]) -> [E::Bytes; LANES
 /// Transposes up to sixteen tokens into `grid` as `f32`, one row per dimension. Lanes without a token are 0.
 #[inline(always)]
 pub(super) fn load<E: Element, S: Simd>(tokens: &[E::Bytes], dims: usize, grid: &mut [Row<f32>]) {
-    let (mut low, mut high) = ([[0; LANES]; LANES], [[0; LANES]; LANES]);
+    let mut low = [[0; LANES]; LANES];
+    let mut high = [[0; LANES]; LANES];
     for (rows, from) in grid.chunks_mut(LANES).zip((0..).step_by(LANES)) {
         let lines = low.iter_mut().zip(&mut high);
         for ((low, high), at) in lines.zip((from..).step_by(dims)) {
             let Some(numbers) = tokens.get(at..at + rows.len()) else {
-                (*low, *high) = ([0; LANES], [0; LANES]);
+                *low = [0; LANES];
+                *high = [0; LANES];
                 continue;
             };
             match numbers.first_chunk::<LANES>() {

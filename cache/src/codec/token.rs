@@ -24,7 +24,8 @@ pub(super) fn encode<E: Element>(
     scratch: &mut Scratch,
     out: &mut PayloadWriter<'_>,
 ) -> Option<f32> {
-    let (dims, tokens) = (tensor.dims, tensor.coded());
+    let dims = tensor.dims;
+    let tokens = tensor.coded();
     let low = sized(&mut scratch.low, tokens, 0.0);
     let high = sized(&mut scratch.high, tokens, 0.0);
     for (row, (low, high)) in tile
@@ -57,7 +58,8 @@ pub(super) fn decode<E: Element>(
     scratch: &mut Scratch,
     tile: &mut [E::Bytes],
 ) -> Result<(), DecodeError> {
-    let (dims, tokens) = (tensor.dims, tensor.coded());
+    let dims = tensor.dims;
+    let tokens = tensor.coded();
     let unit = Unit::from_code(body.byte()?)?.value();
     let zeros = sized(&mut scratch.low, tokens, 0.0);
     let scales = sized(&mut scratch.factor, tokens, 0.0);

@@ -58,7 +58,8 @@ fn link(records: &mut Records, list: List, id: EntryId) -> Option<&mut Link> {
 
 impl Recency {
     pub(super) fn push(&mut self, records: &mut Records, list: List, id: EntryId) {
-        let (older, newer) = (std::mem::replace(&mut self.newest, id), EntryId::NONE);
+        let older = std::mem::replace(&mut self.newest, id);
+        let newer = EntryId::NONE;
         *link(records, list, older).map_or(&mut self.oldest, |it| &mut it.newer) = id;
         if let Some(own) = link(records, list, id) {
             *own = Link { older, newer };

@@ -125,7 +125,8 @@ impl Record {
     }
 
     pub(super) fn set_expires(&mut self, expires: Option<Now>) {
-        (self.has_ttl, self.expires) = (expires.is_some(), expires.unwrap_or_default());
+        self.has_ttl = expires.is_some();
+        self.expires = expires.unwrap_or_default();
     }
 
     /// The entry without its appended bytes, which takes no copy.

@@ -124,7 +124,8 @@ impl Entries {
     }
 
     pub(crate) fn find(&self, at: EntryBox, key: &[u8]) -> Option<EntryId> {
-        let (half, (domain, name)) = (half(hash(at, key)), split(key));
+        let half = half(hash(at, key));
+        let (domain, name) = split(key);
         let is_match = |it: &Record| {
             it.at == at && it.name.bytes() == name && self.domains.prefix(it.domain) == domain
         };
@@ -190,7 +191,9 @@ impl Entries {
 
     /// Stores an entry under a key that holds none.
     pub(crate) fn insert(&mut self, at: EntryBox, key: &[u8], entry: Entry) {
-        let ((prefix, name), expires, half) = (split(key), entry.expires, half(hash(at, key)));
+        let (prefix, name) = split(key);
+        let expires = entry.expires;
+        let half = half(hash(at, key));
         let domain = self.domains.acquire(prefix);
         let id = self
             .records
@@ -246,7 +249,8 @@ impl Entries {
 
     /// Counts an entry's memory, and makes it the most recently used.
     fn charge(&mut self, id: EntryId) {
-        let (bytes, owner) = (self.bytes_of(id), EntryOwner::of(self.parts(id).0));
+        let bytes = self.bytes_of(id);
+        let owner = EntryOwner::of(self.parts(id).0);
         let is_kept = self.kept_length(id).is_some();
         let owned = self.owned.entry(owner).or_default();
         self.bytes += bytes;
@@ -262,7 +266,8 @@ impl Entries {
 
     /// The inverse of [`Self::charge`].
     fn discharge(&mut self, id: EntryId) {
-        let (bytes, owner) = (self.bytes_of(id), EntryOwner::of(self.parts(id).0));
+        let bytes = self.bytes_of(id);
+        let owner = EntryOwner::of(self.parts(id).0);
         let is_kept = self.kept_length(id).is_some();
         let Some(owned) = self.owned.get_mut(&owner) else {
             return;
@@ -284,7 +289,8 @@ impl Entries {
     /// Changes an entry's expiry time.
     pub(crate) fn set_expires(&mut self, id: EntryId, expires: Option<Now>) {
         if let Some(record) = self.records.get_mut(id) {
-            let (ids, old) = ((record.at, record.domain, id), record.expires());
+            let ids = (record.at, record.domain, id);
+            let old = record.expires();
             record.set_expires(expires);
             self.set_due(ids, old, expires);
         }
@@ -308,7 +314,8 @@ impl Entries {
             return;
         };
         let key = self.key(id);
-        let (half, (prefix, name)) = (half(hash(at, &key)), split(&key));
+        let half = half(hash(at, &key));
+        let (prefix, name) = split(&key);
         self.discharge(id);
         self.set_expires(id, None);
         self.count(at, domain, id, -1, 0);
@@ -484,7 +491,8 @@ impl Entries {
     ) -> impl Iterator<Item = EntryCount> {
         let content = self.content(at);
         domains.map_while(move |domain| {
-            let (listing, domain) = (&content?.listing, self.domains.find(split(domain).0));
+            let listing = &content?.listing;
+            let domain = self.domains.find(split(domain).0);
             Some(domain.map(|it| listing.count(it)).unwrap_or_default())
         })
     }
@@ -563,15 +571,19 @@ impl Entries {
 
     /// Recomputes the totals and checks all indexes.
     pub(crate) fn recounted(&self) -> (usize, u64, u64) {
-        let (mut all, mut due, mut totals) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
+        let mut all = Vec::new();
+        let mut due = BTreeSet::new();
+        let mut totals = BTreeMap::new();
         for (at, state) in (0..=u16::MAX).map(EntryBox).zip(&self.boxes) {
             let Some(content) = &state.index else {
                 continue;
             };
-            let (mut listing, mut timed) = (Listing::default(), BTreeSet::new());
+            let mut listing = Listing::default();
+            let mut timed = BTreeSet::new();
             listing.order = content.listing.order.as_ref().map(|_| BTreeSet::new());
             for id in self.from(at, &[]) {
-                let (record, (prefix, name)) = (self.records.get(id).unwrap(), self.parts(id));
+                let record = self.records.get(id).unwrap();
+                let (prefix, name) = self.parts(id);
                 assert_eq!(self.find(at, &self.key(id)), Some(id));
                 listing.add(
                     record.domain,
@@ -596,16 +608,16 @@ impl Entries {
         }
         assert_eq!((due, all.len()), (self.due.clone(), self.index.len()));
         assert!(totals.iter().all(|it| self.totals(it.0).entries == *it.1));
-        let (kept, cached): (Vec<_>, BTreeSet<_>) = (
-            all.iter()
-                .filter(|id| self.kept_length(**id).is_some())
-                .copied()
-                .collect(),
-            all.iter()
-                .filter(|id| self.kept_length(**id).is_none())
-                .copied()
-                .collect(),
-        );
+        let kept: Vec<_> = all
+            .iter()
+            .filter(|id| self.kept_length(**id).is_some())
+            .copied()
+            .collect();
+        let cached: BTreeSet<_> = all
+            .iter()
+            .filter(|id| self.kept_length(**id).is_none())
+            .copied()
+            .collect();
         assert_eq!(
             cached,
             self.cached.iter(&self.records, List::Shard).collect()

@@ -66,14 +66,16 @@ impl Group {
 
     fn push(&mut self, id: u32, tag: u16) {
         let len = usize::from(self.len);
-        (self.ids[len], self.tags[len]) = (id, tag);
+        self.ids[len] = id;
+        self.tags[len] = tag;
         self.len += 1;
     }
 
     fn swap_remove(&mut self, slot: usize) {
         self.len -= 1;
         let last = usize::from(self.len);
-        (self.ids[slot], self.tags[slot]) = (self.ids[last], self.tags[last]);
+        self.ids[slot] = self.ids[last];
+        self.tags[slot] = self.tags[last];
     }
 
     const fn is_full(&self) -> bool {
@@ -199,7 +201,8 @@ impl Index {
         // Part i has a share of 256 + i, of 256 · 256 + (0 + … + 255) in all.
         let all = PARTS * PARTS + PARTS * (PARTS - 1) / 2;
         let mut part_of = Box::new([0; SHARES]);
-        let (mut part, mut end) = (0, PARTS);
+        let mut part = 0;
+        let mut end = PARTS;
         for (share, entry) in part_of.iter_mut().enumerate() {
             while end * SHARES <= share * all {
                 part += 1;

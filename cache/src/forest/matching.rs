@@ -43,7 +43,8 @@ impl Forest {
             };
             let is_same_path = deepest != NONE && self.are_on_same_path(deepest, id);
             let (ahead, last) = self.follow(id, &keys[present + 1..], &live);
-            (present, deepest) = (present + 1 + ahead, last);
+            present = present + 1 + ahead;
+            deepest = last;
             if is_same_path && ahead == 0 {
                 break; // The path continues, but its ids are not consecutive.
             }
@@ -81,11 +82,15 @@ impl Forest {
             return (end, last);
         }
         // Exponential search first, because requests mostly share a short prompt that is nearby and cached; then binary search.
-        let (mut found, mut open) = (1, end);
+        let mut found = 1;
+        let mut open = end;
         while found + 1 < open {
             let next = (found * 2).min(found.midpoint(open));
             match member(next) {
-                Some(id) => (found, last) = (next, id),
+                Some(id) => {
+                    found = next;
+                    last = id;
+                }
                 None => open = next,
             }
         }
@@ -112,7 +117,10 @@ impl Forest {
             match self.find_live(&keys[probe], live) {
                 None => absent = probe,
                 Some(id) => match self.gap_before(id, probe, present, keys, live) {
-                    None => (present, deepest) = (probe + 1, id),
+                    None => {
+                        present = probe + 1;
+                        deepest = id;
+                    }
                     Some(gap) => absent = gap,
                 },
             }
@@ -131,7 +139,8 @@ impl Forest {
         keys: &[BlockKey],
         live: &impl Fn(BlockId) -> bool,
     ) -> Option<usize> {
-        let (mut id, mut at) = (id, at);
+        let mut id = id;
+        let mut at = at;
         loop {
             let (reach, up) = self.proven_ancestors(id, at, keys);
             // The block at `at - reach` is present; what about the one before?

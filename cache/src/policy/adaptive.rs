@@ -354,7 +354,8 @@ impl Adaptive {
     }
 
     fn scored(&self, id: u32, record: &Record) -> Candidate {
-        let (score, depth) = (self.score_of(id, record), record.history().depth());
+        let score = self.score_of(id, record);
+        let depth = record.history().depth();
         Candidate { score, depth, id }
     }
 
@@ -424,7 +425,8 @@ impl Policy for Adaptive {
         let requests = self.request.wrapping_sub(self.estimated);
         let work = ESTIMATE_BLOCKS.max(self.present / ESTIMATE_SHARE);
         if requests >= ESTIMATE_REQUESTS && self.work >= work {
-            (self.estimated, self.work) = (self.request, 0);
+            self.estimated = self.request;
+            self.work = 0;
             self.estimate();
         }
     }
@@ -580,7 +582,8 @@ impl Policy for Adaptive {
 
     fn explain(&self, forest: &Forest, id: BlockId) -> Explanation {
         let record = &self.records[id.0];
-        let (history, value) = (record.history(), record.value);
+        let history = record.history();
+        let value = record.value;
         Explanation {
             class: record::describe_class(history.class()),
             score: f64::from(self.score_of(id.0, record)),

@@ -66,7 +66,8 @@ impl Arc {
             return;
         }
         let len = |ghosts: &Ghosts<()>| as_f64(to_u64(ghosts.len()));
-        let (once, again) = (len(&self.once_ghosts), len(&self.again_ghosts));
+        let once = len(&self.once_ghosts);
+        let again = len(&self.again_ghosts);
         self.returning = None;
         if self.once_ghosts.remove(hash).is_some() {
             let capacity = as_f64(to_u64(self.queues.total()));

@@ -90,7 +90,8 @@ impl Gdsf {
         self.unlist(id);
         self.clock += 1;
         let record = &mut self.records[id];
-        (record.floor, record.used) = (self.floor, self.clock);
+        record.floor = self.floor;
+        record.used = self.clock;
         record.uses = record.uses.saturating_add(1);
         self.list(id);
     }

@@ -235,7 +235,8 @@ impl<T: Copy> Ghosts<T> {
     /// Empties a bucket, and shifts back the entries that probed past it.
     fn unlink(&mut self, bucket: usize) {
         let mask = self.table.len() - 1;
-        let (mut hole, mut next) = (bucket, (bucket + 1) & mask);
+        let mut hole = bucket;
+        let mut next = (bucket + 1) & mask;
         while self.table[next].number != NONE {
             let home = self.home(self.table[next].tag);
             if next.wrapping_sub(home) & mask >= next.wrapping_sub(hole) & mask {

@@ -188,7 +188,8 @@ impl Policy for Lfuda {
 
     fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         if let Some(parent) = parent {
-            let (from, to) = (self.records[id.0], self.records[parent.0]);
+            let from = self.records[id.0];
+            let to = self.records[parent.0];
             self.revalue(parent.0, from.age().max(to.age()), from.uses() + to.uses());
         }
         self.unlist(id.0);

@@ -201,7 +201,8 @@ impl Lru {
     }
 
     fn inherit(&mut self, id: u32, parent: u32) {
-        let (from, to) = (self.records[id], self.records[parent]);
+        let from = self.records[id];
+        let to = self.records[parent];
         if to.used() < from.used() {
             self.records[parent].set_used(from.used());
             if to.state() == ListState::Suspended {

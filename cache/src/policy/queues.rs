@@ -184,7 +184,8 @@ impl Queues {
     /// Prepares the removal of `id`. If its parent was unlisted as an inner block, it is relisted: at the position of `id` if that
     /// is hotter and in the same list, else at its own old position.
     pub(crate) fn inherit(&mut self, id: BlockId, parent: BlockId) {
-        let (from, to) = (self.nodes[id.0], self.nodes[parent.0]);
+        let from = self.nodes[id.0];
+        let to = self.nodes[parent.0];
         if to.has(LISTED | SUSPENDED) {
             return;
         }
@@ -340,7 +341,8 @@ impl Queues {
             if next == END || stamp < self.nodes[next].stamp() {
                 break;
             }
-            (colder, next) = (next, self.nodes[next].links.hotter);
+            colder = next;
+            next = self.nodes[next].links.hotter;
         }
         self.list_after(id, colder);
     }

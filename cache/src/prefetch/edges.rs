@@ -46,7 +46,8 @@ impl Edges {
     fn record_edge(&mut self, arena: ArenaId, parent: BlockKey, child: &BlockAddress) {
         let name = (arena, parent);
         let Some(edge) = self.edges.get_mut(&name) else {
-            let (child, times) = (*child, 1);
+            let child = *child;
+            let times = 1;
             let edge = Edge {
                 child,
                 times,
@@ -63,14 +64,17 @@ impl Edges {
             return;
         };
         if edge.all >= TIMES_MAX {
-            (edge.times, edge.all) = (edge.times / 2, edge.all / 2);
+            edge.times = edge.times / 2;
+            edge.all = edge.all / 2;
         }
         edge.all += 1;
         if edge.child.key == child.key {
             edge.times += 1;
         } else if u32::from(edge.times) * 2 < u32::from(edge.all) {
             // The stored successor follows less than half the time. Replace it, with a count that is not yet likely.
-            (edge.child, edge.times, edge.all) = (*child, 1, 2);
+            edge.child = *child;
+            edge.times = 1;
+            edge.all = 2;
         }
     }
 

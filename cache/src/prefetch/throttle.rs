@@ -109,7 +109,8 @@ impl Throttle {
             return;
         }
         let is_good = self.used * BREAK_EVEN.1 >= self.outcomes * BREAK_EVEN.0;
-        (self.outcomes, self.used) = (0, 0);
+        self.outcomes = 0;
+        self.used = 0;
         let smallest = (self.bytes_max / MIN_DIVISOR).max(1).min(self.bytes_max);
         match (is_good, self.bytes > 0) {
             (true, _) => {

@@ -75,7 +75,8 @@ impl Shard {
     }
 
     pub(super) fn evict_victim(&mut self, id: BlockId) -> (u64, u64) {
-        let (bytes, tokens) = (self.usage.bytes, self.usage.tokens);
+        let bytes = self.usage.bytes;
+        let tokens = self.usage.tokens;
         self.drop_block(id, true);
         self.counters.evicted += 1;
         self.demoting.dropped += 1;
@@ -98,7 +99,9 @@ impl Shard {
         batch_max: u32,
         shrink: Shrink,
     ) -> Effect {
-        let (mut blocks, mut bytes, mut tokens) = (0, 0, 0);
+        let mut blocks = 0;
+        let mut bytes = 0;
+        let mut tokens = 0;
         let mut more = false;
         let mut shrinkable = Vec::new();
         if shrink.blocks_max > 0 {
@@ -154,7 +157,8 @@ impl Shard {
         let extents = self.table.extents(id, self.config.page_bytes);
         let parent = self.forest.parent(id);
         if self.config.tells_changes {
-            let (key, slot) = (*self.forest.key(id), record.slot);
+            let key = *self.forest.key(id);
+            let slot = record.slot;
             self.changes.push(Effect::Vanished { key, slot });
         }
         self.notify_policies(id, |policy, forest| {

@@ -97,10 +97,8 @@ impl Shard {
         if self.demoting.mode == Demotion::Off {
             return self.evict_victim(id);
         }
-        let (block, extents) = (
-            self.listed(id),
-            self.table.extents(id, self.config.page_bytes),
-        );
+        let block = self.listed(id);
+        let extents = self.table.extents(id, self.config.page_bytes);
         // Not `claim`, which would suspend the block in the policy that is about to evict it.
         let record = &mut self.table.records[id.0];
         record.leases += 1;
@@ -108,7 +106,8 @@ impl Shard {
             arena: record.arena,
             first: record.first(),
         };
-        let (header, tokens) = (record.header(), u64::from(record.tokens()));
+        let header = record.header();
+        let tokens = u64::from(record.tokens());
         let lease = self.leases.open(
             Claims::One(Claim {
                 block: id,
@@ -119,7 +118,9 @@ impl Shard {
         let bytes = self.bytes_of(&extents);
         self.drop_block(id, true);
         self.counters.evicted += 1;
-        let (arena, ttl_ms, demoting) = (block.arena, block.ttl_ms, &mut self.demoting);
+        let arena = block.arena;
+        let ttl_ms = block.ttl_ms;
+        let demoting = &mut self.demoting;
         demoting.leases.insert(lease, (arena, bytes, tokens));
         demoting.bytes += bytes;
         demoting.tokens += tokens;
@@ -153,7 +154,8 @@ impl Shard {
         if can_never_fit || !is_over_quota && self.fits(need) {
             return false;
         }
-        let (mut bytes, mut limit) = (self.demoting.bytes, self.budget.bytes_max);
+        let mut bytes = self.demoting.bytes;
+        let mut limit = self.budget.bytes_max;
         if let Some(quota) = quota.filter(|_| is_over_quota) {
             limit = quota.bytes_max.min(limit);
             let own = self

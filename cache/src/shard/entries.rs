@@ -230,7 +230,8 @@ impl EntryTable<'_> {
 
     /// Bytes still available to kept entries. Everything except kept entries and hard-pinned blocks counts as evictable.
     pub fn bytes_left(&self) -> u64 {
-        let (budget, usage) = (&self.shard.budget, &self.shard.usage);
+        let budget = &self.shard.budget;
+        let usage = &self.shard.usage;
         let kept_bytes = self.shard.entries.kept_bytes();
         let of_all = budget.bytes_max.saturating_sub(usage.pin_bytes);
         let of_both = budget.entry_bytes_max.min(of_all);
@@ -248,7 +249,8 @@ impl EntryTable<'_> {
     pub fn page(&self, at: EntryBox, after: Option<&[u8]>, bytes_max: usize) -> EntryPage {
         let bytes_max = to_u64(bytes_max);
         let table = &self.shard.entries;
-        let (mut entries, mut bytes) = (Vec::new(), 0_u64);
+        let mut entries = Vec::new();
+        let mut bytes = 0_u64;
         let last = after.and_then(|key| table.find(at, key));
         let later = table.from(at, after.unwrap_or_default());
         for id in later.filter(|id| Some(*id) != last) {

@@ -126,7 +126,8 @@ impl Shard {
     /// Returns all policies in the order in which they must evict: most blocks per working-set block first.
     pub(super) fn orders_by_crowding(&self) -> Vec<Order> {
         let crowding = |blocks, working: f64| as_f64(blocks) / working.max(f64::EPSILON);
-        let (mut blocks, mut working) = (u64::from(self.usage.blocks), self.working.blocks);
+        let mut blocks = u64::from(self.usage.blocks);
+        let mut working = self.working.blocks;
         let mut orders = Vec::new();
         for account in self.quotas.separate() {
             let held = self.use_of(&account.location).blocks;

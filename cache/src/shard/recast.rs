@@ -195,7 +195,8 @@ impl Shard {
     fn exchange(&mut self, id: BlockId, reservation: &Reservation) {
         let former = self.table.records[id.0];
         let extents = self.table.extents(id, self.config.page_bytes);
-        let (pin, header) = (former.pin(), &reservation.block.header);
+        let pin = former.pin();
+        let header = &reservation.block.header;
         let expires = former.expires();
         self.table.clear(id);
         let new = NewRecord {

@@ -323,7 +323,9 @@ impl Shard {
         }
         self.store(&reservation);
         if self.config.tells_changes {
-            let (key, run, codec) = (block.key, block.run, block.header.codec);
+            let key = block.key;
+            let run = block.run;
+            let codec = block.header.codec;
             self.changes.push(Effect::Appeared { key, run, codec });
         }
         self.counters.stored += 1;
@@ -405,7 +407,8 @@ impl Shard {
         let record = &self.table.records[id.0];
         if let Some(parent) = self.parent_for(block.parent.as_ref(), record.arena, record.expires())
         {
-            let (parent, depth) = (*self.forest.key(parent), self.forest.depth(id));
+            let parent = *self.forest.key(parent);
+            let depth = self.forest.depth(id);
             self.forest.insert(&block.key, Some(&parent));
             self.forest.set_depth(id, depth.max(self.forest.depth(id)));
         }

@@ -118,7 +118,8 @@ impl Curve {
 impl Prompts {
     /// The cluster's capacity. Other members are taken to have as much disk for their memory as this one.
     pub(crate) fn shape(&self) -> Shape {
-        let (cache, view) = (&self.node.cache, self.node.consensus.view());
+        let cache = &self.node.cache;
+        let view = self.node.consensus.view();
         let others = view
             .members()
             .present()

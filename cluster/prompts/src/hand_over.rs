@@ -143,7 +143,8 @@ impl Prompts {
 
     /// Offers a chain to one member after another. Those that lack blocks get them only if no other takes it.
     async fn move_chain(self: &Arc<Self>, path: &Path) -> Result<(), RetainError> {
-        let (mut outcome, mut lacking) = (Err(RetainError::Unavailable), Vec::new());
+        let mut outcome = Err(RetainError::Unavailable);
+        let mut lacking = Vec::new();
         let mut members = self.members_up();
         members.retain(|node| *node != self.node.me);
         for node in members {
@@ -168,7 +169,8 @@ impl Prompts {
     }
 
     async fn offer(self: &Arc<Self>, node: NodeId, path: &Path) -> Result<(), RetainError> {
-        let ((chain, tag, keys), deadline) = (path, self.node.clock.deadline(TIMEOUT));
+        let (chain, tag, keys) = path;
+        let deadline = self.node.clock.deadline(TIMEOUT);
         // The next step sees what has become of it.
         if self.change_of(chain).is_some() {
             return Err(RetainError::Unavailable);

@@ -148,13 +148,12 @@ impl Observer {
         if space.is_twin || store.hashes.is_empty() {
             return;
         }
-        (self.own_bytes, self.own_blocks) = (
-            self.own_bytes.saturating_add(bytes),
-            self.own_blocks + store.new_blocks,
-        );
+        self.own_bytes = self.own_bytes.saturating_add(bytes);
+        self.own_blocks = self.own_blocks + store.new_blocks;
         if self.own_blocks > 1 << 24 {
-            (self.all_bytes, self.own_bytes, self.own_blocks) =
-                (self.all_bytes / 2, self.own_bytes / 2, self.own_blocks / 2);
+            self.all_bytes = self.all_bytes / 2;
+            self.own_bytes = self.own_bytes / 2;
+            self.own_blocks = self.own_blocks / 2;
         }
         let entry = Entry {
             used: at,
@@ -162,7 +161,8 @@ impl Observer {
             holder,
         };
         // The curve has the blocks that were looked up. A store's last block has an entry only if the prompt ends there.
-        let (mut seen, mut is_unseen) = (0, false);
+        let mut seen = 0;
+        let mut is_unseen = false;
         for (depth, hash) in steps(&store.hashes, store.first) {
             match self.history.get(hash ^ store.space) {
                 Some(_) => seen = depth + 1 - store.first,
@@ -269,7 +269,8 @@ impl Observer {
             self.models.insert(lookup.model.clone(), now);
         }
         let space = self.space(lookup.space);
-        (space.is_looked_up, space.is_twin) = (true, false);
+        space.is_looked_up = true;
+        space.is_twin = false;
         let block_bytes = space.block_bytes;
         let chain = HashedChain {
             hashes: &lookup.hashes,

@@ -159,14 +159,16 @@ impl Prompts {
 
     /// Applies a batch, as an observer.
     pub(crate) fn observe(&self, batch: &Batch) -> Response {
-        let (view, now) = (self.node.consensus.view(), self.node.clock.now());
+        let view = self.node.consensus.view();
+        let now = self.node.clock.now();
         let members = view
             .members()
             .present()
             .filter(|(node, _)| self.responds(*node));
         let holders =
             members.map(|(node, it)| (node, hash_parts(&[&it.boot.to_u128().to_le_bytes()])));
-        let (holders, shape): (Holders, _) = (holders.collect(), self.shape());
+        let holders: Holders = holders.collect();
+        let shape = self.shape();
         let mut observer = self.observer.lock();
         if observer.is_none() && !(batch.lookups.is_empty() && batch.stores.is_empty()) {
             *observer = Some(Observer::new(self.node.cache.bytes_max(), batch, now));
@@ -193,20 +195,20 @@ impl Prompts {
     }
 
     pub(crate) async fn send_reports(self: &Arc<Self>) -> Infallible {
-        let (mut first, mut sent) = (None, None::<Now>);
+        let mut first = None;
+        let mut sent = None::<Now>;
         loop {
             let _due = tokio::time::timeout(INTERVAL, self.urgent.notified()).await;
-            let (mut queue, now) = (
-                std::mem::take(&mut *self.queue.lock()),
-                self.node.clock.now(),
-            );
+            let mut queue = std::mem::take(&mut *self.queue.lock());
+            let now = self.node.clock.now();
             let is_due = sent.is_none_or(|sent| now.since_ms(sent) >= IDLE_MS);
             if queue.hashes > 0 {
                 queue.batch.reporting_ms = now.since_ms(*first.get_or_insert(now));
             } else if !(is_due && self.wants_models.load(Ordering::Relaxed)) {
                 continue;
             }
-            (queue.batch.sent_ms, sent) = (now.0, Some(now));
+            queue.batch.sent_ms = now.0;
+            sent = Some(now);
             let batch = Arc::new(queue.batch);
             let mut misses = self.query_observers(&batch).await.into_iter();
             for ((_, lookup), (service, ticket)) in batch.lookups.iter().zip(queue.owners) {
@@ -220,7 +222,8 @@ impl Prompts {
     async fn query_observers(self: &Arc<Self>, batch: &Arc<Batch>) -> Vec<Miss> {
         let deadline = self.node.clock.deadline(TIMEOUT);
         let calls = Vec::from_iter(self.observers().into_iter().map(|observer| {
-            let (prompts, request) = (Arc::clone(self), Request::Observe(Arc::clone(batch)));
+            let prompts = Arc::clone(self);
+            let request = Request::Observe(Arc::clone(batch));
             tokio::spawn(async move { prompts.call(observer, request, deadline).await })
         }));
         for call in calls {
@@ -280,7 +283,8 @@ impl Prompts {
             let _no_recorder = self.traces.send(lookup.clone());
         }
         let size = lookup.hashes.len() + 8 * (lookup.holders.len() + lookup.silent.len());
-        let (is_urgent, mut report) = (ticket.is_some(), Some((lookup, ticket)));
+        let is_urgent = ticket.is_some();
+        let mut report = Some((lookup, ticket));
         self.enqueue(size, is_urgent, |queue, at| {
             if let Some((lookup, ticket)) = report.take() {
                 queue.batch.lookups.push((at, lookup));

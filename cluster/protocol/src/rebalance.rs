@@ -178,7 +178,8 @@ impl Rebalancer {
         if self.planned.as_ref() == Some(&inputs) && !is_stopping {
             return;
         }
-        let (nodes, copies) = (&inputs.0, self.rules.copies);
+        let nodes = &inputs.0;
+        let copies = self.rules.copies;
         let present = placement::present(view.slots());
         let next = if is_stopping {
             Some(placement::halted(nodes, view.slots()))

@@ -92,7 +92,8 @@ impl Job {
 /// Combines the commands' results: all applied, certainly none applied, or unknown.
 fn combine(results: Vec<Option<CommandResult>>) -> ProposalResult {
     let mut outcomes = Vec::with_capacity(results.len());
-    let (mut refused, count) = (None, results.len());
+    let mut refused = None;
+    let count = results.len();
     let mut refusals = 0;
     for result in results {
         match result {

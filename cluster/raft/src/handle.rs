@@ -224,7 +224,8 @@ impl Consensus {
     /// [`ConsensusError`].
     pub async fn start(plan: ConsensusPlan) -> Result<Self, ConsensusError> {
         let published = Published::new();
-        let (opening, into) = (plan.clone(), Arc::clone(&published));
+        let opening = plan.clone();
+        let into = Arc::clone(&published);
         let opened = tokio::task::spawn_blocking(move || open(&opening, &into)).await;
         let (mut log, feeder) = opened.map_err(|error| ConsensusError::Restore {
             reason: error.to_string(),
@@ -294,7 +295,8 @@ impl Consensus {
 
     /// Starts the background loops.
     fn start_loops(&self) {
-        let (raft, queue) = (self.inner.raft.clone(), Arc::clone(&self.inner.queue));
+        let raft = self.inner.raft.clone();
+        let queue = Arc::clone(&self.inner.queue);
         self.loops.supervise("raft-batcher", move || {
             batcher::run(raft.clone(), Arc::clone(&queue))
         });

@@ -204,7 +204,8 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
         let frozen = frozen
             .ok_or_else(|| snapshot_error(&io::Error::other("the snapshot was already built")))?;
         let frozen = frozen.map_err(|error| snapshot_error(&error))?;
-        let (meta, temp_file) = (self.meta.clone(), SnapshotFile::at(self.temp_path.clone()));
+        let meta = self.meta.clone();
+        let temp_file = SnapshotFile::at(self.temp_path.clone());
         let Some(folder) = self.folder.clone() else {
             return Ok(Snapshot {
                 meta,
@@ -329,7 +330,8 @@ impl<M: Machine> RaftStateMachine<RaftTypes> for MachineAdapter<M> {
                 "a member without persistent storage was sent a snapshot",
             ))
         })?;
-        let (applied, publishing) = (Arc::clone(&self.applied), Arc::clone(&self.publishing));
+        let applied = Arc::clone(&self.applied);
+        let publishing = Arc::clone(&self.publishing);
         blocking(move || {
             let (_, mut chunks) = snapshot.read()?;
             let _guard = publishing.lock();

@@ -273,7 +273,8 @@ impl Consensus {
     /// Whether this member, which is draining, has a vote that the leader is yet to hand to the members that stay.
     #[must_use]
     pub fn awaits_vote_handover(&self) -> bool {
-        let (view, status) = (self.view(), self.status());
+        let view = self.view();
+        let status = self.status();
         let metrics = self.inner.raft.metrics();
         let changed_at = *metrics.borrow().membership_config.log_id();
         let is_changing =

@@ -191,7 +191,8 @@ impl Inner {
         let file = file.map_err(|error| stopped(&error))?;
         let mut temp_file = TempFileGuard(Some(file.path().to_owned()));
         receive(&file, head.file_bytes, stream).await?;
-        let (checked, meta) = (SnapshotFile::clone(&file), head.meta.clone());
+        let checked = SnapshotFile::clone(&file);
+        let meta = head.meta.clone();
         tokio::task::spawn_blocking(move || check(&checked, &meta))
             .await
             .map_err(|error| stopped(&error))??;

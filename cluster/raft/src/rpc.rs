@@ -83,7 +83,8 @@ pub(super) fn pack(
 ) -> Result<Packed, WireError> {
     let mut payload = BytesMut::new();
     let mut entries = Vec::with_capacity(rpc.entries.len());
-    let (count, mut cut_at) = (rpc.entries.len(), None);
+    let count = rpc.entries.len();
+    let mut cut_at = None;
     for entry in rpc.entries {
         let bytes = match &entry.payload {
             EntryPayload::Blank => Bytes::new(),

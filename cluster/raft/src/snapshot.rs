@@ -48,7 +48,8 @@ fn write_chunk(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn read_chunk(from: &mut impl Read) -> io::Result<Bytes> {
-    let (mut len, mut sum) = ([0; 4], [0; 8]);
+    let mut len = [0; 4];
+    let mut sum = [0; 8];
     from.read_exact(&mut len)?;
     from.read_exact(&mut sum)?;
     let len = to_usize(u32::from_le_bytes(len));

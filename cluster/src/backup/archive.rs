@@ -167,7 +167,8 @@ impl Encoder {
             .filter(|bytes| *bytes <= HEAD_BYTES_MAX)
             .ok_or_else(too_large)?;
         let payload_bytes = u32::try_from(prefix.len() + data.len()).map_err(|_| too_large())?;
-        let (head_bytes, payload_bytes) = (head_bytes.to_le_bytes(), payload_bytes.to_le_bytes());
+        let head_bytes = head_bytes.to_le_bytes();
+        let payload_bytes = payload_bytes.to_le_bytes();
         let mut checksum = Xxh3::with_seed(self.checksum);
         for part in [
             head_bytes.as_slice(),
@@ -272,7 +273,8 @@ impl Verifier {
         else {
             return Ok(None);
         };
-        let (head_bytes, payload_bytes) = (lengths.get_u32_le(), lengths.get_u32_le());
+        let head_bytes = lengths.get_u32_le();
+        let payload_bytes = lengths.get_u32_le();
         let too_long = |_| Damaged("a record is too long");
         if head_bytes > HEAD_BYTES_MAX
             || u64::from(payload_bytes) > BLOCK_BYTES_MAX + to_u64(HEADER_BYTES)

@@ -175,7 +175,8 @@ fn manifest(
     service: Option<&str>,
     now_ms: u64,
 ) -> Result<(Manifest, Domains), BackupError> {
-    let (services, access) = (view.services(), view.access());
+    let services = view.services();
+    let access = view.access();
     let only = match service {
         Some(name) => {
             let unknown = || UnknownService {
@@ -444,7 +445,8 @@ impl Export {
         let request = Request::Read(tag, addresses);
         let response = self.cluster.call_member(node, &request).await?;
         let found: Found = response.header().map_err(|error| failed(node, error))?;
-        let (mut found, mut payload) = (found.blocks.into_iter(), response.payload);
+        let mut found = found.blocks.into_iter();
+        let mut payload = response.payload;
         let now_ms = self.cluster.clock().unix().0;
         for mut record in records {
             let Some((encoded, ttl_ms)) = found.next().flatten() else {

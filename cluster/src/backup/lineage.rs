@@ -100,12 +100,14 @@ impl<'a> Lineage<'a> {
     }
 
     async fn write_single(&mut self) -> Result<(), BackupError> {
-        let (cluster, puts) = (self.cluster, std::mem::take(&mut self.single));
+        let cluster = self.cluster;
+        let puts = std::mem::take(&mut self.single);
         let Some(domain) = self.domain else {
             return Ok(());
         };
         let writes = puts.iter().map(|put| async move {
-            let (blocks, until) = (&cluster.inner.blocks, cluster.clock().deadline(RETRY_FOR));
+            let blocks = &cluster.inner.blocks;
+            let until = cluster.clock().deadline(RETRY_FOR);
             loop {
                 let write =
                     blocks.put_with(domain, put.clone(), Ack::All, cluster.request_deadline());
@@ -131,7 +133,8 @@ impl<'a> Lineage<'a> {
         };
         self.write_single().await?;
         let until = self.cluster.clock().deadline(RETRY_FOR);
-        let (mut rest, mut count_max) = (run.as_slice(), usize::MAX);
+        let mut rest = run.as_slice();
+        let mut count_max = usize::MAX;
         while !rest.is_empty() {
             let stored = match self.write(domain, rest, count_max).await {
                 Ok(stored) => stored,
@@ -157,12 +160,14 @@ impl<'a> Lineage<'a> {
         run: &[BlockPut],
         count_max: usize,
     ) -> Result<usize, PutError> {
-        let (first, deadline) = (self.path.len() - run.len(), self.cluster.request_deadline());
+        let first = self.path.len() - run.len();
+        let deadline = self.cluster.request_deadline();
         let mut writer = match self.writer.take().filter(|writer| first < writer.end()) {
             Some(writer) => writer,
             None => {
                 let bytes = run.first().map_or(0, |put| put.header.payload_bytes);
-                let (chain, size) = ((self.path.as_slice(), first), (bytes, Affinity::None));
+                let chain = (self.path.as_slice(), first);
+                let size = (bytes, Affinity::None);
                 self.cluster
                     .write_chain(domain, chain, size, deadline)
                     .await?

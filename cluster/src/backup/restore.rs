@@ -210,7 +210,8 @@ impl ClusterHandle {
         let restored = restored
             .filter(|(names, _)| service.is_none_or(|it| names.iter().any(|name| name == it)));
         let (names, bytes): (Vec<_>, Vec<u64>) = restored.cloned().unzip();
-        let (names, bytes) = (names.concat(), bytes.into_iter().sum::<u64>());
+        let names = names.concat();
+        let bytes = bytes.into_iter().sum::<u64>();
         let reconciler = &self.inner.reconciler;
         let domains = reconciler.domains.load_full();
         let mut others: BTreeSet<_> = domains.iter().map(|(_, sharing, _)| sharing).collect();

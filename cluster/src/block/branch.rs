@@ -64,7 +64,8 @@ impl Branch {
         affinity: Affinity,
         deadline: Deadline,
     ) -> Result<Self, RequestError> {
-        let (me, clock) = (router.parts.me, &router.parts.clock);
+        let me = router.parts.me;
+        let clock = &router.parts.clock;
         // Checking the parent and the first block is enough, unless other nodes hold part of the chain.
         let near = chain
             .get(first.saturating_sub(1)..=first)
@@ -127,7 +128,8 @@ impl Branch {
     /// Keeps the selected nodes that get the head of `chain`, which ends with the branch's first block, and makes sure that lookups
     /// find them.
     async fn settle(&mut self, chain: &[BlockAddress], mut survey: Survey, deadline: Deadline) {
-        let (router, first) = (Arc::clone(&self.router), chain.len().saturating_sub(1));
+        let router = Arc::clone(&self.router);
+        let first = chain.len().saturating_sub(1);
         let holders: Vec<NodeId> = survey.parent_holders(first).collect();
         let wanted = std::mem::take(&mut self.nodes);
         for &node in &wanted {
@@ -177,7 +179,8 @@ impl Branch {
             }
         }
         let fork = fork.filter(|_| !self.is_named && !self.router.is_alone())?;
-        (self.first, self.is_fork) = (Some(fork.address), true);
+        self.first = Some(fork.address);
+        self.is_fork = true;
         self.announce();
         Some(fork)
     }
@@ -228,7 +231,8 @@ impl Branch {
         let (Some(first), Some(&node)) = (self.first, self.nodes.first()) else {
             return;
         };
-        let (router, domain) = (Arc::clone(&self.router), self.domain);
+        let router = Arc::clone(&self.router);
+        let domain = self.domain;
         router
             .parts
             .reports
@@ -303,10 +307,8 @@ impl Branch {
         let settled: Vec<Option<Stored>> = settled.collect();
         let is_listed = self.listing(run) != Listing::Optional;
         let listed = run.first().filter(|_| is_listed).map(|put| &put.address);
-        let (local, commit) = (
-            &self.router.writer.local,
-            BlockWriter::commit_run(writers, deadline),
-        );
+        let local = &self.router.writer.local;
+        let commit = BlockWriter::commit_run(writers, deadline);
         let committed = local.listing(&self.domain, listed, commit, deadline);
         let mut committed = committed.await?.into_iter();
         let outcomes = settled
@@ -344,7 +346,8 @@ impl Branch {
         }
         // A repair has the further copies listed.
         if let Some(fork) = self.find_fork(run, outcomes.iter().map(|it| *it == Stored::Known)) {
-            let (local, fork) = (&self.router.writer.local, Some(&fork.address));
+            let local = &self.router.writer.local;
+            let fork = Some(&fork.address);
             local.listing(&self.domain, fork, async {}, deadline).await;
         }
         for stored in &mut outcomes {
@@ -370,7 +373,8 @@ impl Branch {
         run: &[BlockPut],
         deadline: Deadline,
     ) -> Result<Vec<Stored>, PutError> {
-        let (nodes, me) = (self.nodes.clone(), self.router.parts.me);
+        let nodes = self.nodes.clone();
+        let me = self.router.parts.me;
         let mut codes = self.write_all(&nodes, run, deadline).await;
         if self.nodes.is_empty() {
             // The caller may try again.
@@ -380,7 +384,8 @@ impl Branch {
                 code => *code == Code::Unsure,
             };
             if !nodes.contains(&me) && codes.iter().all(may_stay) {
-                (self.nodes, self.first) = (vec![me], run.first().map(|put| put.address));
+                self.nodes = vec![me];
+                self.first = run.first().map(|put| put.address);
                 self.is_found = false;
                 self.announce();
                 codes = self.write(me, run, self.listing(run), deadline).await;

@@ -138,12 +138,11 @@ impl BlockRouter {
         affinity: Affinity,
         deadline: Deadline,
     ) -> Result<Vec<Stored>, PutError> {
-        let (router, mut outcomes) = (&self.inner, Vec::new());
+        let router = &self.inner;
+        let mut outcomes = Vec::new();
         while let Some(put) = puts.first() {
-            let (first, bytes) = (
-                chain.len().saturating_sub(puts.len()),
-                put.header.payload_bytes,
-            );
+            let first = chain.len().saturating_sub(puts.len());
+            let bytes = put.header.payload_bytes;
             let branch = Branch::open(router, domain, chain, first, bytes, affinity, deadline);
             let mut branch = branch.await?;
             let part;
@@ -186,9 +185,13 @@ impl ClusterHandle {
         key: BlockKey,
         deadline: Deadline,
     ) -> Result<Vec<ChainPart>, RequestError> {
-        let (router, me) = (&self.inner.blocks.inner, self.node_id());
-        let (mut chain, mut seen, mut next) = (Vec::new(), BTreeSet::new(), Some(key));
-        let (mut nodes, mut arena) = (BTreeSet::new(), None);
+        let router = &self.inner.blocks.inner;
+        let me = self.node_id();
+        let mut chain = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut next = Some(key);
+        let mut nodes = BTreeSet::new();
+        let mut arena = None;
         while let Some(key) = next.filter(|key| seen.insert(*key))
             && let Some((block, _)) = router.parts.cache.describe(key, deadline).await?
         {
@@ -196,7 +199,8 @@ impl ClusterHandle {
             let address = BlockAddress { key, run };
             nodes.extend(router.other_holders(&address).iter().map(|it| it.node()));
             chain.push(address);
-            (next, arena) = (block.parent, Some(block.arena));
+            next = block.parent;
+            arena = Some(block.arena);
         }
         let Some((arena, tag)) = arena.and_then(|it| Some((it, router.parts.arenas.tag(it)?)))
         else {

@@ -107,7 +107,8 @@ impl Inner {
         own: Load,
         rank: impl Fn(Vec<(NodeId, Load)>) -> Vec<(NodeId, Load)>,
     ) -> BTreeMap<NodeId, Load> {
-        let (me, now) = (self.parts.me, self.parts.clock.now());
+        let me = self.parts.me;
+        let now = self.parts.clock.now();
         let loads = self.parts.reports.loads.lock();
         let known = nodes
             .iter()

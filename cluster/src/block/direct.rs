@@ -49,7 +49,8 @@ impl ClusterHandle {
     /// This node, then the other members that are alive.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
-        let (view, me) = (self.inner.reconciler.consensus.view(), self.node_id());
+        let view = self.inner.reconciler.consensus.view();
+        let me = self.node_id();
         let members = view.members().iter();
         let others = members.filter(|(id, member)| *id != me && member.state.is_alive());
         let ids = std::iter::once(me).chain(others.map(|(id, _)| id));
@@ -66,7 +67,8 @@ impl ClusterHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Location>, RequestError> {
-        let (router, me) = (&self.inner.blocks.inner, self.node_id());
+        let router = &self.inner.blocks.inner;
+        let me = self.node_id();
         let is_here = router.parts.cache.contains(addresses, deadline).await?;
         let is_alone = self.inner.reconciler.transports.is_none();
         let locate = |(address, is_cached): (&BlockAddress, bool)| {

@@ -168,7 +168,8 @@ impl BlockReports {
 
     /// `is_new` says that the shard did not have the block before.
     fn add(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec, is_new: bool) {
-        let (key, form) = (DirectoryKey::of(key), self.form(shard, codec));
+        let key = DirectoryKey::of(key);
+        let form = self.form(shard, codec);
         self.listed.insert(shard, key);
         self.with(shard, |feed| {
             feed.reporter
@@ -328,7 +329,8 @@ impl BlockReports {
         let mut batch = BatchBuilder::new();
         let mut incarnations = Vec::new();
         // The disk goes first, and the shards wait for it: a demoted block must be listed there before it is removed here.
-        let (disk, others) = (self.disk, self.shards.len() - 1);
+        let disk = self.disk;
+        let others = self.shards.len() - 1;
         let is_blocked = |feed: &Feed| {
             feed.outstanding
                 .as_ref()
@@ -517,7 +519,8 @@ impl BlockReports {
 
     /// Returns whether changes are pending beyond those in flight, and whether they fill a batch.
     pub(super) fn has_more(&self) -> (bool, bool) {
-        let (mut any, mut full) = (!self.corrections.lock().is_empty(), false);
+        let mut any = !self.corrections.lock().is_empty();
+        let mut full = false;
         for slot in &self.shards {
             if let Some(feed) = &*slot.lock()
                 && feed.outstanding.is_none()

@@ -126,7 +126,8 @@ impl Inner {
     /// Chooses the peers to ask among the holders of a listed block of `chain`. Of many, these are the first, which alone may have a
     /// continuation without a record, and another by the chain's last key unless this node has the head itself.
     pub(super) fn sample(&self, mut holders: Vec<NodeId>, chain: &[BlockAddress]) -> Vec<NodeId> {
-        let (me, copies) = (self.parts.me, self.parts.options.copies.max(1));
+        let me = self.parts.me;
+        let copies = self.parts.options.copies.max(1);
         if !holders.iter().all(|node| self.is_slow(*node)) {
             holders.retain(|node| !self.is_slow(*node));
         }

@@ -55,7 +55,8 @@ impl LocalWriter {
         listing: Listing,
         deadline: Deadline,
     ) -> Result<Stored, PutError> {
-        let (address, store) = (put.address, self.cache.put(domain, put, deadline));
+        let address = put.address;
+        let store = self.cache.put(domain, put, deadline);
         self.store(domain, address, store, listing, deadline).await
     }
 

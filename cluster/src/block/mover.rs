@@ -198,7 +198,8 @@ impl BlockMover {
 
     /// Sends a chain of this node's blocks to a member, as far as both can, at the drain's rate.
     pub(crate) async fn send_chain(&self, node: NodeId, keys: &[BlockKey]) {
-        let (inner, mut copies) = (&self.inner, Vec::new());
+        let inner = &self.inner;
+        let mut copies = Vec::new();
         for key in keys {
             let found = inner.describe(Some(*key)).await.ok().flatten();
             copies.extend(found.and_then(|(listed, _)| inner.copy_of(listed)));
@@ -235,7 +236,8 @@ impl BlockMover {
 impl Inner {
     /// Accounts for `bytes` that were just sent. A job's rate limit replaces the node's own.
     fn charge(&self, bytes: u64) {
-        let (throttle, now) = (&self.parts.throttle, self.parts.clock.now());
+        let throttle = &self.parts.throttle;
+        let now = self.parts.clock.now();
         throttle.sent(bytes, now);
         let own_ms = transfer_ms(bytes, self.parts.options.move_bytes_per_s);
         let mut round = self.round.lock();
@@ -296,7 +298,8 @@ impl Inner {
         }
         round.began_at = now;
         round.is_for_drain = is_draining;
-        (round.copied, round.unwanted) = (0, 0);
+        round.copied = 0;
+        round.unwanted = 0;
         round.lacks = Shortfall::default();
         drop(round);
         self.progress.send_modify(|progress| {
@@ -347,7 +350,8 @@ impl Inner {
         let is_draining = self.progress.borrow().is_draining;
         let lost = self.round.lock().lost.clone();
         let view = View { is_draining, lost };
-        let (mut checked, mut next) = (0, from);
+        let mut checked = 0;
+        let mut next = from;
         let is_planned = !self.round.lock().planned.is_empty();
         if let Some(from) = from.filter(|_| !is_planned) {
             let Some(planned) = self.plan_page(shard, from, &view).await else {
@@ -394,7 +398,8 @@ impl Inner {
     /// Plans the copies of one page of a shard's blocks. Returns how many blocks it had and where the list goes on; none while the shard is
     /// too busy.
     async fn plan_page(&self, shard: usize, from: u32, view: &View) -> Option<(u64, Option<u32>)> {
-        let (cache, deadline) = (&self.parts.cache, self.parts.clock.deadline(STEP_TIMEOUT));
+        let cache = &self.parts.cache;
+        let deadline = self.parts.clock.deadline(STEP_TIMEOUT);
         let planned = async {
             let page = cache
                 .list_blocks(shard, from, PAGE_BLOCKS, deadline)
@@ -422,7 +427,8 @@ impl Inner {
     }
 
     fn end(&self, round: &mut Round, now: Now) {
-        let (is_for_drain, copied) = (round.is_for_drain, round.copied);
+        let is_for_drain = round.is_for_drain;
+        let copied = round.copied;
         // Trust a refusal only after a second round: a node that has just joined may not know the block's domain yet.
         let is_confirmed = round.unwanted == 0 || round.drain.had_unwanted;
         let mut left = 0;
@@ -458,7 +464,8 @@ impl Inner {
         };
         // A block follows its parent in one sequence of frames. Other chains begin a new sequence after each frame's worth of bytes.
         let mut sequences: BTreeMap<(NodeId, DomainTag, u64), Vec<Copy>> = BTreeMap::new();
-        let (mut keys, mut bytes) = (BTreeMap::new(), 0);
+        let mut keys = BTreeMap::new();
+        let mut bytes = 0;
         for &(node, listed) in &next {
             if let Some(copy) = self.copy_of(listed) {
                 let number = listed.parent.and_then(|parent| keys.get(&parent).copied());
@@ -592,7 +599,9 @@ impl Inner {
             tracing::debug!(%error, "blocks were not moved");
             vec![Code::Unsure; puts.len()]
         });
-        let (mut moved, mut bytes, mut failed) = (0, 0, 0);
+        let mut moved = 0;
+        let mut bytes = 0;
+        let mut failed = 0;
         for (put, code) in puts.iter().zip(codes) {
             let key = put.address.key;
             match code {

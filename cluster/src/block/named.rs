@@ -72,7 +72,8 @@ impl ClusterHandle {
                 return Ok(None);
             };
             let mut chain = router.named_chain(domain, parent, deadline).await?;
-            let (first, bytes) = (chain.len(), put.header.payload_bytes);
+            let first = chain.len();
+            let bytes = put.header.payload_bytes;
             if first == 0 {
                 return Ok(None);
             }
@@ -132,13 +133,15 @@ impl Inner {
         let Some(node) = holders.into_iter().min_by_key(|node| self.is_slow(*node)) else {
             return Ok(Vec::new());
         };
-        let (mut chain, mut seen) = (vec![last], BTreeSet::from([last.key]));
+        let mut chain = vec![last];
+        let mut seen = BTreeSet::from([last.key]);
         while let Some(&first) = chain.last().filter(|_| chain.len() < ANCESTORS_MAX) {
             let found = self.ancestors(node, domain, first, deadline).await;
             let found = found.unwrap_or_default();
             let is_complete = found.len() < NAMES_MAX;
             // Clients can give parents that form a cycle.
-            let (length, earlier) = (chain.len(), found.into_iter().skip(1));
+            let length = chain.len();
+            let earlier = found.into_iter().skip(1);
             chain.extend(earlier.take_while(|address| seen.insert(address.key)));
             if is_complete || chain.len() == length {
                 break;
@@ -156,14 +159,16 @@ impl Inner {
         address: BlockAddress,
         deadline: Deadline,
     ) -> Option<Vec<BlockAddress>> {
-        let (cache, clock) = (&self.parts.cache, &self.parts.clock);
+        let cache = &self.parts.cache;
+        let clock = &self.parts.clock;
         let deadline = deadline.min(clock.deadline(HOLDER_TIMEOUT));
         if node == self.parts.me {
             return ancestors_here(cache, domain, address.key, deadline)
                 .await
                 .ok();
         }
-        let (act, addresses) = (BlockAction::Ancestors, [address]);
+        let act = BlockAction::Ancestors;
+        let addresses = [address];
         let call = self.writer.act(node, domain.tag, act, &addresses, deadline);
         let response: AncestorsResponse = call.await.ok()?;
         unpack_addresses(&response.addresses).ok()
@@ -177,7 +182,8 @@ pub(super) async fn ancestors_here(
     key: BlockKey,
     deadline: Deadline,
 ) -> Result<Vec<BlockAddress>, RequestError> {
-    let (mut found, mut next) = (Vec::new(), Some(key));
+    let mut found = Vec::new();
+    let mut next = Some(key);
     while let Some(key) = next.filter(|_| found.len() < NAMES_MAX)
         && let Some((block, _)) = cache.describe(key, deadline).await?
         && block.arena == domain.arena

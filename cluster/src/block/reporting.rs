@@ -105,7 +105,8 @@ impl DirectoryReporting {
                     false => self.sink.propose_batched(batch.bytes),
                 };
             let proposed = tokio::time::timeout(PROPOSE_TIMEOUT, proposed);
-            let (myself, incarnations) = (myself.clone(), batch.incarnations);
+            let myself = myself.clone();
+            let incarnations = batch.incarnations;
             // Bounded by the limit on batches in flight and by their timeout.
             tokio::spawn(async move {
                 let applied = match proposed.await {
@@ -130,11 +131,9 @@ impl DirectoryReporting {
 
     /// Makes a shard report one page of its inventory.
     fn page(&self, myself: &ActorRef<ReportingMsg>, request: PageRequest) {
-        let (cache, reports, myself) = (
-            self.cache.clone(),
-            Arc::clone(&self.reports),
-            myself.clone(),
-        );
+        let cache = self.cache.clone();
+        let reports = Arc::clone(&self.reports);
+        let myself = myself.clone();
         let deadline = self.clock.deadline(PAGE_TIMEOUT);
         // One for each shard at most, bounded by its deadline.
         tokio::spawn(async move {

@@ -174,7 +174,8 @@ impl Inner {
         let bytes_max = (self.cache.bytes_max() / RESPONSES_PER_BUDGET)
             .max(RESPONSE_BYTES_MIN)
             .min(self.options.frame_bytes_max);
-        let (mut found, mut pieces) = (vec![Found::Unsure; addresses.len()], Vec::new());
+        let mut found = vec![Found::Unsure; addresses.len()];
+        let mut pieces = Vec::new();
         if let Some(arena) = self.arenas.arena(header.domain) {
             let deadline = self.deadline(header.within_ms);
             let domain = domain_of(header.domain, arena);

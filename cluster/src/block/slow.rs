@@ -39,7 +39,8 @@ impl SlowPeers {
         let before = peer.sluggish_at.replace(now);
         let is_repeated = before.is_some_and(|at| at <= sent && sent.since_ms(at) < REPEAT_MS);
         if peer.late_at <= sent && (is_repeated || now.since_ms(sent) >= LATE_MS) {
-            (peer.late_responses, peer.late_at) = (peer.late_responses.saturating_add(1), now);
+            peer.late_responses = peer.late_responses.saturating_add(1);
+            peer.late_at = now;
         }
     }
 

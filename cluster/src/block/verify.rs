@@ -41,7 +41,8 @@ async fn verify_all(
     payload: &Bytes,
     addresses: &[BlockAddress],
 ) -> Result<Vec<BlockResult>, MalformedList> {
-    let (mut pieces, mut results) = (Pieces::new(payload), Vec::with_capacity(addresses.len()));
+    let mut pieces = Pieces::new(payload);
+    let mut results = Vec::with_capacity(addresses.len());
     let found = unpack_found(&header.found, addresses.len())?;
     for (found, address) in found.into_iter().zip(addresses) {
         results.push(match found {

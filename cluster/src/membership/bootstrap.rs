@@ -103,7 +103,9 @@ impl ReconcilerShared {
         let queried = seeds
             .iter()
             .map(|seed| self.query_seed(seed, &mine, deadline));
-        let (mut named, mut statuses, mut reasons) = (0, BTreeMap::new(), Vec::new());
+        let mut named = 0;
+        let mut statuses = BTreeMap::new();
+        let mut reasons = Vec::new();
         for queried in join_all(queried).await.into_iter().flatten() {
             named += 1;
             statuses.extend(queried.statuses);

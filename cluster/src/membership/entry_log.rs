@@ -26,7 +26,8 @@ impl ReconcilerShared {
         let first = view.slots().get(0);
         let is_new = self.transports.is_none() && first.is_some_and(|it| it.ownership.epoch.0 == 0);
         if let Some(log) = log.filter(|_| is_new) {
-            let (node, epoch) = (self.me, log.reserved());
+            let node = self.me;
+            let epoch = log.reserved();
             commands.push(Command::SlotsResume { node, epoch });
         }
         commands

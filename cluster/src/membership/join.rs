@@ -156,7 +156,8 @@ impl ReconcilerShared {
             let introduced = addresses.map(|address| transports.quic.introduce(address, deadline));
             (seed, join_all(introduced).await)
         });
-        let (mut via, mut reasons) = (Vec::new(), Vec::new());
+        let mut via = Vec::new();
+        let mut reasons = Vec::new();
         for (seed, introduced) in join_all(dialled).await {
             for introduced in introduced {
                 match introduced {

@@ -55,7 +55,8 @@ impl Reconciler {
             let pins = applied.pins().map(|(pin, _)| pin);
             pinned(pins.filter(|pin| access.pin(pin).is_none()))
         });
-        let (shared, applied) = (Arc::clone(&self.shared), Arc::clone(&keeper.applied));
+        let shared = Arc::clone(&self.shared);
+        let applied = Arc::clone(&keeper.applied);
         // Bounded by the number of pins and the time for each batch.
         keeper.task = Some(tokio::spawn(async move {
             // Release removed pins first. If more were pinned before that succeeded, the record of what is pinned would be lost.

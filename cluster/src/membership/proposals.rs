@@ -142,7 +142,8 @@ impl SlotProposals {
         loop {
             self.pending.notified().await;
             self.gather(consensus.clock()).await;
-            let (mut commands, view) = (self.take(), consensus.view());
+            let mut commands = self.take();
+            let view = consensus.view();
             // Replicas repeat a proposal until they hear of the decision, and every node would have to log and refuse it.
             commands.retain(|command| !is_decided(command, &view));
             if commands.is_empty() {

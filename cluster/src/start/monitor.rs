@@ -105,7 +105,8 @@ impl Monitor {
     }
 
     async fn reload_certificates(&self) -> Result<(), String> {
-        let (identity, certs) = (self.quic.identity().clone(), self.certs.clone());
+        let identity = self.quic.identity().clone();
+        let certs = self.certs.clone();
         let now = self.clock.unix();
         let reloaded = tokio::task::spawn_blocking(move || identity.reload(&certs, now)).await;
         let reloaded = reloaded.map_err(|error| error.to_string())?;

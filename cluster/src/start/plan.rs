@@ -69,7 +69,8 @@ impl ClusterPlan {
     /// Builds the plan from the settings.
     #[must_use]
     pub fn from_settings(settings: &ultrakv_config::Settings, version: &str) -> Self {
-        let (services, names) = (settings.services.iter(), settings.services.keys());
+        let services = settings.services.iter();
+        let names = settings.services.keys();
         let data = settings.node.data.clone();
         Self {
             node_name: settings.node.name.clone(),

@@ -31,7 +31,8 @@ pub(super) fn child(plan: &ClusterPlan, node: &Node, shared: &Arc<ReconcilerShar
         Upkeep::new(it.forget_after_ms, it.directory_bytes_max)
             .shrinking_on_stop(it.shrinks_on_stop)
     });
-    let (node, shared) = (node.clone(), Arc::clone(shared));
+    let node = node.clone();
+    let shared = Arc::clone(shared);
     worker("rebalance", "RebalanceActor", move || {
         rebalancer(rules, upkeep, node.clone(), Arc::clone(&shared))
     })
@@ -74,7 +75,8 @@ async fn rebalancer(
             Some((known, rebalancer)) if known == term => rebalancer,
             _ => Rebalancer::new(rules).with_upkeep(upkeep),
         };
-        let (node, at) = (node.clone(), consensus.clone());
+        let node = node.clone();
+        let at = consensus.clone();
         // Plan on a blocking thread, so that no request waits: a pass visits every slot, and a node failure needs a new plan for
         // all of them.
         let planned = tokio::task::spawn_blocking(move || {

@@ -27,7 +27,9 @@ pub(crate) fn load(
     consensus: &Consensus,
     transports: Option<&Transports>,
 ) -> Result<Option<EntryLog>, StorageError> {
-    let (marker, cache, now) = (folders.marker(), node.cache(), node.clock().unix().0);
+    let marker = folders.marker();
+    let cache = node.cache();
+    let now = node.clock().unix().0;
     let member = plan.member.as_ref().map(|_| consensus.node());
     let Some(disk) = cache.disk() else {
         // A folder that cannot be locked is another node's.

@@ -54,11 +54,9 @@ fn refuse(
 
 fn check_timeouts(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let cluster = &loaded.settings.cluster;
-    let (heartbeat, min, max) = (
-        cluster.heartbeat_ms,
-        cluster.election_ms_min,
-        cluster.election_ms_max,
-    );
+    let heartbeat = cluster.heartbeat_ms;
+    let min = cluster.election_ms_min;
+    let max = cluster.election_ms_max;
     // One lost heartbeat must not start an election.
     if heartbeat >= min / 2 {
         let keys = ["cluster.heartbeat_ms", "cluster.election_ms_min"];

@@ -145,7 +145,8 @@ impl Section<'_> {
     }
 
     fn beyond_exact(&self, dtype: KvDtype) -> Option<Contradiction> {
-        let (wanted, best) = (self.options.ratio()?, best_exact(dtype));
+        let wanted = self.options.ratio()?;
+        let best = best_exact(dtype);
         (wanted < best && self.any_service(ServiceStorage::is_encoded)).then(|| {
             let reason = format!(
                 "{wanted} of the original size is unreachable with lossless compression: {best} is the best ratio possible for {}",
@@ -189,11 +190,13 @@ fn beyond_contract(
         (None, Some(_)) => BITS,
         _ => return None,
     };
-    let (level, accepted) = (storage.coarsest_lossy(), storage.error_ppm());
+    let level = storage.coarsest_lossy();
+    let accepted = storage.error_ppm();
     if accepted >= level.error_ppm() {
         return None;
     }
-    let (needed, best) = (share(level.error_ppm()), best_lossy(dtype, accepted));
+    let needed = share(level.error_ppm());
+    let best = best_lossy(dtype, accepted);
     let reason = format!(
         "requires {}, which causes a relative error of about {needed} in the attention output, but the service `{service}` \
          accepts {}: {best} is the best ratio possible for it",

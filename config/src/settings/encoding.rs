@@ -160,7 +160,8 @@ impl Settings {
 
     /// Returns the storage settings of a service that overrides nothing.
     pub(crate) fn node_storage(&self) -> ServiceStorage {
-        let (cache, requested) = (&self.cache, &self.cache.encoding);
+        let cache = &self.cache;
+        let requested = &self.cache.encoding;
         let options = StrategyOptions {
             compress: requested.compress,
             quantize: requested.quantize,

@@ -73,7 +73,8 @@ fn repair_located(frame: &[u8], seed: u64) -> Option<Vec<u8>> {
 
 /// The record at an offset, if one bit of it has flipped.
 fn repaired_at(bytes: &[u8], offset: usize) -> Option<Vec<u8>> {
-    let (length, seed) = (length_at(bytes, offset)?, to_u64(offset));
+    let length = length_at(bytes, offset)?;
+    let seed = to_u64(offset);
     let with_length = |length: u32| {
         let mut frame = frame_at(bytes, offset, length)?.to_vec();
         *frame.first_chunk_mut()? = length.to_le_bytes();
@@ -118,12 +119,14 @@ pub(super) fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> io:
     let mut records = 0;
     loop {
         if let Some(record) = record_at(bytes, offset).filter(|record| accept(record)) {
-            (records, offset) = (records + 1, offset + FRAME_BYTES + record.len());
+            records = records + 1;
+            offset = offset + FRAME_BYTES + record.len();
         } else if is_tail(offset) {
             return Ok(damage);
         } else if let Some(record) = repaired_at(bytes, offset).filter(|record| accept(record)) {
             damage.repaired += 1;
-            (records, offset) = (records + 1, offset + FRAME_BYTES + record.len());
+            records = records + 1;
+            offset = offset + FRAME_BYTES + record.len();
         } else {
             damage.records_before_loss = records;
             let next = next_record(bytes, offset);

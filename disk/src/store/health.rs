@@ -148,7 +148,8 @@ impl Store {
         if !self.is_loaded() || !self.clear() {
             return;
         }
-        let (saved, mut state) = (self.save(File::Id, id), self.state.lock());
+        let saved = self.save(File::Id, id);
+        let mut state = self.state.lock();
         match saved {
             Ok(()) => state.trust = Trust::Current,
             Err(error) => state.report.last_error = Some(error.to_string()),

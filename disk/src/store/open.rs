@@ -188,7 +188,8 @@ impl Store {
             self.state.lock().index.add_segment(segment, 0);
             return Ok(());
         }
-        let (file, mut next) = (File::Index(segment), Position { segment, row: 0 });
+        let file = File::Index(segment);
+        let mut next = Position { segment, row: 0 };
         let length = self.body_length(file, found.index_bytes)?;
         let mut state = self.state.lock();
         state.index.add_segment(segment, length / ROW_BYTES);
@@ -197,7 +198,8 @@ impl Store {
             .grow(segment, found.blocks_bytes + found.index_bytes);
         state.report.damaged += u64::from(length % ROW_BYTES != 0);
         drop(state);
-        let (mut rows, mut has_gaps) = (Vec::new(), false);
+        let mut rows = Vec::new();
+        let mut has_gaps = false;
         for first in (0..length / ROW_BYTES).step_by(LOAD_ROWS) {
             rows.resize(LOAD_ROWS.min(length / ROW_BYTES - first), [0; ROW_BYTES]);
             self.io()
@@ -283,7 +285,8 @@ impl Store {
     /// If the old file is still in place.
     pub fn save_state(&self, state: &[u8]) -> io::Result<()> {
         let _writer = self.writer.lock();
-        let (header, body) = (File::State.header(VERSION), seal(state.to_vec(), 0));
+        let header = File::State.header(VERSION);
+        let body = seal(state.to_vec(), 0);
         // A start on a full disk must not lose the secrets by saving them again.
         if self.contents(File::State).ok().flatten() == Some([header.as_slice(), &body].concat()) {
             return Ok(());

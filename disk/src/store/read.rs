@@ -27,7 +27,8 @@ impl Store {
         (0..2).find_map(|_| {
             let state = self.state.lock();
             state.find(key, now_unix_ms)?;
-            let (queued, indexed) = (state.queued.get(key).map(Arc::clone), state.index.find(key));
+            let queued = state.queued.get(key).map(Arc::clone);
+            let indexed = state.index.find(key);
             drop(state);
             match queued {
                 // A copy, so that a slow reader does not keep the memory that is being freed.
@@ -46,7 +47,8 @@ impl Store {
 
     pub(super) fn read_at(&self, position: Position, summary: &Summary) -> Option<(Record, Bytes)> {
         let block = self.read_row(position).and_then(|record| {
-            let (name, offset) = (File::Blocks(position.segment).name(), summary.offset.into());
+            let name = File::Blocks(position.segment).name();
+            let offset = summary.offset.into();
             let payload = self.io().read_payload(&name, offset, summary.length)?;
             let is_intact = record.header.verify(&summary.key, &payload);
             is_intact
@@ -83,7 +85,8 @@ impl Store {
     }
 
     fn read_row(&self, position: Position) -> io::Result<Record> {
-        let (name, mut row) = (File::Index(position.segment).name(), [0; ROW_BYTES]);
+        let name = File::Index(position.segment).name();
+        let mut row = [0; ROW_BYTES];
         self.io().read(&name, position.offset(), &mut row)?;
         let (record, _) = Record::decode(&row, position).ok_or(io::ErrorKind::InvalidData)?;
         Ok(record)

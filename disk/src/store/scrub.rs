@@ -97,7 +97,9 @@ impl Store {
 impl Segment {
     /// The ranges between blocks that may hold payloads without a block, and where the last block ends.
     fn gaps(&self) -> (Vec<Range<u64>>, u64) {
-        let (mut gaps, mut end, mut is_gap) = (Vec::new(), to_u64(HEADER_BYTES), false);
+        let mut gaps = Vec::new();
+        let mut end = to_u64(HEADER_BYTES);
+        let mut is_gap = false;
         for row in &self.rows {
             if let Some(row) = row {
                 gaps.extend(is_gap.then_some(end..row.offset.into()));

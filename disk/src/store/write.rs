@@ -142,20 +142,24 @@ impl Store {
             .open
             .take()
             .unwrap_or_else(|| (self.begin_segment(writer), 0));
-        let (blocks_file, index_file) = (File::Blocks(first.segment), File::Index(first.segment));
+        let blocks_file = File::Blocks(first.segment);
+        let index_file = File::Index(first.segment);
         let header = |file: File| {
             Some(file.header(VERSION))
                 .filter(|_| start == 0)
                 .unwrap_or_default()
         };
-        let (mut prefix, mut rows) = (header(blocks_file), header(index_file));
+        let mut prefix = header(blocks_file);
+        let mut rows = header(index_file);
         if let Some(block) = blocks.first() {
             let offset = start + to_u64(prefix.len());
             prefix.extend(direct::padding(offset, block.record.header.payload_bytes));
         }
         let rows_start = first.offset() - to_u64(rows.len());
-        let (mut next, mut end) = (first, start + to_u64(prefix.len()));
-        let (mut pieces, mut appended) = (vec![&*prefix], Vec::with_capacity(blocks.len()));
+        let mut next = first;
+        let mut end = start + to_u64(prefix.len());
+        let mut pieces = vec![&*prefix];
+        let mut appended = Vec::with_capacity(blocks.len());
         for block in blocks {
             // A segment is closed long before its offsets overflow.
             let offset = u32::try_from(end).debug_unwrap_or(u32::MAX);
@@ -185,7 +189,8 @@ impl Store {
         let has_room = end + next.offset() < writer.segment_bytes && next.row < SEGMENT_ROWS_MAX;
         writer.open = has_room.then_some((next, end));
         writer.unsynced.insert(first.segment);
-        let (state, bytes) = (&mut *self.state.lock(), end - start + to_u64(rows.len()));
+        let state = &mut *self.state.lock();
+        let bytes = end - start + to_u64(rows.len());
         state.index.grow(first.segment, bytes);
         state.report.written_bytes += bytes;
         for (block, position, offset) in appended {
@@ -473,8 +478,9 @@ impl Store {
 impl State {
     /// The oldest queued blocks, and the most bytes that they take on disk.
     fn next_batch(&mut self, bytes_max: u64) -> (Vec<Arc<Block>>, u64) {
-        let (mut batch, mut keys, mut bytes) =
-            (Vec::new(), BTreeSet::new(), to_u64(2 * HEADER_BYTES));
+        let mut batch = Vec::new();
+        let mut keys = BTreeSet::new();
+        let mut bytes = to_u64(2 * HEADER_BYTES);
         while let Some(key) = self.order.pop_front() {
             // A key that was forgotten and offered again is in `order` twice.
             if let Some(block) = self.queued.get(&key).filter(|_| keys.insert(key)) {

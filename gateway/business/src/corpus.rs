@@ -98,7 +98,8 @@ impl Corpus {
     ) -> Result<usize, Problem> {
         let keys = Vec::from_iter(wanted.keys().map(|id| key(id)));
         let old = self.documents(&keys).await?;
-        let (mut calls, mut new) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut new = Vec::new();
         for (id, content) in wanted {
             let name = document_name(key(&id));
             let document = content.map(|content| Document { id, content });
@@ -238,7 +239,8 @@ impl Corpus {
     async fn apply(&self, mut changes: Changes) -> Result<(), Problem> {
         for _ in 0..ATTEMPTS_MAX {
             let stored = self.read(changes.keys().map(|it| bucket_name(*it))).await?;
-            let (mut calls, mut written) = (Vec::new(), Vec::new());
+            let mut calls = Vec::new();
+            let mut written = Vec::new();
             for ((bucket, change), found) in std::mem::take(&mut changes).into_iter().zip(stored) {
                 let before = found.as_ref().map_or(&[][..], |it| &it.value);
                 let after = changed(before, &change);
@@ -344,10 +346,8 @@ fn changed(bucket: &[u8], change: &BTreeMap<Posting, bool>) -> Vec<u8> {
 
 /// Each posting of a document, with its bucket.
 fn postings(document: &Document) -> impl Iterator<Item = (u64, Posting)> + use<> {
-    let (key, fingerprint) = (
-        key(&document.id),
-        Fingerprint::of(&Wording::of(&document.content)),
-    );
+    let key = key(&document.id);
+    let fingerprint = Fingerprint::of(&Wording::of(&document.content));
     let posting = move |band| (band % BUCKETS, posting(band, key, fingerprint.sketch));
     fingerprint.bands.into_iter().map(posting)
 }

@@ -196,7 +196,8 @@ impl Drafting {
                     return Err(DraftError::Empty);
                 }
                 // Otherwise the cached output would fail every retry.
-                (self.request.cache, self.stream) = (CacheControl::NoCache, None);
+                self.request.cache = CacheControl::NoCache;
+                self.stream = None;
                 continue;
             }
             let warning = self
@@ -236,7 +237,9 @@ impl Drafting {
             is_background,
             ..
         } = &self.drafter;
-        let (caller, request, deadline) = (&self.caller, self.request.clone(), self.deadline);
+        let caller = &self.caller;
+        let request = self.request.clone();
+        let deadline = self.deadline;
         let mut stream = match (self.skips_thinking, is_background) {
             (true, _) => {
                 processor
@@ -249,7 +252,8 @@ impl Drafting {
         if let Some(headers) = &self.streams_to {
             keep_flowing(&mut stream, headers);
         }
-        (self.cleaner, self.pieces) = (Cleaner::default(), 0);
+        self.cleaner = Cleaner::default();
+        self.pieces = 0;
         if let Prompt::Rendered(prompt) = &self.request.prompt {
             self.cleaner
                 .push(opened_thinking(prompt).unwrap_or_default());

@@ -61,7 +61,8 @@ impl References<'_> {
                 .unwrap_or(all.len());
             all.retain(|it| it.name != name);
             if let Some(content) = content {
-                let (name, content) = (name.to_owned(), content.to_owned());
+                let name = name.to_owned();
+                let content = content.to_owned();
                 all.insert(at, Reference { name, content });
             }
             let bytes = serde_json::to_vec(&all).map_or(usize::MAX, |json| json.len());

@@ -153,7 +153,8 @@ impl Webhooks {
             return Ok(None);
         }
         let registry = Registry::new(cluster, node.clock());
-        let (clock, entropy) = (node.clock().clone(), node.entropy().clone());
+        let clock = node.clock().clone();
+        let entropy = node.entropy().clone();
         // Without the audit log, because a stopping node waits until all handles of that log are dropped.
         let access = access.clone().with_audit(Audit::default());
         let worker: Arc<dyn Work> = Arc::new(DeliveryWorker::new(
@@ -185,7 +186,8 @@ impl Webhooks {
 
     /// Hands this node's deliveries over to other nodes. For a node that is about to stop.
     pub async fn leave(&self, deadline: Deadline) {
-        let (targets, registered) = (&self.to_targets, &self.to_registered);
+        let targets = &self.to_targets;
+        let registered = &self.to_registered;
         futures::join!(targets.leave(deadline), registered.leave(deadline));
     }
 

@@ -75,7 +75,8 @@ impl Gate {
         verb: Verb,
         operation: &str,
     ) -> Result<Caller, Problem> {
-        let (token, service) = (credential.token.as_deref(), credential.service.as_deref());
+        let token = credential.token.as_deref();
+        let service = credential.service.as_deref();
         let policy = self.access.network_policies(ListenerKind::Http);
         let caller = policy
             .client(credential.address, &HeaderMap::new())

@@ -16,7 +16,8 @@ pub enum Language {
 /// # Source
 /// RFC 9110, section 12.5.4.
 pub fn preferred(headers: &HeaderMap) -> Language {
-    let (mut spanish, mut english) = (0.0_f32, 0.0_f32);
+    let mut spanish = 0.0_f32;
+    let mut english = 0.0_f32;
     let values = headers.get_all(header::ACCEPT_LANGUAGE).iter();
     for range in values
         .filter_map(|value| value.to_str().ok())

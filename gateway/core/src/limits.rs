@@ -266,7 +266,8 @@ pub(crate) fn is_backup(method: &Method, path: &str) -> bool {
 
 /// Whether a request stores blocks.
 fn is_upload(method: &Method, uri: &axum::http::Uri) -> bool {
-    let (path, query) = (uri.path(), uri.query().unwrap_or_default());
+    let path = uri.path();
+    let query = uri.query().unwrap_or_default();
     let has_parts =
         || path.starts_with("/v1/kv/entries/") && query.split('&').any(|it| it == "parts=true");
     method == Method::PUT && (path.starts_with("/v1/kv/blocks/") || has_parts())

@@ -292,7 +292,8 @@ impl Acceptor {
                 Ok(Either::Left((stream, peer))) => self.admit(stream, peer).await,
                 Ok(Either::Right(stream)) => {
                     if let Some(permit) = self.acquire_permit().await {
-                        let (plan, idle) = (self.connections.clone(), self.idle.clone());
+                        let plan = self.connections.clone();
+                        let idle = self.idle.clone();
                         self.spawn(permit, connection::serve_local(stream, plan, idle));
                     }
                 }

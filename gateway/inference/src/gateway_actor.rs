@@ -30,7 +30,8 @@ pub fn branch(admission: &Admission, services: &Services, service_names: &[Strin
     let actors: Vec<ChildSpec> = service_names
         .iter()
         .map(|name| {
-            let (services, service) = (services.clone(), name.clone());
+            let services = services.clone();
+            let service = name.clone();
             ChildSpec::actor(name, "ServiceActor", move |_incarnation| {
                 (ServiceActor, (services.clone(), service.clone()))
             })

@@ -175,7 +175,8 @@ impl Services {
             return Ok(None);
         };
         let permit = Arc::clone(&limits.free).try_acquire_owned();
-        let (admitted, permits_free) = (permit.is_ok(), limits.free.available_permits());
+        let admitted = permit.is_ok();
+        let permits_free = limits.free.available_permits();
         tracing::debug!(target: ROUTE, service, admitted, permits_free, "service request received");
         permit.map(Some).map_err(|_full| limits.permits_max)
     }

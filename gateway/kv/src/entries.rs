@@ -216,7 +216,8 @@ async fn put_entry(
         (Some(Class::Cached), _) => EntryAck::All,
         (_, requested) => ack(requested, &state, &caller),
     };
-    let (entries, key) = (state.cluster.entries(ack), name.as_bytes());
+    let entries = state.cluster.entries(ack);
+    let key = name.as_bytes();
     let store = Store::new(&state, &entries, &caller.service, deadline);
     let ttl_ms = params.ttl_ms;
     let class = match params.class.unwrap_or_default() {
@@ -241,14 +242,12 @@ async fn put_entry(
             .hint("encode the value, or give it a prefix"));
     } else {
         let put = |entries: EntryRouter, only_if| {
-            let (value, options) = (
-                body.bytes.clone(),
-                EntryOptions {
-                    class,
-                    ttl_ms,
-                    only_if,
-                },
-            );
+            let value = body.bytes.clone();
+            let options = EntryOptions {
+                class,
+                ttl_ms,
+                only_if,
+            };
             let domain = &domain;
             async move { entries.put(domain, key, value, options, deadline).await }
         };
@@ -298,10 +297,8 @@ async fn delete_entry(
 ) -> Result<axum::Json<EntryDeleteResponse>, Problem> {
     let only_if = condition(&headers)?;
     let entries = state.cluster.entries(ack(params.ack, &state, &caller));
-    let (store, key) = (
-        Store::new(&state, &entries, &caller.service, deadline),
-        name.as_bytes(),
-    );
+    let store = Store::new(&state, &entries, &caller.service, deadline);
+    let key = name.as_bytes();
     let domain = &domain;
     let delete = |entries: EntryRouter, only_if| async move {
         entries.delete(domain, key, only_if, deadline).await

@@ -182,9 +182,11 @@ impl<'a> Store<'a> {
 
     /// Runs calls on distinct names in batches, and returns their results in order.
     async fn each(&self, calls: Vec<(Name, EntryCall)>) -> Vec<Result<EntryReply, EntryError>> {
-        let (mut results, mut calls) = (Vec::new(), calls.into_iter().peekable());
+        let mut results = Vec::new();
+        let mut calls = calls.into_iter().peekable();
         while let Some(&((space, _), _)) = calls.peek() {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while batch.len() < BATCH_CALLS_MAX
                 && bytes < BATCH_BYTES
                 && let Some(((_, key), call)) = calls.next_if(|(name, _)| name.0 == space)

@@ -173,7 +173,8 @@ impl<'a> Upload<'a> {
         deadline: Deadline,
     ) -> Self {
         puts.truncate(admissions.as_ref().map_or(usize::MAX, Vec::len));
-        let (mut admissions, mut heap) = (admissions.into_iter().flatten(), None);
+        let mut admissions = admissions.into_iter().flatten();
+        let mut heap = None;
         let blocks = puts.iter().map(|put| {
             let length = to_usize(put.header.payload_bytes);
             let sink = match admissions.next() {
@@ -316,7 +317,8 @@ impl<'a> Upload<'a> {
             Sink::Buffer(buffer, checksum) => with_payload(put, buffer.into(), &checksum),
             Sink::Heap(payload) => sealed(put, payload).await,
         };
-        let (cluster, deadline) = (&self.state.cluster, self.deadline);
+        let cluster = &self.state.cluster;
+        let deadline = self.deadline;
         let put = || cluster.put_with(self.domain, put.clone(), self.ack, deadline);
         retry(self.state, deadline, put).await
     }
@@ -328,7 +330,8 @@ impl<'a> Upload<'a> {
         count: usize,
     ) -> Result<Vec<Stored>, PutError> {
         self.puts.truncate(count);
-        let (mut admissions, mut collected) = (Vec::new(), Vec::new());
+        let mut admissions = Vec::new();
+        let mut collected = Vec::new();
         for (put, block) in self.puts.iter().zip(self.blocks) {
             admissions.push(match block.sink {
                 Sink::Pages(pages) => Some(Admission::Pages(pages)),

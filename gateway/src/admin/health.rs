@@ -228,7 +228,8 @@ async fn health(State(state): State<AppState>) -> (StatusCode, Json<ProbeStatus>
     responses((status = 200, description = "Metrics in the Prometheus text format.", content_type = "text/plain", body = String)))]
 async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoResponse {
     let stats = StatsSnapshot::gather(&state.stats).await;
-    let (recorded, gpus) = (state.recorded.render(), state.cluster.cache().gpu_report());
+    let recorded = state.recorded.render();
+    let gpus = state.cluster.cache().gpu_report();
     let text = telemetry::render(&recorded, &stats, &gpus, &state.certificates);
     ([(header::CONTENT_TYPE, telemetry::TEXT_FORMAT)], text)
 }

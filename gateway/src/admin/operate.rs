@@ -225,7 +225,8 @@ async fn drain(
     ResponseDeadline(deadline): ResponseDeadline,
     JsonOrDefault(body): JsonOrDefault<DrainBody>,
 ) -> Result<(StatusCode, JsonResponse<JobResponse>), Problem> {
-    let (leave, throttle) = (body.leave, body.throttle());
+    let leave = body.leave;
+    let throttle = body.throttle();
     let job = state.cluster.drain(node, leave, throttle, deadline).await?;
     tracing::info!(%node, leave, job = %job.id, "a drain was requested");
     Ok((StatusCode::ACCEPTED, JsonResponse(job.into())))

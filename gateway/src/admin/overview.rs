@@ -48,7 +48,9 @@ struct Sources {
 
 /// Returns the overview route. From this call on, the node also reports its statistics to other nodes.
 pub(crate) fn router(state: &AppState) -> OpenApiRouter<AppState> {
-    let (cluster, tasks, state) = (state.cluster.clone(), state.tasks.clone(), state.clone());
+    let cluster = state.cluster.clone();
+    let tasks = state.tasks.clone();
+    let state = state.clone();
     let reporter: Arc<StatsReporter> = Arc::new(move || report(state.clone()).boxed());
     cluster.serve_stats(Arc::downgrade(&reporter));
     OpenApiRouter::<Sources>::new()
@@ -97,7 +99,8 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     }
     overview.misses = MissCount::ranked(std::mem::take(&mut overview.misses));
     overview.findings.extend(cluster_checks::capacity(&nodes));
-    let (tasks, deadline) = (&sources.tasks, sources.cluster.clock().deadline(COUNT_TIME));
+    let tasks = &sources.tasks;
+    let deadline = sources.cluster.clock().deadline(COUNT_TIME);
     join_all(overview.activity.iter_mut().map(|service| async move {
         let totals = tasks.totals(&service.name, deadline).await.ok();
         service.tasks = totals.map(|(open, ended)| TaskCounts {

@@ -148,7 +148,9 @@ async fn trace(
     let seed: [u8; 16] = Entropy::machine()
         .draw()
         .map_err(|_| Problem::internal("no_entropy"))?;
-    let (watch, mut block_tokens, mut model) = (state.clock.stopwatch(), None, params.model);
+    let watch = state.clock.stopwatch();
+    let mut block_tokens = None;
+    let mut model = params.model;
     let line = move |lookup: PromptLookup| {
         let is_first = block_tokens.is_none();
         (*model.get_or_insert_with(|| lookup.model.clone()) == lookup.model).then_some(())?;

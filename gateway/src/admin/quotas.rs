@@ -134,7 +134,8 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
     let Some(engine) = state.engine.as_ref().filter(|_| is_alone) else {
         return Ok(());
     };
-    let (info, parts) = (engine.info(), state.cluster.quota_parts());
+    let info = engine.info();
+    let parts = state.cluster.quota_parts();
     let page_bytes = u64::from(state.settings.cache.page_bytes).max(1);
     let payload_bytes = match state.cluster.storage(service).map(|it| it.encoding()) {
         None | Some(BlockEncoding::Raw | BlockEncoding::Late { .. }) => info.block_bytes,

@@ -210,7 +210,8 @@ impl Location {
         retention: Retention,
         now: UnixMs,
     ) -> Result<Vec<Archive>, BackupError> {
-        let (archives, mut expired) = (self.list().await?, Vec::new());
+        let archives = self.list().await?;
+        let mut expired = Vec::new();
         for service in BTreeSet::from_iter(archives.iter().map(|archive| &archive.service)) {
             let mut rest = Vec::from_iter(archives.iter().filter(|it| it.service == *service));
             let old = rest.partition_point(|archive| archive.age(now) >= retention.age);

@@ -90,7 +90,8 @@ impl Session {
         client.batch_execute(LOCK_SCHEMA).await?;
         let row = client.query_one(SELECT_VERSION, &[]).await?;
         let found: i32 = row.try_get(0_usize)?;
-        let (applied, supported) = (usize::try_from(found).unwrap_or(0), MIGRATIONS.len());
+        let applied = usize::try_from(found).unwrap_or(0);
+        let supported = MIGRATIONS.len();
         if applied > supported {
             return Err(DatabaseError::Newer { found, supported });
         }

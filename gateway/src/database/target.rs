@@ -34,7 +34,9 @@ impl Target {
         }
         let (credentials, rest) = url.split_at(url.find('@').unwrap_or(0));
         let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (mut mode, mut authority, mut others) = (None, None, Vec::new());
+        let mut mode = None;
+        let mut authority = None;
+        let mut others = Vec::new();
         for option in query.split('&').filter(|option| !option.is_empty()) {
             match option.split_once('=') {
                 Some(("ssl", "true")) => mode = Some("require"),

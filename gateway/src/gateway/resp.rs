@@ -70,7 +70,8 @@ pub(super) fn open_all(
     tracing::info!(%address, "the RESP listener is open");
     let protocol =
         RespProtocol::with_cluster_listener(kv.clone(), gate.clone(), address, last.address());
-    let (runtime, second) = (protocol.runtime(), protocol.for_cluster_clients());
+    let runtime = protocol.runtime();
+    let second = protocol.for_cluster_clients();
     let _entered = runtime.enter();
     let open = |(listener, protocol): (ListeningSocket, RespProtocol)| {
         listener.open_for(Arc::new(protocol), RespProtocol::FULL, gate.clock.clone())

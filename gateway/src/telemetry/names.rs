@@ -129,7 +129,8 @@ pub(super) fn documented(to: &mut Exposition, snapshot: &StatsSnapshot) {
     for name in used {
         to.gauge(name, float(cache.usage.bytes));
     }
-    let (limit, ratio) = (float(snapshot.bytes_max), snapshot.memory_ratio());
+    let limit = float(snapshot.bytes_max);
+    let ratio = snapshot.memory_ratio();
     to.gauge("kv_cache_memory_limit_bytes", limit);
     to.gauge("kv_cache_memory_usage_ratio", ratio);
     to.gauge(

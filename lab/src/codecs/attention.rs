@@ -140,7 +140,8 @@ impl Comparison {
             self.logit_square += (difference - shift).powi(2);
             self.logit_max = self.logit_max.max((difference - shift).abs());
         }
-        let (before, after) = (heaviest(&exact.weights), heaviest(&coded.weights));
+        let before = heaviest(&exact.weights);
+        let after = heaviest(&coded.weights);
         self.top_one += f64::from(u8::from(before.first() == after.first()));
         let kept = before.iter().filter(|token| after.contains(token)).count();
         self.top_eight += kept as f64 / before.len().max(1) as f64;

@@ -48,7 +48,8 @@ pub fn measure(
     contract: &Contract,
     seed: u64,
 ) -> (ContractResult, ReadBack) {
-    let (mut chooser, mut decoder) = (Chooser::default(), Decoder::default());
+    let mut chooser = Chooser::default();
+    let mut decoder = Decoder::default();
     let mut result = ContractResult {
         accepted: contract.output_error_max,
         rungs: BTreeMap::new(),
@@ -59,7 +60,9 @@ pub fn measure(
         bound: 0.0,
         kept: false,
     };
-    let (mut back, mut squares, mut count) = (ReadBack::default(), 0.0, 0.0);
+    let mut back = ReadBack::default();
+    let mut squares = 0.0;
+    let mut count = 0.0;
     for (at, block) in blocks.raw().enumerate() {
         let mut payload = Vec::new();
         let choice = chooser.choose(&block, contract, seed ^ at as u64, &mut payload);

@@ -34,13 +34,14 @@ pub struct Comparison {
 impl Comparison {
     /// Adds one position: its logits over the original and the decoded keys and values, and the actual next token.
     pub fn add(&mut self, exact: &[f32], coded: &[f32], next: usize) {
-        let (exact_top, coded_top) = (likeliest(exact), likeliest(coded));
-        let (mut total, mut coded_total, mut moved) = (0.0_f64, 0.0_f64, 0.0_f64);
+        let exact_top = likeliest(exact);
+        let coded_top = likeliest(coded);
+        let mut total = 0.0_f64;
+        let mut coded_total = 0.0_f64;
+        let mut moved = 0.0_f64;
         for (a, b) in exact.iter().zip(coded) {
-            let (a, b) = (
-                f64::from(*a) - exact_top.logit,
-                f64::from(*b) - coded_top.logit,
-            );
+            let a = f64::from(*a) - exact_top.logit;
+            let b = f64::from(*b) - coded_top.logit;
             let weight = a.exp();
             total += weight;
             coded_total += b.exp();

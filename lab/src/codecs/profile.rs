@@ -263,7 +263,8 @@ fn queries(
     let few = aims
         .get(..dims * shape.queries.min(32))
         .debug_unwrap_or_default();
-    let (mut low, mut high) = (0.0, 8.0);
+    let mut low = 0.0;
+    let mut high = 8.0;
     for _ in 0..12 {
         let gain = (low + high) / 2.0;
         let weights = few.chunks_exact(dims).map(|aim| {

@@ -63,8 +63,11 @@ pub fn measure(
     exact: &[Vec<AttentionResult>],
     codec: Codec,
 ) -> (Quality, ReadBack) {
-    let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
-    let (mut back, mut kept_tiles, mut error_bound) = (ReadBack::default(), 0, 0.0_f32);
+    let mut encoder = Encoder::default();
+    let mut decoder = Decoder::default();
+    let mut back = ReadBack::default();
+    let mut kept_tiles = 0;
+    let mut error_bound = 0.0_f32;
     for block in blocks.raw() {
         let stored = encode(&mut encoder, codec, &block);
         kept_tiles += stored.encoded.kept_tiles;

@@ -99,7 +99,8 @@ impl Reading {
         let stored_tokens = stored_blocks * info.block_tokens;
         let mut sampler = QuerySampler::new(&info, stored_tokens, tokens.len(), limits.queries);
         let mut report_progress = |percent: usize| {
-            let (name, count) = (&info.name, tokens.len());
+            let name = &info.name;
+            let count = tokens.len();
             progress(&format!("{name}: read {percent} % of {count} tokens"));
         };
         let (sealed, states) = read_all(
@@ -157,7 +158,8 @@ impl Reading {
             let mut next = self.tokens.iter().skip(read.first + 1);
             let pieces = exact.unwrap_or_default().chunks(LOGITS_TOKENS * hidden);
             for (exact, coded) in pieces.zip(read.states.chunks(LOGITS_TOKENS * hidden)) {
-                let (exact, coded) = (self.engine.logits(exact)?, self.engine.logits(coded)?);
+                let exact = self.engine.logits(exact)?;
+                let coded = self.engine.logits(coded)?;
                 let rows = exact.chunks_exact(vocab).zip(coded.chunks_exact(vocab));
                 for ((exact, coded), next) in rows.zip(next.by_ref()) {
                     comparison.add(exact, coded, to_usize(*next));
@@ -179,7 +181,9 @@ fn read_all(
 ) -> Result<(Vec<Vec<u8>>, Vec<f32>), ReadError> {
     let info = engine.info();
     let stored_tokens = stored_blocks * info.block_tokens;
-    let (mut sealed, mut states, mut quarters) = (Vec::new(), Vec::new(), 0);
+    let mut sealed = Vec::new();
+    let mut states = Vec::new();
+    let mut quarters = 0;
     let mut reading = engine.begin(tokens, SamplingOptions::default())?;
     while let Some(read) = reading.read()? {
         if sealed.len() < stored_blocks {

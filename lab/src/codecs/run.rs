@@ -315,7 +315,8 @@ impl Subject<'_> {
             }
             Ok(())
         };
-        let (mut codec_rows, mut contract_rows) = (Vec::new(), Vec::new());
+        let mut codec_rows = Vec::new();
+        let mut contract_rows = Vec::new();
         let all = codecs.len() + args.contract.len();
         for (at, codec) in codecs.iter().enumerate() {
             progress(&format!("{name}: {codec}, {} of {all}", at + 1));

@@ -42,7 +42,8 @@ fn median(mut numbers: Vec<f64>) -> f64 {
 /// # Panics
 /// If a payload fails its checksum, which would invalidate the results.
 pub fn measure(blocks: &Blocks, codecs: &[Codec], isa: Isa, rounds: usize) -> Vec<Speed> {
-    let (mut encoder, mut decoder) = (Encoder::new(isa), Decoder::new(isa));
+    let mut encoder = Encoder::new(isa);
+    let mut decoder = Decoder::new(isa);
     let mut outputs: Vec<Vec<u8>> = blocks
         .plain()
         .iter()

@@ -72,10 +72,12 @@ impl Shared {
         let tool_tokens = rng.log_uniform(4_000.0, 14_000.0);
         let tools = Texts::new(tool_count, 0.8, tool_tokens, &[], rng, trace);
         let template_count = count(rng, 100.0, 1_500.0);
-        let (skew, tokens) = (rng.between(0.7, 1.1), rng.log_uniform(1_000.0, 6_000.0));
+        let skew = rng.between(0.7, 1.1);
+        let tokens = rng.log_uniform(1_000.0, 6_000.0);
         let templates = Texts::new(template_count, skew, tokens, &[], rng, trace);
         let document_count = count(rng, 200.0, 2_500.0);
-        let (skew, tokens) = (rng.between(0.6, 1.1), rng.log_uniform(3_000.0, 16_000.0));
+        let skew = rng.between(0.6, 1.1);
+        let tokens = rng.log_uniform(3_000.0, 16_000.0);
         let front = prompts.blocks.first().cloned().unwrap_or_default();
         let documents = Texts::new(document_count, skew, tokens, &front, rng, trace);
         Self {

@@ -181,7 +181,8 @@ impl<R: BufRead> Lines<R> {
     pub(super) fn next_filled(&mut self) -> Result<Option<String>, TraceError> {
         loop {
             self.number += 1;
-            let (line, mut bytes) = (self.number, Vec::new());
+            let line = self.number;
+            let mut bytes = Vec::new();
             let mut bounded = self.from.by_ref().take(LINE_BYTES_MAX);
             let read = bounded.read_until(b'\n', &mut bytes);
             if read.map_err(|source| TraceError::Io { line, source })? == 0 {

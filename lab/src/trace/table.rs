@@ -32,7 +32,8 @@ struct Columns {
 pub(super) fn read(mut lines: Lines<impl BufRead>, trace: &mut Trace) -> Result<(), TraceError> {
     let columns = Columns::find(&mut lines)?;
     let mut rows = reader(columns.separator, lines.from.take(LINE_BYTES_MAX));
-    let (mut row, mut blocks) = (ByteRecord::new(), BTreeMap::new());
+    let mut row = ByteRecord::new();
+    let mut blocks = BTreeMap::new();
     let mut unclosed_quote = None;
     loop {
         rows.get_mut().set_limit(LINE_BYTES_MAX);

@@ -118,7 +118,8 @@ impl Rope {
         } else {
             (low, high)
         };
-        let (low, mut high) = (low.max(0.0), high.min(size - 1.0));
+        let low = low.max(0.0);
+        let mut high = high.min(size - 1.0);
         if low == high {
             high += 0.001;
         }

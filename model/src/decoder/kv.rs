@@ -182,7 +182,8 @@ fn round(numbers: &mut [f32], dtype: Dtype) {
     match dtype {
         Dtype::F32 => {}
         Dtype::F16 => {
-            let (min, max) = (f16::MIN.to_f32(), f16::MAX.to_f32());
+            let min = f16::MIN.to_f32();
+            let max = f16::MAX.to_f32();
             numbers
                 .iter_mut()
                 .for_each(|x| *x = f16::from_f32(x.clamp(min, max)).to_f32());

@@ -161,7 +161,8 @@ impl Decoder {
         let config = &self.config;
         let normed = rms_norm(&rows.x, &layer.attention_norm, config.norm_epsilon);
         let qkv = layer.qkv.multiply(&normed);
-        let (query_width, key_width) = (config.query_width(), config.key_width());
+        let query_width = config.query_width();
+        let key_width = config.key_width();
         let columns = |at: usize, width: usize| {
             let rows = qkv.chunks_exact(query_width + 2 * key_width);
             let parts: Vec<&[f32]> = rows.filter_map(|row| row.get(at..at + width)).collect();

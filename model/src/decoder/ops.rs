@@ -60,15 +60,18 @@ pub(crate) struct Attention<'a> {
 impl Attention<'_> {
     /// Attends with rotated queries. Queries and result are `[rows, heads, head_size]`.
     pub(crate) fn apply(&self, queries: &[f32]) -> Vec<f32> {
-        let (heads, size) = (self.heads, self.head_size);
+        let heads = self.heads;
+        let size = self.head_size;
         let queries: Vec<&[f32]> = queries.chunks_exact(size).collect();
         let rows = queries.len() / heads;
-        let (isa, scale) = (Isa::detect(), 1.0 / float(size).sqrt());
+        let isa = Isa::detect();
+        let scale = 1.0 / float(size).sqrt();
         let group = heads / self.kv_heads;
         // Head-major order, so that consecutive rows read the same keys. There is one cell per query.
         let mut cells = vec![0.0; rows * heads * size];
         let cell = |scores: &mut Vec<f32>, (index, out): (usize, &mut [f32])| {
-            let (head, row) = (index / rows, index % rows);
+            let head = index / rows;
+            let row = index % rows;
             let end = self.first + row + 1;
             let start = self.window.map_or(0, |window| end.saturating_sub(window));
             if let Some(vector) = queries.get(row * heads + head) {

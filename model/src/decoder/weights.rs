@@ -78,7 +78,8 @@ impl Layer {
             true => source.tensor(&name(part), &[config.head_size]).map(Some),
             false => Ok(None),
         };
-        let (queries, keys) = (config.query_width(), config.key_width());
+        let queries = config.query_width();
+        let keys = config.key_width();
         let qkv = [
             ("self_attn.q_proj", queries),
             ("self_attn.k_proj", keys),
@@ -111,8 +112,10 @@ impl Layer {
 
 /// Returns the number of distinct parameters. `config::limits` keeps the products from overflowing.
 pub(crate) fn count_parameters(config: &DecoderConfig) -> u64 {
-    let (hidden, inner) = (config.hidden, config.intermediate);
-    let (queries, keys) = (config.query_width(), config.key_width());
+    let hidden = config.hidden;
+    let inner = config.intermediate;
+    let queries = config.query_width();
+    let keys = config.key_width();
     let attention = hidden * (queries + 2 * keys) + queries * hidden;
     let biases = [
         (config.qkv_bias, queries + 2 * keys),

@@ -32,7 +32,10 @@ impl HeadBlocks<'_> {
     /// Yields the rows of the positions in `span`, as one slice per block. `at` is the offset of the head's keys or values in a block.
     #[inline(always)]
     fn pieces(&self, span: &Range<usize>, at: usize) -> impl Iterator<Item = &[f32]> {
-        let (start, end, tokens, size) = (span.start, span.end, self.block_tokens, self.head_size);
+        let start = span.start;
+        let end = span.end;
+        let tokens = self.block_tokens;
+        let size = self.head_size;
         (start / tokens..end.div_ceil(tokens)).map(move |index| {
             let first = start.max(index * tokens) - index * tokens;
             let last = end.min((index + 1) * tokens) - index * tokens;
@@ -253,7 +256,8 @@ mod tests {
 
     #[test]
     fn attention_agrees_with_double_precision() {
-        let (size, span) = (24, 3..77);
+        let size = 24;
+        let span = 3..77;
         let data = blocks(100, 100, size);
         let scores: Vec<f64> = span
             .clone()

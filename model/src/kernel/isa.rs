@@ -271,7 +271,8 @@ mod tests {
 
     impl Kernel for Check<'_> {
         fn run<V: Lanes>(self) {
-            let (x, out) = (V::load(self.0), self.1);
+            let x = V::load(self.0);
+            let out = self.1;
             let y = x.mul_add(V::splat(1.7), x);
             out.extend(y.store().map(f32::to_bits));
             out.push(y.sum().to_bits());

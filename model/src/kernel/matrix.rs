@@ -248,11 +248,9 @@ mod tests {
             (16, 64, 31),
             (67, 40, 129),
         ] {
-            let (x, weights, bias) = (
-                numbers(rows * inputs, 1),
-                numbers(outputs * inputs, 2),
-                numbers(outputs, 3),
-            );
+            let x = numbers(rows * inputs, 1);
+            let weights = numbers(outputs * inputs, 2);
+            let bias = numbers(outputs, 3);
             let expected = naive(&x, &weights, inputs, Some(&bias));
             for isa in Isa::available() {
                 let mut matrix = PackedMatrix::pack(&[&weights], inputs).with_bias(bias.clone());
@@ -268,7 +266,8 @@ mod tests {
 
     #[test]
     fn a_row_alone_equals_the_row_among_others_on_any_count_of_threads() {
-        let (inputs, outputs) = (96, 800);
+        let inputs = 96;
+        let outputs = 800;
         let matrix = PackedMatrix::pack(&[&numbers(outputs * inputs, 5)], inputs);
         let x = numbers(64 * inputs, 6);
         let alone: Vec<f32> = x
@@ -290,12 +289,12 @@ mod tests {
 
     #[test]
     fn parts_packed_together_equal_parts_packed_alone() {
-        let (a, b, x) = (numbers(40 * 24, 1), numbers(17 * 24, 2), numbers(3 * 24, 3));
+        let a = numbers(40 * 24, 1);
+        let b = numbers(17 * 24, 2);
+        let x = numbers(3 * 24, 3);
         let both = PackedMatrix::pack(&[&a, &b], 24).multiply(&x);
-        let (a, b) = (
-            PackedMatrix::pack(&[&a], 24).multiply(&x),
-            PackedMatrix::pack(&[&b], 24).multiply(&x),
-        );
+        let a = PackedMatrix::pack(&[&a], 24).multiply(&x);
+        let b = PackedMatrix::pack(&[&b], 24).multiply(&x);
         for row in 0..3 {
             assert_eq!(both[row * 57..][..40], a[row * 40..][..40]);
             assert_eq!(both[row * 57 + 40..][..17], b[row * 17..][..17]);

@@ -87,7 +87,8 @@ impl TextStream {
             .tokens
             .get(self.window..self.emitted)
             .unwrap_or_default();
-        let (before, after) = (text.decode(known)?, text.decode(window)?);
+        let before = text.decode(known)?;
+        let after = text.decode(window)?;
         Ok(after
             .get(before.len()..)
             .filter(|new| !new.is_empty())

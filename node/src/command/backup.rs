@@ -70,7 +70,8 @@ fn failure(error: BackupError) -> Failure {
 }
 
 async fn create(arguments: &TransferArguments, with_blocks: bool) -> Result<(), Failure> {
-    let (mut name, service) = (arguments.location.clone(), arguments.service.as_deref());
+    let mut name = arguments.location.clone();
+    let service = arguments.service.as_deref();
     let is_bucket = name
         .strip_prefix("s3://")
         .is_some_and(|rest| !rest.contains('/'));
@@ -96,7 +97,8 @@ async fn create(arguments: &TransferArguments, with_blocks: bool) -> Result<(), 
 async fn verify(arguments: &LocationArguments) -> Result<(), Failure> {
     let location = Location::parse(&arguments.location).map_err(failure)?;
     let (total_bytes, chunks) = location.read().await.map_err(failure)?;
-    let (mut gauge, mut done_bytes) = (Gauge::new(BAR, "read"), 0);
+    let mut gauge = Gauge::new(BAR, "read");
+    let mut done_bytes = 0;
     let chunks = chunks.map_ok(move |chunk| {
         done_bytes += to_u64(chunk.len());
         gauge.show(done_bytes, total_bytes);
@@ -158,7 +160,8 @@ async fn with_progress<T>(
 
 /// Polls and displays the node's progress. Never returns.
 async fn show_progress(client: &NodeClient) {
-    let (mut phase, mut gauge) = (String::new(), None);
+    let mut phase = String::new();
+    let mut gauge = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(now) = progress(client).await else {

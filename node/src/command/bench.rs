@@ -56,7 +56,8 @@ struct Cluster<'a> {
 }
 
 pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
-    let (client, blocks) = (&arguments.client, arguments.tokens / BLOCK_TOKENS);
+    let client = &arguments.client;
+    let blocks = arguments.tokens / BLOCK_TOKENS;
     let block_bytes = block_bytes(arguments, blocks)?;
     let token = client.token_file.as_deref().map(|it| read_token(it, None));
     let options = Options {
@@ -69,7 +70,8 @@ pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
         seed: Connection::open(&address(&client.url)?, &options)?,
         members: BTreeMap::new(),
     };
-    let (mut prompt, mut samples) = (Prompt::new(blocks, block_bytes)?, Samples::default());
+    let mut prompt = Prompt::new(blocks, block_bytes)?;
+    let mut samples = Samples::default();
     for _ in 0..arguments.prompts {
         prompt.renew()?;
         cluster.measure(&mut prompt, &mut samples)?;
@@ -192,10 +194,8 @@ fn median(mut samples: Vec<f64>) -> f64 {
 }
 
 fn print(report: &Report, prompts: u16) -> Result<(), Failure> {
-    let (blocks, size) = (
-        report.blocks_per_prompt,
-        format::bytes(report.block_bytes.into()),
-    );
+    let blocks = report.blocks_per_prompt;
+    let size = format::bytes(report.block_bytes.into());
     output::data(&format!(
         "{prompts} prompts of {blocks} blocks of {size}, one at a time on one connection; medians"
     ))?;

@@ -35,7 +35,8 @@ fn check(arguments: &ConfigArguments) -> Result<(), Failure> {
         Ok(loaded) => files::check(&loaded),
         Err(ConfigError { problems, warnings }) => (problems, warnings),
     };
-    let (problems, warnings) = (problems.as_slice(), warnings.as_slice());
+    let problems = problems.as_slice();
+    let warnings = warnings.as_slice();
     let ok = problems.is_empty();
     let found = Found {
         ok,

@@ -116,7 +116,9 @@ async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<
     let mut message = "the nodes stay up until Ctrl-C:".to_owned();
     let running = cluster.nodes().iter().filter(|node| !node.killed);
     for node in running {
-        let (name, http, admin) = (&node.name, node.announced.http, node.announced.admin);
+        let name = &node.name;
+        let http = node.announced.http;
+        let admin = node.announced.admin;
         let pid = node.announced.pid;
         message.push_str(&format!(
             "\n  {name}  pid {pid}  http://{http}  (page: /docs)  admin http://{admin}  (metrics: /metrics)\n          \

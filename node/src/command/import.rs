@@ -135,7 +135,9 @@ fn source_failed(error: RedisError) -> Failure {
 impl Import<'_> {
     async fn copy_all(&mut self) -> Result<(), Failure> {
         let total = redis::cmd("DBSIZE").query::<u64>(&mut self.source);
-        let (total, mut seen, mut cursor) = (total.map_err(source_failed)?, 0, 0_u64);
+        let total = total.map_err(source_failed)?;
+        let mut seen = 0;
+        let mut cursor = 0_u64;
         loop {
             let mut scan = redis::cmd("SCAN");
             scan.arg(cursor).arg("MATCH").arg(&self.arguments.pattern);
@@ -191,10 +193,8 @@ impl Import<'_> {
 
     /// Returns the keys that can become entries. The others are counted and reported.
     fn list<'k>(&mut self, keys: &'k [Vec<u8>]) -> Result<Vec<Listed<'k>>, Failure> {
-        let (kinds, mut known) = (
-            self.each::<String>(keys.iter().map(|key| ("TYPE", key)))?,
-            Vec::new(),
-        );
+        let kinds = self.each::<String>(keys.iter().map(|key| ("TYPE", key)))?;
+        let mut known = Vec::new();
         for (key, kind) in keys.iter().zip(kinds) {
             match KINDS.iter().find(|it| it.name == kind) {
                 Some(kind) if is_name(key) => known.push((key, kind)),
@@ -231,7 +231,8 @@ impl Import<'_> {
             };
             if self.fits(key, kind, value.len()) {
                 let ttl = u64::try_from(ttl_ms).ok().map(Duration::from_millis);
-                let (key, expires) = (key.clone(), ttl.map(|ttl| self.clock.deadline(ttl)));
+                let key = key.clone();
+                let expires = ttl.map(|ttl| self.clock.deadline(ttl));
                 entries.push(Entry {
                     key,
                     value,
@@ -262,12 +263,14 @@ impl Import<'_> {
 
     /// Writes an entry and returns the HTTP status, or `None` if the entry expired first.
     async fn write(&self, entry: &Entry) -> Result<Option<StatusCode>, Failure> {
-        let (service, replace) = (self.arguments.service.as_deref(), self.arguments.replace);
+        let service = self.arguments.service.as_deref();
+        let replace = self.arguments.replace;
         let mut headers = Vec::from_iter(service.map(|name| ("x-ultrakv-service", name)));
         let salt = database_salt(self.arguments.database);
         headers.extend(salt.as_deref().map(|salt| ("x-ultrakv-salt", salt)));
         headers.extend((!replace).then_some(("if-none-match", "*")));
-        let (name, mut retries) = (percent_encode(&entry.key, NON_ALPHANUMERIC), 0);
+        let name = percent_encode(&entry.key, NON_ALPHANUMERIC);
+        let mut retries = 0;
         let has_parts = entry.key.len() + entry.value.len() > RECORD_BYTES_MAX
             || entry.value.starts_with(GUARD_MARK);
         let parts = if has_parts { "parts=true&" } else { "" };

@@ -32,7 +32,8 @@ pub(super) async fn run(arguments: &MonitorArguments) -> Result<(), Failure> {
     } else {
         arguments.interval
     };
-    let (mut earlier, mut latest) = (Overview::default(), Ok(first));
+    let mut earlier = Overview::default();
+    let mut latest = Ok(first);
     for count in 1_u64.. {
         let is_last = arguments.count == Some(count);
         match latest {

@@ -23,10 +23,8 @@ pub(super) async fn run(command: &PromptsCommand) -> Result<(), Failure> {
             output::result(admin.output, &list, || print(&list))
         }
         PromptsCommand::Pin(prompt) | PromptsCommand::Release(prompt) => {
-            let (client, path) = (
-                cluster::client(&prompt.reach)?,
-                format!("/v1/prompts/{:016x}", prompt.id),
-            );
+            let client = cluster::client(&prompt.reach)?;
+            let path = format!("/v1/prompts/{:016x}", prompt.id);
             let (response, done) = match command {
                 PromptsCommand::Pin(_) => (client.put(&path, &json!({})).await?, "pinned"),
                 _ => (client.delete(&path).await?, "released"),
@@ -42,10 +40,8 @@ pub(super) async fn run(command: &PromptsCommand) -> Result<(), Failure> {
         }
         PromptsCommand::Warm(arguments) => warm(arguments).await,
         PromptsCommand::Erase(arguments) => {
-            let (client, body) = (
-                stats::client(&arguments.client)?,
-                json!({"cache_salt": arguments.cache_salt}),
-            );
+            let client = stats::client(&arguments.client)?;
+            let body = json!({"cache_salt": arguments.cache_salt});
             let response = client
                 .post("/api/v1/kv-cache/erase", &body)
                 .await?
@@ -131,7 +127,8 @@ fn bodies(arguments: &WarmArguments) -> Result<Vec<Map<String, Value>>, Failure>
 }
 
 async fn warm(arguments: &WarmArguments) -> Result<(), Failure> {
-    let (client, mut results) = (stats::client(&arguments.client)?, Vec::new());
+    let client = stats::client(&arguments.client)?;
+    let mut results = Vec::new();
     for mut body in bodies(arguments)? {
         let path = match (arguments.messages, body.contains_key("prompt")) {
             (true, _) => "/v1/messages",

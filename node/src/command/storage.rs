@@ -15,7 +15,8 @@ pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
     | FreeMemory(arguments)) = command;
     let settings = settings::load(&arguments.settings)?.settings;
     let plan = ClusterPlan::from_settings(&settings, crate::version::RECORDED);
-    let (folders, clock) = (Folders::from_settings(&settings), Clock::machine());
+    let folders = Folders::from_settings(&settings);
+    let clock = Clock::machine();
     match command {
         Salvage(_) => {
             let done = storage::salvage(&plan, &folders, &clock).map_err(failure)?;

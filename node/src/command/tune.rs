@@ -146,7 +146,8 @@ fn strategy_summary(report: &Value) -> String {
     } else {
         String::new()
     };
-    let (service, strategy) = (field("service"), field("strategy"));
+    let service = field("service");
+    let strategy = field("strategy");
     let form = field("stored");
     let ahead = match number(report, "prefetch_blocks") {
         0 => String::new(),

@@ -85,7 +85,9 @@ impl Fetch<'_> {
         let total = sizes.fold(0, u64::saturating_add);
         let shows_progress = total >= PROGRESS_BYTES_MIN;
         if shows_progress {
-            let (size, model, hub) = (format::bytes(total), self.remote.model(), self.remote.hub());
+            let size = format::bytes(total);
+            let model = self.remote.model();
+            let hub = self.remote.hub();
             let folder = self.cache.folder().display();
             progress.info(&format!(
                 "fetching {size} of {model} from {hub} into {folder}"
@@ -161,7 +163,8 @@ impl Fetch<'_> {
             }
             tokio::time::sleep(PAUSE).await;
         }
-        let (file, etag) = (partial.clone(), head.etag.clone());
+        let file = partial.clone();
+        let etag = head.etag.clone();
         let checked = tokio::task::spawn_blocking(move || sync_and_verify(&file, &etag)).await;
         let checked = checked.map_err(io::Error::other).flatten();
         let at = |source| HubError::cache(&partial, source);

@@ -175,7 +175,9 @@ impl<'a> Remote<'a> {
 
     /// Converts the hub's error response into a hub error.
     fn refusal(&self, response: &Response, file: &str) -> HubError {
-        let (hub, model, status) = (self.hub(), self.model(), response.status());
+        let hub = self.hub();
+        let model = self.model();
+        let status = response.status();
         let why = match header_value(response, "x-error-message") {
             Some(message) => format!("{status}: {}", client::one_line(message)),
             None => status.to_string(),

@@ -160,7 +160,8 @@ fn render_value(value: Option<&Value>) -> String {
 
 /// Returns a delimiter of quotes that is longer than any run of quotes in the text.
 fn fence(text: &str) -> String {
-    let (mut run, mut longest) = (0, 0);
+    let mut run = 0;
+    let mut longest = 0;
     for letter in text.chars() {
         run = if letter == '"' { run + 1 } else { 0 };
         longest = longest.max(run);

@@ -36,7 +36,9 @@ pub fn containment(
 ) -> Result<Containment, AnalysisError> {
     options.check()?;
     let work = &mut Work::default();
-    let (mut anywhere, mut by_source, mut total) = (BTreeSet::new(), Vec::new(), 0);
+    let mut anywhere = BTreeSet::new();
+    let mut by_source = Vec::new();
+    let mut total = 0;
     for source in sources {
         let mut vocabulary = Prepared::vocabulary(&[text, source], options.table_seed);
         let prepared = [text, source].map(|text| Prepared::of(text, &mut vocabulary, work));
@@ -75,7 +77,9 @@ pub(crate) fn repeats_a_paragraph(
     work: &mut Work,
 ) -> bool {
     work.add(words.len());
-    let (mut seen, mut start, mut run) = (BTreeSet::new(), 0_usize, 0_usize);
+    let mut seen = BTreeSet::new();
+    let mut start = 0_usize;
+    let mut run = 0_usize;
     sentence_words.iter().any(|length| {
         let is_new = seen.insert(words.get(start..start + length));
         start += length;
@@ -86,7 +90,8 @@ pub(crate) fn repeats_a_paragraph(
 
 /// The positions of the words that lie in a matching window of `width` words, in order.
 fn covered(words: &[u32], width: usize, matches: impl Fn(&[u32]) -> bool) -> Vec<usize> {
-    let (mut positions, mut end) = (Vec::new(), 0);
+    let mut positions = Vec::new();
+    let mut end = 0;
     for (start, window) in words.windows(width).enumerate() {
         if matches(window) {
             positions.extend(start.max(end)..start + width);

@@ -32,7 +32,8 @@ impl Fingerprint {
     /// Computes the fingerprint of a text.
     #[must_use]
     pub fn of(wording: &Wording) -> Self {
-        let (constants, mut minima) = (constants(0), [u64::MAX; BANDS * BAND_MINIMA]);
+        let constants = constants(0);
+        let mut minima = [u64::MAX; BANDS * BAND_MINIMA];
         for pair in wording.words.windows(wording.words.len().clamp(1, 2)) {
             let hash = pair
                 .iter()

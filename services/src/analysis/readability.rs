@@ -81,7 +81,8 @@ impl Readability {
         language: Language,
         work: &mut Work,
     ) -> Option<Self> {
-        let (words, sentences) = (prepared.words.len(), prepared.sentence_words.len());
+        let words = prepared.words.len();
+        let sentences = prepared.sentence_words.len();
         if words == 0 || sentences == 0 {
             return None;
         }

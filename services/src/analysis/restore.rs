@@ -16,7 +16,8 @@ pub fn restored(text: &str) -> String {
     let without_tags = Some(without_tags(text)).filter(|it| !it.trim().is_empty());
     let without_tags = without_tags.as_deref().unwrap_or(text);
     let decoded = html_escape::decode_html_entities(without_tags);
-    let (mut restored, mut is_broken) = (String::with_capacity(decoded.len()), false);
+    let mut restored = String::with_capacity(decoded.len());
+    let mut is_broken = false;
     for letter in decoded.stream_safe().nfkc() {
         match letter {
             '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{fe0f}' | '\u{feff}' => {}
@@ -45,7 +46,8 @@ pub fn restored(text: &str) -> String {
 
 fn without_tags(text: &str) -> String {
     let mut parts = text.split('<');
-    let (mut kept, mut hidden) = (parts.next().unwrap_or_default().to_owned(), None);
+    let mut kept = parts.next().unwrap_or_default().to_owned();
+    let mut hidden = None;
     for part in parts {
         let (tag, after) = part.split_once('>').unwrap_or(("", ""));
         let mut words = tag

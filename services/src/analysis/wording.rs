@@ -46,11 +46,13 @@ impl Wording {
                 .chars()
                 .map(|it| if matches!(it, '−' | '–') { '-' } else { it }),
         );
-        let (mut words, mut word) = (Vec::new(), String::new());
+        let mut words = Vec::new();
+        let mut word = String::new();
         let at =
             |index: Option<usize>| index.and_then(|it| letters.get(it)).copied().unwrap_or(' ');
         for (index, &letter) in letters.iter().enumerate() {
-            let (previous, next) = (at(index.checked_sub(1)), at(Some(index + 1)));
+            let previous = at(index.checked_sub(1));
+            let next = at(Some(index + 1));
             let belongs = match letter {
                 // A hyphen within a word may come from a line's end.
                 '-' | '\u{2010}' if previous.is_alphabetic() && next.is_alphabetic() => continue,
@@ -152,7 +154,8 @@ fn surplus<T: Ord>(sides: [impl Iterator<Item = T>; 2]) -> BTreeMap<T, isize> {
 }
 
 fn conflicts(surplus: &BTreeMap<&str, isize>) -> Vec<[String; 2]> {
-    let (mut by_stem, mut negations) = (BTreeMap::<&str, [&str; 2]>::new(), Vec::new());
+    let mut by_stem = BTreeMap::<&str, [&str; 2]>::new();
+    let mut negations = Vec::new();
     for (&word, &count) in surplus {
         let stem = word
             .trim_start_matches(['+', '-'])

@@ -43,7 +43,8 @@ pub(crate) fn runs(spans: &[Span], is_rtl: bool) -> Vec<(Span, Level)> {
     if !is_rtl && !text.contains(is_rtl_letter) {
         return spans.iter().map(|span| (span.clone(), base)).collect();
     }
-    let (levels, mut offset) = (BidiInfo::new(&text, Some(base)).levels, 0);
+    let levels = BidiInfo::new(&text, Some(base)).levels;
+    let mut offset = 0;
     let mut runs = Vec::new();
     for span in spans {
         let own = levels.get(offset..offset + span.text.len());
@@ -56,7 +57,9 @@ pub(crate) fn runs(spans: &[Span], is_rtl: bool) -> Vec<(Span, Level)> {
         for equal in own.unwrap_or_default().chunk_by(PartialEq::eq) {
             let text;
             (text, rest) = rest.split_at_checked(equal.len()).unwrap_or((rest, ""));
-            let (text, look, link) = (text.to_owned(), span.look, span.link.clone());
+            let text = text.to_owned();
+            let look = span.look;
+            let link = span.link.clone();
             runs.push((Span { text, look, link }, *equal.first().unwrap_or(&base)));
         }
     }

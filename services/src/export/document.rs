@@ -276,7 +276,8 @@ impl Document {
             .map(|section| section.content.len())
             .sum();
         at_most(bytes, "the content", "bytes", CONTENT_BYTES_MAX)?;
-        let (mut parse_stats, mut pictures) = (ParseStats::default(), Pictures::default());
+        let mut parse_stats = ParseStats::default();
+        let mut pictures = Pictures::default();
         let sections = source.sections.iter().enumerate().map(|(index, section)| {
             let heading = short(&section.heading, "a heading", TITLE_CHARACTERS_MAX)?;
             let mut content = without_front_matter(&clean::text(&section.content)).to_owned();

@@ -15,7 +15,8 @@ const WORDPROCESSING_NS: &str = "http://schemas.openxmlformats.org/wordprocessin
 const MAIN: &str = "word/document.xml";
 
 pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
-    let (mut body, mut package) = (Body::of(document)?, Package::new(document, MAIN));
+    let mut body = Body::of(document)?;
+    let mut package = Package::new(document, MAIN);
     for (name, content) in [
         ("styles", styles::styles(document)),
         ("numbering", styles::numbering(&body.lists)),

@@ -196,7 +196,8 @@ impl Page {
 
     fn blocks(&mut self, blocks: &[Block]) {
         for block in blocks {
-            let (outer, is_rtl) = (self.is_rtl, is_rtl_block(block, self.is_rtl));
+            let outer = self.is_rtl;
+            let is_rtl = is_rtl_block(block, self.is_rtl);
             if is_rtl != outer {
                 self.raw(&format!("<div{}>\n", self.direction(is_rtl)));
             }

@@ -96,7 +96,8 @@ fn code(language: Option<&str>, text: &str) -> String {
 }
 
 fn longest_run(text: &str) -> usize {
-    let (mut run, mut longest) = (0, 0);
+    let mut run = 0;
+    let mut longest = 0;
     for letter in text.chars() {
         run = if letter == '`' { run + 1 } else { 0 };
         longest = longest.max(run);

@@ -63,7 +63,8 @@ pub(crate) fn markdown(
         | Options::ENABLE_TASKLISTS
         | Options::ENABLE_FOOTNOTES;
     let mut reader = Reader::new(html::closed_tags(content), stats, pictures);
-    let (mut cell_end, mut has_short_line) = (0, false);
+    let mut cell_end = 0;
+    let mut has_short_line = false;
     for (event, range) in Parser::new_ext(content, options).into_offset_iter() {
         match event {
             Event::Start(Tag::Paragraph) => {
@@ -72,7 +73,8 @@ pub(crate) fn markdown(
             }
             Event::End(TagEnd::Paragraph) => has_short_line = false,
             Event::SoftBreak => {
-                let (before, after) = (content.get(..range.start), content.get(range.end..));
+                let before = content.get(..range.start);
+                let after = content.get(range.end..);
                 let line = before.and_then(|it| it.rsplit('\n').next());
                 let next = after.and_then(|it| it.lines().next());
                 if has_short_line || !is_wrapped(line.unwrap_or_default(), next.unwrap_or_default())

@@ -34,7 +34,8 @@ const TITLE_CHARACTERS_MAX: usize = 200;
 const NOTES_MASTER: &str = "notesMasters/notesMaster1.xml";
 
 pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
-    let (fonts, (opening, others)) = (Fonts::load()?, slides::of(document));
+    let fonts = Fonts::load()?;
+    let (opening, others) = slides::of(document);
     let mut written = vec![(
         SlideWriter::new(document).opening(&opening),
         opening.notes(),
@@ -49,13 +50,12 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
             written.push((page, std::mem::take(&mut notes)));
         }
     }
-    let (mut package, count) = (Package::new(document, MAIN), written.len());
+    let mut package = Package::new(document, MAIN);
+    let count = written.len();
     add_masters(&mut package, document);
     for (number, ((xml, mut relations), notes)) in (1..).zip(written) {
-        let (name, notes_name) = (
-            slide_name(number),
-            format!("notesSlides/notesSlide{number}.xml"),
-        );
+        let name = slide_name(number);
+        let notes_name = format!("notesSlides/notesSlide{number}.xml");
         if !notes.is_empty() {
             relations.add("notesSlide", &format!("../{notes_name}"));
             let xml = SlideWriter::new(document).notes(&notes);
@@ -144,7 +144,8 @@ fn add_masters(package: &mut Package, document: &Document) {
 }
 
 fn add_presentation(package: &mut Package, slides: usize) {
-    let (mut xml, mut relations) = (Markup::new(), Relations::new());
+    let mut xml = Markup::new();
+    let mut relations = Relations::new();
     xml.open("p:presentation", &NAMESPACES);
     let master = relations.add("slideMaster", "slideMasters/slideMaster1.xml");
     xml.within("p:sldMasterIdLst", &[], |xml| {

@@ -147,7 +147,8 @@ impl Rtf<'_> {
     /// Writes one document element as RTF. `mark` is the list marker that precedes its first line.
     fn block(&mut self, block: &Block, depth: usize, mark: Option<&str>) {
         self.is_rtl = is_rtl_block(block, self.document.is_rtl);
-        let (indent, pard) = (depth * INDENT_TWIPS, self.paragraph());
+        let indent = depth * INDENT_TWIPS;
+        let pard = self.paragraph();
         match block {
             Block::Heading { level, spans } => {
                 let half_points = 34 - 2 * usize::from(*level);
@@ -234,7 +235,8 @@ impl Rtf<'_> {
                         (Align::Start, false) | (Align::End, true) => "\\ql",
                         (Align::Start, true) | (Align::End, false) => "\\qr",
                     };
-                    let (pard, weight) = (self.paragraph(), if is_head { "\\b" } else { "\\b0" });
+                    let pard = self.paragraph();
+                    let weight = if is_head { "\\b" } else { "\\b0" };
                     self.raw(&format!(
                         "{pard}\\intbl{alignment}{{\\fs{:.0}{weight} ",
                         2.0 * layout.size

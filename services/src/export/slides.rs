@@ -50,14 +50,16 @@ pub(crate) fn of(document: &Document) -> (Slide<'_>, Vec<Slide<'_>>) {
 
 fn divide<'a>(section: &'a Section, slides: &mut Vec<Slide<'a>>) {
     let blocks = section.blocks.as_slice();
-    let (mut title, mut title_level) = (vec![Span::of(&section.heading)], 0);
+    let mut title = vec![Span::of(&section.heading)];
+    let mut title_level = 0;
     if section.heading.is_empty() {
         let count = |wanted: u8| {
             let is_wanted =
                 |it: &&Block| matches!(it, Block::Heading { level, .. } if *level == wanted);
             blocks.iter().filter(is_wanted).count()
         };
-        (title, title_level) = (Vec::new(), (3..=6).find(|it| count(*it) > 1).unwrap_or(3));
+        title = Vec::new();
+        title_level = (3..=6).find(|it| count(*it) > 1).unwrap_or(3);
     }
     let mut start = 0;
     for (index, block) in blocks.iter().chain([&Block::Rule]).enumerate() {
@@ -76,10 +78,8 @@ fn divide<'a>(section: &'a Section, slides: &mut Vec<Slide<'a>>) {
             _ => continue,
         };
         let own = blocks.get(start..index).unwrap_or_default();
-        let (title, notes) = (
-            std::mem::replace(&mut title, next),
-            own.iter().position(is_notes),
-        );
+        let title = std::mem::replace(&mut title, next);
+        let notes = own.iter().position(is_notes);
         if !title.is_empty() || !own.is_empty() {
             let (blocks, notes) = own.split_at(notes.unwrap_or(own.len()));
             slides.push(Slide {
@@ -116,7 +116,8 @@ impl Slide<'_> {
 /// Rewrites slides as people and models type them into Markdown that means the same. Directly below text, `---` would underline a
 /// heading and notes would continue that text. `Slide 2: Costs` is a title.
 pub(crate) fn prepare(content: &str) -> String {
-    let (mut prepared, mut is_code) = (String::new(), false);
+    let mut prepared = String::new();
+    let mut is_code = false;
     for line in content.lines() {
         is_code ^= line.trim_start().starts_with("```");
         let bare = line

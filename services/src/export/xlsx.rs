@@ -44,8 +44,10 @@ struct Sheet {
 }
 
 pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
-    let (mut package, mut relations) = (Package::new(document, MAIN), Relations::new());
-    let (mut workbook, mut formats) = (Markup::new(), Vec::new());
+    let mut package = Package::new(document, MAIN);
+    let mut relations = Relations::new();
+    let mut workbook = Markup::new();
+    let mut formats = Vec::new();
     workbook.open(
         "workbook",
         &[("xmlns", SPREADSHEET_NS), ("xmlns:r", OFFICE)],
@@ -54,10 +56,8 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
     workbook.open("sheets", &[]);
     for (number, sheet) in (1_usize..).zip(sheets(document)?) {
         let file = format!("worksheets/sheet{number}.xml");
-        let (id, name) = (
-            relations.add("worksheet", &file),
-            sheet_name(number, &sheet.name),
-        );
+        let id = relations.add("worksheet", &file);
+        let name = sheet_name(number, &sheet.name);
         workbook.empty(
             "sheet",
             &[
@@ -77,7 +77,8 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
 }
 
 fn sheets(document: &Document) -> Result<Vec<Sheet>, ExportError> {
-    let (mut tables, mut heading) = (Vec::new(), document.title.clone());
+    let mut tables = Vec::new();
+    let mut heading = document.title.clone();
     let mut lines = vec![(document.title.clone(), true), (document.credits(), false)];
     for section in &document.sections {
         if !section.heading.is_empty() {
@@ -193,7 +194,8 @@ pub(super) fn ambiguous_cells(document: &Document) -> Vec<String> {
 
 /// A name that Excel accepts. Its number makes it unique.
 fn sheet_name(number: usize, heading: &str) -> String {
-    let (name, mut units) = (format!("{number} {heading}"), 0);
+    let name = format!("{number} {heading}");
+    let mut units = 0;
     let name = name.replace(['[', ']', ':', '*', '?', '/', '\\', '\'', '\n', '\t'], " ");
     let fitting = name.chars().take_while(|letter| {
         units += letter.len_utf16();
@@ -231,10 +233,8 @@ fn worksheet(
                 Cell::Text { text, .. } => text.chars().count(),
                 Cell::Number(number) => number.characters,
             });
-        let (width, at) = (
-            lengths.max().unwrap_or(0).clamp(6, COLUMN_CHARACTERS_MAX) + 3,
-            (column + 1).to_string(),
-        );
+        let width = lengths.max().unwrap_or(0).clamp(6, COLUMN_CHARACTERS_MAX) + 3;
+        let at = (column + 1).to_string();
         xml.empty(
             "col",
             &[

@@ -375,7 +375,8 @@ fn closing(inner: &str) -> Option<usize> {
 
 /// The characters outside quotes, with their byte offsets.
 fn unquoted(text: &str) -> impl Iterator<Item = (usize, char)> {
-    let (mut quote, mut escaped) = (None, false);
+    let mut quote = None;
+    let mut escaped = false;
     text.char_indices().filter(move |(_, letter)| {
         match (quote, *letter) {
             (Some(_), _) if escaped => escaped = false,

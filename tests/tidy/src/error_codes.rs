@@ -95,7 +95,9 @@ fn error_codes_are_documented_and_translated() {
                 .filter_map(status_name)
                 .any(|name| name == status)
             {
-                found.push(format!("{code}: no row with {status} in docs/reference/errors.md"));
+                found.push(format!(
+                    "{code}: no row with {status} in docs/reference/errors.md"
+                ));
             }
         }
     }

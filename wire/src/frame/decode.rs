@@ -154,7 +154,8 @@ impl Decoder {
 
     /// Returns the start of the frame being read. The caller reads the rest of it, and the decoder goes on with the next frame.
     pub fn take_pending(&mut self) -> BytesMut {
-        (self.prelude, self.check) = (None, None);
+        self.prelude = None;
+        self.check = None;
         self.buffer.split()
     }
 

@@ -132,7 +132,8 @@ impl Parser {
 
     fn take(&mut self, input: &mut BytesMut) -> Vec<Bytes> {
         let frame = input.split_to(self.position).freeze();
-        (self.count, self.position) = (0, 0);
+        self.count = 0;
+        self.position = 0;
         let arguments = self.arguments.drain(..);
         let arguments = arguments.map(|range| frame.slice(range)).collect();
         self.arguments.shrink_to(KEPT_ARGUMENTS_MAX);
@@ -197,7 +198,8 @@ fn length_line(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, 
 
 /// Splits a line at spaces outside quotes.
 fn args(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut args, mut rest) = (Vec::new(), line.trim_ascii_start());
+    let mut args = Vec::new();
+    let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
         let mut arg = Vec::new();
         while let Some((&byte, after)) = rest.split_first() {

@@ -136,8 +136,10 @@ fn sum_diff_u16(a: x86::__m256i, b: x86::__m256i) -> (x86::__m256i, x86::__m256i
 #[target_feature(enable = "avx2")]
 #[inline]
 fn butterfly_f32([a, b, c, d]: [&mut [f32; LANES]; 4]) {
-    let (a, b) = (a.as_chunks_mut::<HALF>().0, b.as_chunks_mut::<HALF>().0);
-    let (c, d) = (c.as_chunks_mut::<HALF>().0, d.as_chunks_mut::<HALF>().0);
+    let a = a.as_chunks_mut::<HALF>().0;
+    let b = b.as_chunks_mut::<HALF>().0;
+    let c = c.as_chunks_mut::<HALF>().0;
+    let d = d.as_chunks_mut::<HALF>().0;
     for (((a, b), c), d) in a.iter_mut().zip(b).zip(c).zip(d) {
         let (sum_ab, diff_ab) = sum_diff_f32(load_f32(a), load_f32(b));
         let (sum_cd, diff_cd) = sum_diff_f32(load_f32(c), load_f32(d));

@@ -251,7 +251,8 @@ impl HazardCounts {
     fn estimate(&self, prior: &Counts, weight: f32) -> Counts {
         let mut probability = [0.0; BINS];
         let prior_weight = PRIOR_WEIGHT * weight;
-        let (used, reached) = (smooth(&self.used), smooth(&self.reached));
+        let used = smooth(&self.used);
+        let reached = smooth(&self.reached);
         for bin in 0..BINS {
             probability[bin] =
                 (used[bin] + prior_weight * prior[bin]) / (reached[bin] + prior_weight);
@@ -278,11 +279,13 @@ fn smooth(counts: &Counts) -> Counts {
 fn gittins(probability: &Counts, widths: &Counts) -> Counts {
     let mut index = [0.0; BINS];
     // Stack of the following segments, nearest last: expected uses, expected time and survival probability of each.
-    let (mut ahead, mut count) = ([(0.0_f32, 0.0_f32, 0.0_f32); BINS], 0);
+    let mut ahead = [(0.0_f32, 0.0_f32, 0.0_f32); BINS];
+    let mut count = 0;
     for bin in (0..BINS).rev() {
         let used = probability[bin].clamp(0.0, 1.0);
-        let (mut uses, mut time, mut survives) =
-            (used, widths[bin] * (1.0 - used / 2.0), 1.0 - used);
+        let mut uses = used;
+        let mut time = widths[bin] * (1.0 - used / 2.0);
+        let mut survives = 1.0 - used;
         while count > 0 {
             let (next_uses, next_time, next_survives) = ahead[count - 1];
             if next_uses * time <= uses * next_time {

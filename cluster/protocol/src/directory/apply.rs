@@ -130,7 +130,8 @@ impl Writer {
 
     pub(super) fn stats(&self, incarnations: &Incarnations) -> DirectoryStats {
         let numbered = (0..).zip(self.held.iter());
-        let (mut holders, mut invalid_holders) = (0, 0);
+        let mut holders = 0;
+        let mut invalid_holders = 0;
         for (number, held) in numbered {
             if incarnations.live.is_live(number) {
                 holders += held;
@@ -275,7 +276,8 @@ impl Directory {
         let Some(current) = incarnations.current(boot).copied() else {
             return;
         };
-        let (live, numbers) = (incarnations.live.clone(), (current.number, current.before));
+        let live = incarnations.live.clone();
+        let numbers = (current.number, current.before);
         drop(incarnations);
         for group in changes.chunk_by(|left, right| left.location().slot == right.location().slot) {
             let Some(first) = group.first() else {

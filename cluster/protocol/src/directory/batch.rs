@@ -299,7 +299,8 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Section>, BatchError> {
                     let (change, _) = Record::decode(at, bytes)?;
                     changes.push(change.change().ok_or(missing)?);
                 }
-                let (boot, sequence) = (BootId::from_u128(record.first), record.sequence);
+                let boot = BootId::from_u128(record.first);
+                let sequence = record.sequence;
                 Section::Report {
                     boot,
                     sequence,
@@ -415,7 +416,8 @@ impl Record {
     }
 
     fn section(&self) -> Option<Section> {
-        let (boot, sequence) = (BootId::from_u128(self.first), self.sequence);
+        let boot = BootId::from_u128(self.first);
+        let sequence = self.sequence;
         Some(match self.op {
             OP_OPEN => Section::Open(DirectoryIncarnation {
                 node: NodeId::from_u128(self.first),
@@ -435,7 +437,8 @@ impl Record {
     }
 
     fn change(&self) -> Option<Change> {
-        let (location, form) = (self.location()?, Form::from_byte(self.form)?);
+        let location = self.location()?;
+        let form = Form::from_byte(self.form)?;
         match self.op {
             OP_ADD => Some(Change::added(location, form)),
             OP_REMOVE => Some(Change::removed(location)),
@@ -454,8 +457,10 @@ impl Record {
     fn encode(&self) -> [u8; RECORD_BYTES] {
         let mut bytes = [0; RECORD_BYTES];
         let [op, form, s0, s1, n0, n1, _, _, names @ ..] = &mut bytes;
-        (*op, *form) = (self.op, self.form);
-        ([*s0, *s1], [*n0, *n1]) = (self.slot.to_le_bytes(), self.number.to_le_bytes());
+        *op = self.op;
+        *form = self.form;
+        [*s0, *s1] = self.slot.to_le_bytes();
+        [*n0, *n1] = self.number.to_le_bytes();
         let fields = self
             .first
             .to_be_bytes()
@@ -487,7 +492,9 @@ impl Record {
         };
         let canonical = match op {
             OP_REPORT => {
-                let (number, first, sequence) = (record.number, record.first, record.sequence);
+                let number = record.number;
+                let first = record.first;
+                let sequence = record.sequence;
                 Some((
                     Self {
                         op,

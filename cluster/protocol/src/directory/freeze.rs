@@ -131,7 +131,8 @@ impl Freeze {
         if let Some(head) = self.head.take() {
             return Some(self.chunks.head(&head));
         }
-        let (mut body, mut rows) = (Vec::new(), 0);
+        let mut body = Vec::new();
+        let mut rows = 0;
         while !ChunkWriter::is_full(&body)
             && let Some(added) = self.next_rows(&mut body)
         {

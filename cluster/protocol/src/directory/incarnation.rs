@@ -209,7 +209,8 @@ impl Incarnations {
             self.set_invalid(before);
         }
         if let Some(entry) = self.by_boot.get_mut(&boot) {
-            (entry.number, entry.before) = (number, Some(current.number));
+            entry.number = number;
+            entry.before = Some(current.number);
         }
         Some(number)
     }

@@ -317,11 +317,13 @@ impl Partition {
         let Some(row) = self.rows.get_mut(key) else {
             return 0;
         };
-        (row.incarnations, row.forms) = ([0; IN_ROW], [0; IN_ROW]);
+        row.incarnations = [0; IN_ROW];
+        row.forms = [0; IN_ROW];
         for ((incarnation, form), held) in
             row.incarnations.iter_mut().zip(&mut row.forms).zip(inline)
         {
-            (*incarnation, *form) = (held.incarnation, held.form.to_byte());
+            *incarnation = held.incarnation;
+            *form = held.form.to_byte();
         }
         let len = u32::try_from(inline.len()).debug_unwrap_or(0);
         row.state = row.state & !(7 << STATE_LEN_SHIFT) | len << STATE_LEN_SHIFT;

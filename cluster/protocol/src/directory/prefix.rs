@@ -371,7 +371,8 @@ fn record_blocks(holders: &mut Vec<RunHolder>, first: usize, holder: Holder, bit
         known.held |= bits;
         known.tier = known.tier.max(holder.form.tier());
     } else {
-        let (tier, number) = (holder.form.tier(), holder.incarnation);
+        let tier = holder.form.tier();
+        let number = holder.incarnation;
         holders.push(RunHolder {
             life: 0,
             held: bits,

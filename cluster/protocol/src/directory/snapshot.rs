@@ -223,7 +223,8 @@ pub(super) fn encode_rows(
     let begin = body.len();
     body.extend_from_slice(&slot.to_le_bytes());
     body.extend_from_slice(&[0; 4]);
-    let (mut rows, mut next) = (0_u32, None);
+    let mut rows = 0_u32;
+    let mut next = None;
     for row in partition.rows_from(from) {
         // Always write the first row. The group header alone may have filled the body, and removing it again would make no progress.
         if rows > 0 && ChunkWriter::is_full(body) {

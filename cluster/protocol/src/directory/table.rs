@@ -181,7 +181,8 @@ impl<E: Entry> Table<E> {
     ///
     /// It only reads, so the single writer can build the copy while readers continue.
     pub(super) fn resized(&self, more: usize) -> Option<Self> {
-        let (count, homes) = (self.len() + more, self.homes as usize);
+        let count = self.len() + more;
+        let homes = self.homes as usize;
         let full = count * FILL_MAX.1 > homes * FILL_MAX.0;
         let empty = homes > HOMES_MIN && count * FILL_MIN.1 < homes * FILL_MIN.0;
         (full || empty).then(|| Self::from_sorted(self.iter().copied(), count))

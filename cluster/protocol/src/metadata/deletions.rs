@@ -158,7 +158,8 @@ impl Deletions {
             while !self.is_valid()
                 && let Some(longest) = self.0.values_mut().max_by_key(|missed| missed.blocks.len())
             {
-                (longest.is_overflowed, longest.blocks) = (true, Vec::new());
+                longest.is_overflowed = true;
+                longest.blocks = Vec::new();
             }
         }
         Outcome::Applied(Done::Set)

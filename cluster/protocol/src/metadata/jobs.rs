@@ -308,7 +308,8 @@ impl Jobs {
             return conflicting.stale();
         }
         if !self.ensure_capacity(kept) {
-            let (what, max) = (Bound::Jobs, to_u64(JOBS_MAX));
+            let what = Bound::Jobs;
+            let max = to_u64(JOBS_MAX);
             return Outcome::Refused(Refusal::Full { what, max });
         }
         let start_times = members.iter().map(|(_, record)| record.started_unix_ms);

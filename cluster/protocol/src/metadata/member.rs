@@ -458,7 +458,8 @@ impl Members {
             return Outcome::Refused(Refusal::LastMember);
         }
         if record.state == MemberState::Up {
-            let (from, to) = (record.state, MemberState::Left);
+            let from = record.state;
+            let to = MemberState::Left;
             return Outcome::Refused(Refusal::Transition { from, to });
         }
         record.state = MemberState::Left;

@@ -201,7 +201,8 @@ impl Slots {
     ) -> impl Iterator<Item = (u16, &'a SlotRecord)> + 'a {
         let slots = Self::changed_chunks(old, new).flatten();
         slots.filter_map(|slot| {
-            let (old, new) = (old.get(slot)?, new.get(slot)?);
+            let old = old.get(slot)?;
+            let new = new.get(slot)?;
             let is_same = old.ownership.epoch == new.ownership.epoch && old.targets == new.targets;
             (!is_same).then_some((slot, new))
         })

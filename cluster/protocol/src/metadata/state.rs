@@ -255,7 +255,8 @@ impl State {
         disk: u64,
     ) -> Result<(), Refusal> {
         let core = &mut self.view.core;
-        let (members, index) = (Arc::clone(&core.members), core.applied_index);
+        let members = Arc::clone(&core.members);
+        let index = core.applied_index;
         let boot = members.get(node).ok_or(Refusal::UnknownMember)?.boot;
         Arc::make_mut(&mut core.members).set_disk(Incarnation { node, boot }, disk)?;
         core.founded = core.founded.map(|found| Found { cluster, ..found });
@@ -283,7 +284,8 @@ impl State {
         if core.founded.is_none() {
             return Outcome::Refused(Refusal::NotFounded);
         }
-        let (needed, present) = (command.since(), core.version);
+        let needed = command.since();
+        let present = core.version;
         if needed > present {
             return Outcome::Refused(Refusal::VersionNotReached { needed, present });
         }
@@ -405,7 +407,8 @@ impl State {
 
     fn member_join(&mut self, index: u64, join: &MemberJoin) -> Outcome {
         let core = &mut self.view.core;
-        let (version, since) = (core.version, core.jobs.latest_unix_ms());
+        let version = core.version;
+        let since = core.jobs.latest_unix_ms();
         let was_member = core.members.may_have_had(join.node, version);
         let outcome = Arc::make_mut(&mut core.members).join(join, version, index, since);
         // Nobody recorded deletions for it while it was no member.
@@ -502,7 +505,8 @@ impl State {
         let drain = drain.or_else(|| view.leaving(node));
         let drain = drain.or_else(|| view.emptied(node)).map(|job| job.id);
         let core = &mut self.view.core;
-        let (version, since) = (core.version, core.jobs.latest_unix_ms());
+        let version = core.version;
+        let since = core.jobs.latest_unix_ms();
         match Arc::make_mut(&mut core.members).start(start, version, index, since) {
             Ok(Some(ended)) => {
                 if let (Some(drain), Some(record)) = (drain, core.members.get(node)) {

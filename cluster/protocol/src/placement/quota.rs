@@ -137,7 +137,8 @@ pub(super) fn apportion(total: u32, claims: &[Claim]) -> Vec<u32> {
             break;
         }
         // Compared without division: a part is rest × weight ÷ weights.
-        let (mut under, mut over) = (0_u128, 0_u128);
+        let mut under = 0_u128;
+        let mut over = 0_u128;
         for (claim, _) in claims.iter().zip(&fixed).filter(|(_, p)| p.is_none()) {
             let part = rest * claim.weight;
             under += (u128::from(claim.min) * weights).saturating_sub(part);

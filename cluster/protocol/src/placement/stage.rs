@@ -27,7 +27,8 @@ pub fn stages(plan: u64, present: &[Targets], next: &[Targets]) -> Vec<SlotsStag
         return Vec::new();
     };
     let mut rest = next.get(first..=last).debug_unwrap_or_default();
-    let (mut plan, mut slot) = (plan, u16::try_from(first).debug_unwrap_or(u16::MAX));
+    let mut plan = plan;
+    let mut slot = u16::try_from(first).debug_unwrap_or(u16::MAX);
     let mut stages = Vec::new();
     while !rest.is_empty() {
         // One list always fits: at most eight nodes and their numbers.

@@ -91,7 +91,8 @@ impl Rebalancer {
 /// Returns the command that raises the cluster's version, once every member's binary supports the next one. Commands of that
 /// version are refused until then.
 fn raise(view: &View, vanished: &BTreeSet<Incarnation>) -> Option<Command> {
-    let (from, to) = (view.version(), view.version().checked_add(1)?);
+    let from = view.version();
+    let to = view.version().checked_add(1)?;
     let is_due = from > 0
         && to <= COMMANDS_VERSION
         && view.members().present().all(|member| {

@@ -49,8 +49,11 @@ impl Replica {
     ) -> bool {
         let needed = more_bytes.saturating_add(self.list.bytes());
         let needed = to_u64(needed);
-        let (epoch, committed, last) = (self.epoch(), self.list.committed(), self.list.last());
-        let (resend_ms, now) = (self.timing.resend_ms, world.now);
+        let epoch = self.epoch();
+        let committed = self.list.committed();
+        let last = self.list.last();
+        let resend_ms = self.timing.resend_ms;
+        let now = world.now;
         let Role::Owner(owner) = &mut self.role else {
             return true;
         };

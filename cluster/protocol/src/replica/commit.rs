@@ -69,8 +69,11 @@ impl Replica {
         if !Step::fit(&steps) {
             return Err(Refusal::TooLarge.into());
         }
-        let (now, mut depends_on, mut more_bytes) = (world.now, None, 0_usize);
-        let (mut parts, mut puts): (Vec<(Key, Change)>, _) = (Vec::new(), Vec::new());
+        let now = world.now;
+        let mut depends_on = None;
+        let mut more_bytes = 0_usize;
+        let mut parts: Vec<(Key, Change)> = Vec::new();
+        let mut puts = Vec::new();
         for step in steps {
             let key = step.key;
             let state = self.state_of(&key, world)?;

@@ -54,7 +54,8 @@ impl Logging {
             is_complete: self.is_complete,
         };
         if self.position <= synced {
-            (self.synced, self.pending) = (present, None);
+            self.synced = present;
+            self.pending = None;
         } else {
             if let Some((_, mark)) = self.pending.take_if(|(position, _)| *position <= synced) {
                 self.synced = mark;
@@ -212,7 +213,8 @@ impl Store for Logged<'_> {
     fn clear(&mut self) {
         self.store.clear();
         self.log.append(LogRecord::Unstage(self.slot));
-        (self.logging, self.is_cleared) = (Logging::default(), true);
+        self.logging = Logging::default();
+        self.is_cleared = true;
     }
 }
 
@@ -243,7 +245,8 @@ impl Replica {
             rooms: &mut *world.rooms,
         };
         self.handle(event, &mut logged, effects);
-        let (mut logging, is_cleared) = (store.logging, store.is_cleared);
+        let mut logging = store.logging;
+        let is_cleared = store.is_cleared;
         let has_full_copy = matches!(&self.role, Role::Joining(joining) if joining.is_whole());
         if !logging.is_complete && (has_full_copy || self.is_member()) {
             logging.is_complete = true;
@@ -392,7 +395,8 @@ impl Replica {
 
     /// Sends the commit point at once, because the others log only what they know to be committed.
     fn announce_commit(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let (epoch, committed) = (self.epoch(), self.committed());
+        let epoch = self.epoch();
+        let committed = self.committed();
         let Role::Owner(owner) = &mut self.role else {
             return;
         };
@@ -438,7 +442,8 @@ impl Replica {
             let is_done = is_synced(&held) && (!is_required || members.all(|it| log.has_log(*it)));
             let mut response = SlotResponse::Unknown;
             if is_done {
-                (durability.released, response) = (held.seq, held.response);
+                durability.released = held.seq;
+                response = held.response;
             } else if !owner.joiners.is_empty() {
                 // A joiner may be the cause, and a new epoch restarts its copy.
                 durability.confirmed = Epoch(0);

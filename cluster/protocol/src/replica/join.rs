@@ -128,7 +128,8 @@ impl Joining {
         self.request_id = *number;
         self.requested_at = now;
         self.repeats = 0;
-        (self.touched, self.appends_bytes) = (Some(BTreeMap::new()), 0);
+        self.touched = Some(BTreeMap::new());
+        self.appends_bytes = 0;
     }
 }
 
@@ -193,7 +194,8 @@ impl Replica {
 
     /// Resends the last request or acknowledgement if it got no response.
     pub(super) fn tick_joining(&mut self, world: &World<'_>, effects: &mut Vec<Effect>) {
-        let (resend_ms, now) = (self.timing.resend_ms, world.now);
+        let resend_ms = self.timing.resend_ms;
+        let now = world.now;
         let epoch = self.epoch();
         let Role::Joining(joining) = &mut self.role else {
             return;
@@ -296,7 +298,8 @@ impl Replica {
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let (epoch, as_of) = (self.epoch(), self.list.committed());
+        let epoch = self.epoch();
+        let as_of = self.list.committed();
         let Role::Owner(owner) = &mut self.role else {
             return;
         };
@@ -346,8 +349,8 @@ impl Owner {
         as_of: Seq,
         now: Now,
     ) -> Admitted {
-        let (joiner_count, is_invalid) =
-            (self.joiners.len(), self.is_invalidated(from, request_id));
+        let joiner_count = self.joiners.len();
+        let is_invalid = self.is_invalidated(from, request_id);
         match self.joiners.get_mut(&from) {
             Some(joiner) if request_id < joiner.request_id || joiner.is_required => {
                 return Admitted::No;

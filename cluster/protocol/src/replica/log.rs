@@ -223,7 +223,8 @@ fn write(entries: &mut Entries, record: &Record) -> bool {
     let Some(parts) = record.parts() else {
         return write_one(entries, record);
     };
-    let (version, mut has_effect) = (record.version, false);
+    let version = record.version;
+    let mut has_effect = false;
     for (key, change) in parts {
         let part = Record {
             version,
@@ -236,7 +237,8 @@ fn write(entries: &mut Entries, record: &Record) -> bool {
 }
 
 fn write_one(entries: &mut Entries, record: &Record) -> bool {
-    let (key, append) = (&record.key, Append::in_change(&record.key, &record.change));
+    let key = &record.key;
+    let append = Append::in_change(&record.key, &record.change);
     let is_put = matches!(record.change, Change::Put { .. }) && append.is_none();
     let is_base = |put: &Record| append.is_none_or(|it| it.base == put.version);
     if !is_put && !entries.puts.get(key).is_some_and(is_base) {

@@ -105,7 +105,8 @@ impl Replica {
         if key.name.len() > NAME_BYTES_MAX {
             return Err(Refusal::TooLarge.into());
         }
-        let (now, state) = (world.now, self.state_of(&key, world)?);
+        let now = world.now;
+        let state = self.state_of(&key, world)?;
         if op == Op::VERSION {
             let version = self.version_of(&key, &state, world);
             return Err(Denied::Condition(Refusal::Condition { version }));
@@ -344,7 +345,8 @@ impl Growth {
         class: EntryClass,
         state: &KeyState,
     ) -> Result<Self, Refusal> {
-        let (stored, held_bytes) = (state.stored.as_ref(), state.value_bytes());
+        let stored = state.stored.as_ref();
+        let held_bytes = state.value_bytes();
         let (value_bytes, more_bytes, bytes_max) = match Append::of(key, value) {
             Some(append) => {
                 let is_base =

@@ -327,7 +327,8 @@ impl Replica {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let (epoch, to) = (self.epoch(), self.me);
+        let epoch = self.epoch();
+        let to = self.me;
         let Role::Owner(owner) = &mut self.role else {
             return false;
         };

@@ -139,7 +139,8 @@ impl Prepared {
             match (change, Append::in_change(key, change), &mut state.stored) {
                 (Change::Delete, ..) => state.delete(),
                 (Change::Put { ttl_ms, .. }, Some(append), Some(stored)) => {
-                    (stored.version, stored.expires) = (version, self.expires(*ttl_ms));
+                    stored.version = version;
+                    stored.expires = self.expires(*ttl_ms);
                     state.appended_bytes += append.bytes.len();
                 }
                 (

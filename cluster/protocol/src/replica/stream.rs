@@ -37,7 +37,8 @@ impl Replica {
     /// Sends the commit point to the followers that have every write and have not confirmed it. A tick does that later anyway; call
     /// this when the message can share a frame with others.
     pub fn send_commit_point(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let (epoch, committed) = (self.epoch(), self.list.committed());
+        let epoch = self.epoch();
+        let committed = self.list.committed();
         // A later write carries the commit point itself.
         let (Role::Owner(owner), true) = (&mut self.role, self.list.is_empty()) else {
             return;
@@ -99,7 +100,8 @@ impl Replica {
         let (Role::Owner(owner), Some(ownership)) = (&mut self.role, &self.ownership) else {
             return;
         };
-        let (committed, released) = (self.list.committed(), self.durability.released);
+        let committed = self.list.committed();
+        let released = self.durability.released;
         let is_idle = self.list.is_empty() && self.durability.is_idle();
         match owner.serving {
             Serving::Reconciling { until } if committed >= until => owner.serving = Serving::Open,
@@ -149,7 +151,8 @@ impl Replica {
 
     /// Sends each other replica the writes that it was not sent yet.
     fn stream(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let (epoch, committed) = (self.epoch(), self.list.committed());
+        let epoch = self.epoch();
+        let committed = self.list.committed();
         let Role::Owner(owner) = &mut self.role else {
             return;
         };
@@ -204,12 +207,14 @@ impl Replica {
     ) {
         world.rooms.record(from, progress.room_bytes);
         let now = world.now;
-        let (last, epoch) = (self.list.last(), self.epoch());
+        let last = self.list.last();
+        let epoch = self.epoch();
         let by_node = self.faults.boot_id_ignored();
         let Role::Owner(owner) = &mut self.role else {
             return;
         };
-        let (through, committed) = (progress.through.min(last), progress.committed);
+        let through = progress.through.min(last);
+        let committed = progress.committed;
         if let Some(peer) = owner.peer_mut(from, by_node) {
             if !peer.is_synced {
                 peer.is_synced = true;
@@ -272,8 +277,10 @@ impl Replica {
     }
 
     fn append_again(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let (epoch, resend_ms) = (self.epoch(), self.timing.resend_ms);
-        let (last, committed) = (self.list.last(), self.list.committed());
+        let epoch = self.epoch();
+        let resend_ms = self.timing.resend_ms;
+        let last = self.list.last();
+        let committed = self.list.committed();
         let Role::Owner(owner) = &mut self.role else {
             return;
         };
@@ -454,7 +461,8 @@ pub(super) fn append<'a>(
     now: Now,
     effects: &mut Vec<Effect>,
 ) {
-    let (mut records, mut bytes): (Vec<Record>, usize) = (Vec::new(), 0);
+    let mut records: Vec<Record> = Vec::new();
+    let mut bytes: usize = 0;
     for write in writes.take(PREPARED_MAX) {
         bytes += write.bytes();
         if bytes > PREPARED_BYTES_MAX {

@@ -302,7 +302,9 @@ impl RaftLogReader<RaftTypes> for LogReader {
         }
         let disk = Arc::clone(&self.disk);
         let read = move || {
-            let (mut entries, mut bytes, mut from) = (Vec::new(), 0, log_key(start));
+            let mut entries = Vec::new();
+            let mut bytes = 0;
+            let mut from = log_key(start);
             let to = log_key(end);
             while bytes < READ_BYTES_MAX {
                 let items = disk.range(&from, &to, READ_STEP_ITEMS)?;

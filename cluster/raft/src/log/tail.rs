@@ -91,7 +91,8 @@ impl Tail {
             return None;
         }
         let skipped = usize::try_from(from.checked_sub(first)?).ok()?;
-        let (mut found, mut taken) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut taken = 0;
         for entry in cached.entries.iter().skip(skipped) {
             if entry.log_id.index >= to || taken >= bytes_max {
                 break;

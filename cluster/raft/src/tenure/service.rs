@@ -292,10 +292,8 @@ impl Shared {
             .timing()
             .election_max
             .min(self.plan.metadata_lease);
-        let (now_us, fresh_us) = (
-            self.consensus.clock().boot_us(),
-            self.fresh_us.load(Ordering::SeqCst),
-        );
+        let now_us = self.consensus.clock().boot_us();
+        let fresh_us = self.fresh_us.load(Ordering::SeqCst);
         now_us.saturating_sub(fresh_us) + to_micros(tick) > to_micros(period) / 4
     }
 

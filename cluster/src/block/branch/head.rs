@@ -26,7 +26,8 @@ impl Branch {
         survey: &mut Survey,
         deadline: Deadline,
     ) -> bool {
-        let (router, first) = (&self.router, chain.len() - 1);
+        let router = &self.router;
+        let first = chain.len() - 1;
         let mut holders: Vec<NodeId> = survey.parent_holders(first).collect();
         holders.sort_by_key(|holder| router.is_slow(*holder));
         if holders.contains(&node) {
@@ -54,10 +55,8 @@ impl Branch {
             survey.holds(node, *depth)
         });
         let options = &router.parts.options;
-        let (mut depth, mut run) = (
-            held.map_or(self.span.start, |depth| depth + 1),
-            Vec::<BlockPut>::new(),
-        );
+        let mut depth = held.map_or(self.span.start, |depth| depth + 1);
+        let mut run = Vec::<BlockPut>::new();
         // Each run is read while the previous one is written.
         while depth < first || !run.is_empty() {
             let largest = run.iter().map(|put| put.header.payload_bytes).max();
@@ -80,7 +79,8 @@ impl Branch {
                 return false;
             };
             telemetry::count(telemetry::HEADS_COPIED, to_u64(run.len()));
-            (depth, run) = (end, next);
+            depth = end;
+            run = next;
         }
         true
     }
@@ -93,7 +93,8 @@ impl Branch {
         holders: &[NodeId],
         deadline: Deadline,
     ) -> Option<Vec<BlockPut>> {
-        let (router, addresses) = (&self.router, chain.get(depths.clone())?);
+        let router = &self.router;
+        let addresses = chain.get(depths.clone())?;
         if addresses.is_empty() {
             return Some(Vec::new());
         }

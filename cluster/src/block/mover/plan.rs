@@ -116,13 +116,15 @@ impl Inner {
         block: &Listed,
         view: &View,
     ) -> Result<(), RequestError> {
-        let (mut path, mut next) = (Vec::new(), Some(*block));
+        let mut path = Vec::new();
+        let mut next = Some(*block);
         while let Some(block) = next.filter(|it| !self.is_listed(it))
             && let Entry::Vacant(holders) = plan.probed.entry(block.key)
             && self.receivers(&block.key).is_empty()
         {
             holders.insert(Vec::new());
-            let (key, run) = (block.key, block.run.unwrap_or(block.key));
+            let key = block.key;
+            let run = block.run.unwrap_or(block.key);
             path.push(BlockAddress { key, run });
             next = self.describe(block.parent).await?.map(|(parent, _)| parent);
         }
@@ -210,7 +212,8 @@ impl Inner {
         is_wanted: impl Fn(&Plan, &Listed) -> bool,
     ) -> Result<Vec<Listed>, RequestError> {
         // Clients can give parents that form a cycle.
-        let (mut path, mut seen) = (vec![block], BTreeSet::from([block.key]));
+        let mut path = vec![block];
+        let mut seen = BTreeSet::from([block.key]);
         while let Some((parent, _)) = self
             .describe(path.last().and_then(|last| last.parent))
             .await?

@@ -221,7 +221,8 @@ impl EntryShard {
         let Some(replica) = self.replicas.get_mut(slot) else {
             return;
         };
-        let (committed, was_open) = (replica.committed(), replica.is_open());
+        let committed = replica.committed();
+        let was_open = replica.is_open();
         let bytes = |replica: &Replica| to_u64(replica.prepared_bytes());
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes(replica));
         let mut store = BoxStore {

@@ -90,7 +90,8 @@ impl Pace {
         if self.burst_at.is_none_or(is_due) {
             let since_ms = self.burst_at.map_or(BEAT_MS, |at| now.since_ms(at));
             self.burst_for_ms = since_ms.min(LATE_MS_MAX);
-            (self.burst_at, self.handed_over) = (Some(now), 0);
+            self.burst_at = Some(now);
+            self.handed_over = 0;
         }
         // A step hands over only some slots. With long steps, the quota that is due by the next burst may be used after this one
         // has ended.
@@ -114,7 +115,9 @@ impl Pace {
     fn advance_window(&mut self, now: Now) {
         let window = now.0 / WINDOW_MS;
         if window != self.window {
-            (self.window, self.requests, self.begun) = (window, 0, 0);
+            self.window = window;
+            self.requests = 0;
+            self.begun = 0;
         }
     }
 }

@@ -69,7 +69,9 @@ pub(super) fn pack(
     let Some(ReplicationMessage { from, to, .. }) = messages.first() else {
         return Ok(Vec::new());
     };
-    let (mut frames, mut payload, mut count) = (Vec::new(), Vec::with_capacity(256), 0_u32);
+    let mut frames = Vec::new();
+    let mut payload = Vec::with_capacity(256);
+    let mut count = 0_u32;
     let seal = |payload: Vec<u8>, messages: u32| {
         if !is_compact {
             return PeerMessage::new(Kind::EntryNote, &Head { notes: messages }, payload.into());

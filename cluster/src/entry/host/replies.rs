@@ -30,7 +30,8 @@ pub(super) struct Receiver {
 
 impl Caller {
     pub(super) fn new() -> (Self, Receiver) {
-        let (responses, (complete, completion)) = (Arc::default(), oneshot::channel());
+        let responses = Arc::default();
+        let (complete, completion) = oneshot::channel();
         let receiver = Receiver {
             responses: Arc::clone(&responses),
             completion,

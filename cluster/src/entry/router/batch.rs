@@ -124,7 +124,8 @@ impl EntryRouter {
         calls: &[(Bytes, EntryCall)],
         deadline: Deadline,
     ) -> Vec<Result<EntryReply, EntryError>> {
-        let (inner, watch) = (&*self.inner, self.inner.clock.stopwatch());
+        let inner = &*self.inner;
+        let watch = self.inner.clock.stopwatch();
         let outcomes = self
             .run_each(domain, calls, |it| &it.0, |it| it.1.op(), deadline)
             .await;
@@ -194,20 +195,20 @@ impl EntryRouter {
         op_of: fn(&T) -> Op,
         deadline: Deadline,
     ) -> Results {
-        let (inner, Key { domain, .. }) = (&*self.inner, Key::of(domain, &[]));
+        let inner = &*self.inner;
+        let Key { domain, .. } = Key::of(domain, &[]);
         let key_of = |call: &T| Key {
             domain,
             name: Arc::from(&**name_of(call)),
         };
-        let (mut local, mut remote) = (
-            Vec::with_capacity(calls.len()),
-            BTreeMap::<NodeId, (Incarnation, Requests)>::new(),
-        );
+        let mut local = Vec::with_capacity(calls.len());
+        let mut remote = BTreeMap::<NodeId, (Incarnation, Requests)>::new();
         let states = &inner.shared.slot_states;
         let slots: Vec<u16> = calls.iter().map(|it| entry_slot(name_of(it))).collect();
         slots.iter().for_each(|slot| states.prefetch(*slot));
         for ((ticket, slot), call) in (0..).zip(slots).zip(calls) {
-            let (key, op) = (key_of(call), op_of(call));
+            let key = key_of(call);
+            let op = op_of(call);
             if inner.lacks_disk(slot, &key, &op, self.ack) {
                 continue;
             }
@@ -323,10 +324,8 @@ impl EntryRouter {
             wire::check_slot(*slot, request).map_err(|it| malformed(&it))?;
             request.ticket = ticket;
         }
-        let (mut responses, mut bytes) = (
-            vec![SlotResponse::Retry(Delay::Busy); requests.len()],
-            requests.len() * ITEM_BYTES,
-        );
+        let mut responses = vec![SlotResponse::Retry(Delay::Busy); requests.len()];
+        let mut bytes = requests.len() * ITEM_BYTES;
         requests.retain(|it| !self.inner.queues.delays(&it.1));
         let finish = |ticket: u64, result| {
             let response = match result {

@@ -43,8 +43,10 @@ impl EntryRouter {
     /// Returns the other owners of these names that are next in the order of node ids: the lowest below this node, and the lowest
     /// above it.
     pub fn next_owners<'a>(&self, names: impl Iterator<Item = &'a [u8]>) -> [Option<NextOwner>; 2] {
-        let (states, me) = (&self.inner.shared.slot_states, self.inner.me);
-        let (mut below, mut above) = (None::<NextOwner>, None);
+        let states = &self.inner.shared.slot_states;
+        let me = self.inner.me;
+        let mut below = None::<NextOwner>;
+        let mut above = None;
         for slot in names
             .map(entry_slot)
             .filter(|it| states.owned_epoch(*it).is_none())

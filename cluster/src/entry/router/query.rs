@@ -130,14 +130,16 @@ impl EntryRouter {
         deadline: Deadline,
     ) -> Result<EntryCounts, EntryError> {
         let keys: Vec<Key> = domains.iter().map(|it| Key::of(it, &[])).collect();
-        let (shared, me) = (&self.inner.shared, self.inner.me);
+        let shared = &self.inner.shared;
+        let me = self.inner.me;
         let mut counts = shared.count(&keys, deadline).await;
         let mut expected = usize::from(SLOT_COUNT);
         if slots == EntrySlots::Own {
             let is_own = |slot: &u16| shared.slot_states.owned_epoch(*slot).is_some();
             expected = (0..SLOT_COUNT).filter(is_own).count();
         } else if counts.slots < expected {
-            let (live_members, bytes) = (shared.slot_states.live_members(), counts.bytes);
+            let live_members = shared.slot_states.live_members();
+            let bytes = counts.bytes;
             let others = live_members.alive.iter().filter(|node| **node != me);
             let queries =
                 others.map(|node| self.query(*node, Query::Count(keys.clone()), deadline));
@@ -185,7 +187,8 @@ impl EntryRouter {
         count: usize,
         deadline: Deadline,
     ) -> Result<(u64, Vec<Bytes>), EntryError> {
-        let (clock, end) = (&self.inner.clock, u64::from(SLOT_COUNT) << SLOT_SHIFT);
+        let clock = &self.inner.clock;
+        let end = u64::from(SLOT_COUNT) << SLOT_SHIFT;
         let timeout = Duration::from_millis(self.inner.shared.plan.unserved_ms_max);
         let give_up = deadline.min(clock.deadline(timeout));
         let scan = Scan {

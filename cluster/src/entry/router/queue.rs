@@ -131,7 +131,8 @@ impl EntryRouter {
         let mut hashes = Vec::from_iter(keys.iter().map(hash_of));
         hashes.sort_unstable();
         hashes.dedup();
-        let (clock, mut permits) = (&self.inner.clock, Vec::with_capacity(hashes.len()));
+        let clock = &self.inner.clock;
+        let mut permits = Vec::with_capacity(hashes.len());
         let mut until = None;
         for key in hashes {
             let left =

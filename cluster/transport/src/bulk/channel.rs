@@ -204,7 +204,8 @@ impl Outgoing {
     }
 
     pub(super) fn into_pieces(self) -> Vec<Bytes> {
-        let ([head, trailer], Gathered { message, pieces }) = (self.ends, self.gathered);
+        let [head, trailer] = self.ends;
+        let Gathered { message, pieces } = self.gathered;
         let start = [head, message.payload].into_iter();
         start.chain(pieces).chain([trailer]).collect()
     }

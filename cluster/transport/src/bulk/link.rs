@@ -254,7 +254,8 @@ impl Link {
         request: PeerMessage,
         deadline: Deadline,
     ) -> Result<PeerMessage, PeerError> {
-        let (peer, id) = (self.peer, shared.next_request());
+        let peer = self.peer;
+        let id = shared.next_request();
         let permit = self.calls.take(request.len_bytes());
         let permit = Arc::new(permit.ok_or(PeerError::Busy { peer })?);
         let frame = encode(shared.me(), id, &request);
@@ -310,7 +311,8 @@ impl Link {
 
     /// Moves the next frames into the empty `batch`. Returns whether there were any.
     fn take_batch(&self, batch: &mut Vec<Queued>) -> bool {
-        let (mut queues, mut bytes) = (self.queues.lock(), 0);
+        let mut queues = self.queues.lock();
+        let mut bytes = 0;
         std::mem::swap(batch, &mut queues.posts);
         while bytes < BATCH_BYTES
             && let Some(queued) = queues.others.pop_front()
@@ -371,7 +373,8 @@ impl Link {
             }
             _ => match self.served.take(message.len_bytes()) {
                 Some(permit) => {
-                    let (link, shared) = (Arc::clone(self), Arc::clone(shared));
+                    let link = Arc::clone(self);
+                    let shared = Arc::clone(shared);
                     tokio::spawn(async move { link.serve(&shared, id, message, permit).await });
                 }
                 None => {
@@ -384,12 +387,14 @@ impl Link {
 
     async fn serve(&self, shared: &Shared, id: u64, request: PeerMessage, permit: CapacityPermit) {
         let in_progress = InFlightGuard::begin(&shared.inbound);
-        let (responder, limit) = (&*shared.responder, shared.limits.answer_within);
+        let responder = &*shared.responder;
+        let limit = shared.limits.answer_within;
         let response = match shared.is_stopping() {
             true => Err(stopping()),
             false => respond(responder, &shared.meters, limit, self.peer, request).await,
         };
-        let (kind, response) = (Kind::Answer, response.map(Gathered::into_message));
+        let kind = Kind::Answer;
+        let response = response.map(Gathered::into_message);
         let response = response.map_or_else(|it| refusal(&it), |it| PeerMessage { kind, ..it });
         let frame = encode(shared.me(), id, &response)
             .or_else(|error| encode(shared.me(), id, &refusal(&refused_frame(&error))));

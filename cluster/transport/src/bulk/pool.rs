@@ -277,7 +277,8 @@ struct Exchange {
 
 impl Exchange {
     async fn run(mut self, frame: Outgoing) -> Result<PeerMessage, PeerError> {
-        let (peer, channel) = (self.pool.node, &mut self.connection.channel);
+        let peer = self.pool.node;
+        let channel = &mut self.connection.channel;
         let connected = rdma::connect_if_tested(&self.shared, channel, peer).await;
         connected.map_err(|fault| fault.for_peer(peer))?;
         let written = rdma::send(&self.shared, channel, peer, frame).await;

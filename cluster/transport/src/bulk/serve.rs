@@ -317,7 +317,8 @@ async fn serve(
             Err(_) => return shared.meters.frame_refused("lane_slow"),
         };
         if LinkRequest::is_accepted(shared, &received.message) {
-            let (request, accepted) = (received.envelope.request, Ok(received.message.into()));
+            let request = received.envelope.request;
+            let accepted = Ok(received.message.into());
             if reply(shared, &mut channel, node, request, accepted).await {
                 let link = link::run(Arc::clone(shared), channel, node, stop);
                 drop(ultrakv_actors::entry_runtime().spawn(link).await);

@@ -144,7 +144,8 @@ impl Actor for MeshActor {
         .with_listen_addr(IpAddr::V4(Ipv4Addr::LOCALHOST))
         .with_max_inbound_frame_size(FRAME_BYTES_MAX);
         let (server, _) = Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
-        let (reporter, shared) = (Arc::clone(&plan.reporter), Arc::clone(&self.shared));
+        let reporter = Arc::clone(&plan.reporter);
+        let shared = Arc::clone(&self.shared);
         let report = ReportActor {
             reporter: Arc::new(move || ready(reporter()).boxed()),
         };

@@ -176,7 +176,9 @@ impl Peer {
             finished: finished.clone(),
             posts: posts.clone(),
         };
-        let (peer, shared, sender) = (Arc::clone(self), Arc::clone(shared), posts.clone());
+        let peer = Arc::clone(self);
+        let shared = Arc::clone(shared);
+        let sender = posts.clone();
         let last_address = slot.last_address;
         shared.runtime.clone().spawn(async move {
             let dialled = dial(&shared, peer.node, last_address).await;

@@ -57,7 +57,8 @@ impl Credentials {
     /// # Errors
     /// When a file is missing, unreadable, damaged, open to others or out of date, or when they do not fit together.
     pub fn load(folder: &Path, now: UnixMs) -> Result<Self, CertsError> {
-        let (authority_path, path) = (folder.join(AUTHORITY_CERT), folder.join(NODE_CERT));
+        let authority_path = folder.join(AUTHORITY_CERT);
+        let path = folder.join(NODE_CERT);
         let key_path = folder.join(NODE_KEY);
         let (authority, cluster) = load_authority_cert(&authority_path, now)?;
         let cert = read_cert(&path)?;

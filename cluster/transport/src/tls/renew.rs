@@ -46,8 +46,10 @@ impl Credentials {
     /// # Errors
     /// When a file cannot be read or written, or the folder is not that of a node of this authority.
     pub fn renew(ca: &Path, folder: &Path, days: u32, now: UnixMs) -> Result<Self, CertsError> {
-        let (ca_path, path) = (ca.join(AUTHORITY_CERT), folder.join(NODE_CERT));
-        let (ca_cert, cert) = (read_cert(&ca_path)?, read_cert(&path)?);
+        let ca_path = ca.join(AUTHORITY_CERT);
+        let path = folder.join(NODE_CERT);
+        let ca_cert = read_cert(&ca_path)?;
+        let cert = read_cert(&path)?;
         let (authority, mut ca_pem) = Authority::load(ca, last_valid(&ca_cert, now))?;
         let subject = match Subject::of_certificate(&cert) {
             Some((_, subject @ Subject::Node(_))) => subject,
@@ -99,7 +101,8 @@ impl Current {
 }
 
 fn certified_key(credentials: &Credentials) -> Result<CertifiedKey, String> {
-    let (chain, key) = (vec![credentials.cert.clone()], credentials.key.clone_key());
+    let chain = vec![credentials.cert.clone()];
+    let key = credentials.key.clone_key();
     CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())
         .map_err(|error| error.to_string())
 }
@@ -127,10 +130,8 @@ impl Identity {
     /// As [`Credentials::load`], and for the certificate of another node or authority. The former certificate stays in use.
     pub fn reload(&self, folder: &Path, now: UnixMs) -> Result<bool, CertsError> {
         let new = Credentials::load(folder, now)?;
-        let (key, authority) = (
-            self.current.key.load_full(),
-            self.current.authority.load_full(),
-        );
+        let key = self.current.key.load_full();
+        let authority = self.current.authority.load_full();
         if key.cert.first() == Some(&new.cert) && *authority == new.authority {
             return Ok(false);
         }

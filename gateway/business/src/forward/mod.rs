@@ -186,7 +186,8 @@ impl Forwarder {
 
     /// Forwards a request that may change the resource. It runs as a task, so that a client that leaves skips no invalidation.
     async fn write(&self, fetch: Fetch) -> Result<Response, OutboundError> {
-        let (forwarder, target) = (self.clone(), fetch.target.name().to_owned());
+        let forwarder = self.clone();
+        let target = fetch.target.name().to_owned();
         let write = tokio::spawn(trace::propagate(async move {
             let reply = fetch.target.call(&fetch.call()).await;
             // Without a response, or after a 5xx, the write may have been applied. So may an earlier try of an idempotent one.
@@ -211,7 +212,8 @@ impl Forwarder {
             .clock()
             .deadline(self.cache_timeout)
             .min(fetch.deadline);
-        let (domain, name) = (&fetch.domain, name(&fetch.marker_key()));
+        let domain = &fetch.domain;
+        let name = name(&fetch.marker_key());
         let read = async || {
             Some(
                 self.cluster
@@ -446,7 +448,8 @@ fn pass_through(reply: Reply, cache_status: &'static str) -> Response {
 
 /// Like `pass_through`, for a response of which `read` has already been consumed.
 fn pass_through_after(read: Bytes, reply: Reply, cache_status: &'static str) -> Response {
-    let (status, headers) = (reply.status, end_to_end(&reply.headers));
+    let status = reply.status;
+    let headers = end_to_end(&reply.headers);
     let first = (!read.is_empty()).then_some(Ok(read));
     let rest = stream::unfold(reply, async |mut reply| {
         let piece = reply.next().await.transpose()?;

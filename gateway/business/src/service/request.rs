@@ -71,7 +71,8 @@ impl Endpoint {
         state: &BusinessState,
         service_request: ServiceRequest,
     ) -> Result<ServiceResponse, Problem> {
-        let (services, service) = (state.processor.services(), &self.service.name);
+        let services = state.processor.services();
+        let service = &self.service.name;
         // The service's own listener has checked this already, but services that forward requests or mount its routes have not.
         if let Some(address) = service_request.caller.address {
             state.access.check_place(service, address)?;
@@ -242,7 +243,8 @@ impl Endpoint {
     ) -> Result<Value, Problem> {
         shape.fill(&scope(values)).map_err(|error| {
             // Good values and a failing expression: the profile's fault, not the caller's.
-            let (file, line) = (&self.service.file, self.route.route.line);
+            let file = &self.service.file;
+            let line = self.route.route.line;
             tracing::error!(file, line, part, %error, "a profile expression failed");
             Problem::internal("profile_broken")
         })

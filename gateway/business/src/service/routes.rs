@@ -117,7 +117,8 @@ fn standard(
     mut router: Router<BusinessState>,
     base: Arc<Value>,
 ) -> Router<BusinessState> {
-    let (root, documented) = (Arc::clone(service), Arc::clone(service));
+    let root = Arc::clone(service);
+    let documented = Arc::clone(service);
     for path in HEALTH {
         let service = Arc::clone(service);
         router = router.route(
@@ -126,7 +127,8 @@ fn standard(
         );
     }
     if service.profile.webhooks {
-        let (list, register) = (routes::list_webhooks, routes::register_webhook);
+        let list = routes::list_webhooks;
+        let register = routes::register_webhook;
         router = router
             .route("/webhooks", get(list).post(register))
             .route("/webhooks/{webhook_id}", delete(routes::remove_webhook));
@@ -187,7 +189,8 @@ fn about(service: &Service, headers: &HeaderMap) -> Response {
     if let Some(page) = order_page::of(service, headers) {
         return (vary, page).into_response();
     }
-    let (language, prefix) = (preferred_language(headers), forwarded_prefix(headers));
+    let language = preferred_language(headers);
+    let prefix = forwarded_prefix(headers);
     let profile = &service.profile;
     let about = json!({
         "service": profile.name,

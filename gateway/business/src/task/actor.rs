@@ -235,7 +235,8 @@ impl RunnerState {
                 .or_default()
                 .push(id);
         }
-        let (tasks, me) = (&self.tasks, self.me);
+        let tasks = &self.tasks;
+        let me = self.me;
         let released = services.iter().map(|(service, ids)| async move {
             for id in ids {
                 let released =
@@ -282,7 +283,8 @@ impl IndexPoll<'_> {
         mut watch: Watch,
     ) -> (String, Watch, Result<TaskIndex, TaskError>) {
         let clock = &self.tasks.inner.clock;
-        let (now, deadline) = (clock.now(), clock.deadline(POLL_TIMEOUT));
+        let now = clock.now();
+        let deadline = clock.deadline(POLL_TIMEOUT);
         // The capacity that this poll has taken. It is returned if the update is retried.
         let mut taken = 0;
         let records = &self.tasks.inner.records;

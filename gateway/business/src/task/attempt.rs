@@ -80,7 +80,9 @@ impl Attempt {
 
     /// Writes this attempt into the task record, unless a newer attempt is there.
     async fn begin(&self, deadline: Deadline) -> Result<StartOutcome, TaskError> {
-        let (row, me, now_ms) = (&self.row, self.me, self.tasks.now_ms());
+        let row = &self.row;
+        let me = self.me;
+        let now_ms = self.tasks.now_ms();
         let mut is_newer = false;
         let record = self
             .tasks
@@ -231,7 +233,8 @@ impl Attempt {
         };
         // Each claim since the task ended was one try.
         let tries = self.row.attempt.saturating_sub(record.attempt) + 1;
-        let (task, code) = (self.row.id, error.code());
+        let task = self.row.id;
+        let code = error.code();
         if tries < FINALIZE_TRIES_MAX {
             tracing::warn!(service, %task, code, tries, "could not queue a task's notification; will retry");
             let pause = self.tasks.inner.poll_interval;

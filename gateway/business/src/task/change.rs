@@ -138,7 +138,8 @@ impl Tasks {
         task.result = done.result;
         task.status = Status::Completed;
         task.progress = 1.0;
-        (task.created_ms, task.began_ms) = (began_ms, Some(began_ms));
+        task.created_ms = began_ms;
+        task.began_ms = Some(began_ms);
         task.ended_ms = Some(self.now_ms());
         self.put_new(service, &task, deadline).await?;
         self.list_ended(service, &task, deadline).await?;

@@ -287,7 +287,8 @@ impl Writer {
     }
 
     fn metadata(&self, order: &FullOrder, format: FileFormat, draft: &Draft) -> Value {
-        let (outcome, output) = (&draft.outcome, draft.outcome.output());
+        let outcome = &draft.outcome;
+        let output = draft.outcome.output();
         json!({
             "title": order.title,
             "format": format,

@@ -84,11 +84,10 @@ impl Work for Exporter {
         async move {
             let StoredOrder { mut order, locale } = job.order()?;
             let rendering = Rendering::new(job.card.created_ms / 1_000, locale.clone());
-            let (title, source) = (
-                order.source.title.clone(),
-                std::mem::take(&mut order.source),
-            );
-            let (format, language) = (order.format, language(order.in_spanish));
+            let title = order.source.title.clone();
+            let source = std::mem::take(&mut order.source);
+            let format = order.format;
+            let language = language(order.in_spanish);
             let (document, scores) = off_thread(move || {
                 let document = format.read(source)?.with_locale(locale);
                 let scores = validate(&document, language);

@@ -134,7 +134,8 @@ impl Tasks {
         let read = page
             .iter()
             .map(|id| self.read_record(service, *id, deadline));
-        let (mut tasks, mut lost) = (Vec::with_capacity(page.len()), Vec::new());
+        let mut tasks = Vec::with_capacity(page.len());
+        let mut lost = Vec::new();
         for (id, task) in page.iter().zip(join_all(read).await) {
             match task {
                 Ok(task) => tasks.push(task),

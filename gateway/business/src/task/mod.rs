@@ -160,7 +160,8 @@ impl Tasks {
                 actor: ArcSwapOption::empty(),
             }),
         };
-        let (handle, node_id) = (tasks.clone(), plan.node_id);
+        let handle = tasks.clone();
+        let node_id = plan.node_id;
         let branch = ChildSpec::actor(name, "TaskActor", move |boot| {
             let me = Incarnation {
                 node: node_id,

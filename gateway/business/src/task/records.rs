@@ -126,7 +126,8 @@ impl Records {
             None => None,
         };
         let ack = self.cluster.strongest_entry_ack();
-        let (entries, mut is_in_doubt) = (self.cluster.entries(ack), false);
+        let entries = self.cluster.entries(ack);
+        let mut is_in_doubt = false;
         for conflict in 0..CONFLICTS_MAX {
             let domain = self.domain(record.service)?;
             let name = record.name.as_bytes();

@@ -87,7 +87,8 @@ impl Fault {
             if let Some([detail, hint]) =
                 translated.or_else(|| spanish::translate("task_failed", texts))
             {
-                (self.detail, self.hint) = (detail, hint);
+                self.detail = detail;
+                self.hint = hint;
             }
         }
         self

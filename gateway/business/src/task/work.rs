@@ -129,7 +129,8 @@ impl Job {
     /// [`Stop::Lost`] if this attempt no longer owns the task; a fault if the state is too large. While the store is unavailable,
     /// this retries for up to a minute.
     pub async fn save(&self, state: Bytes) -> Result<(), Stop> {
-        let (tasks, service) = (&self.tasks, &self.service);
+        let tasks = &self.tasks;
+        let service = &self.service;
         let saved = insist!(tasks, deadline => tasks.save(
             service,
             &self.card,

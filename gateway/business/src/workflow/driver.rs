@@ -144,7 +144,8 @@ impl Driver {
             clock,
             thread,
         } = workflows;
-        let (order, options): (Order, RunOptions) = (job.order()?, job.order()?);
+        let order: Order = job.order()?;
+        let options: RunOptions = job.order()?;
         let english = options.in_english.then_some(OutputLanguage::English);
         let (run, first) = match &job.saved {
             None => {
@@ -244,7 +245,8 @@ impl Driver {
     /// Applies events to the run on a blocking thread, and returns the effects.
     async fn handle(&mut self, events: Vec<Event>) -> Result<Vec<Effect>, Stop> {
         let thread = Arc::clone(&self.thread).acquire_owned().await;
-        let (mut run, now_ms) = (self.run.clone(), self.now_ms());
+        let mut run = self.run.clone();
+        let now_ms = self.now_ms();
         let handled = spawn_blocking(move || {
             let effects = events.into_iter().map(|event| run.handle(event, now_ms));
             let effects = effects.flatten().collect();

@@ -129,7 +129,8 @@ impl AttemptLimiter {
         let now = self.clock.now();
         let address = self.addresses.lock().find(&attempt.address).copied();
         let known = self.credentials.lock().find(&attempt.credential).copied();
-        let (known, address) = (known.unwrap_or_default(), address.unwrap_or_default());
+        let known = known.unwrap_or_default();
+        let address = address.unwrap_or_default();
         let pause_us = known
             .failures
             .pause_us(self.rate, now)

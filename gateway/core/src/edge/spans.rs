@@ -198,7 +198,8 @@ impl Drop for Span {
     fn drop(&mut self) {
         let attributes = std::mem::take(&mut self.0.attributes).into_iter();
         let attributes = Vec::from_iter(attributes.map(|(name, value)| attribute(&name, value)));
-        let (fields, (trace, parent, id)) = (&self.0, self.0.ids);
+        let fields = &self.0;
+        let (trace, parent, id) = self.0.ids;
         let span = json!({
             "traceId": format!("{trace:032x}"), "parentSpanId": format!("{parent:016x}"), "spanId": format!("{id:016x}"),
             "name": fields.name, "kind": if fields.is_server { 2 } else { 1 }, "attributes": attributes,

@@ -114,10 +114,8 @@ impl Drop for ByteMeter {
         if used == 0 {
             return;
         }
-        let (counting, buckets) = (
-            Arc::clone(&self.counting),
-            std::mem::take(&mut self.buckets),
-        );
+        let counting = Arc::clone(&self.counting);
+        let buckets = std::mem::take(&mut self.buckets);
         runtime.spawn(async move {
             for (client, rate) in buckets {
                 counting.charge(&client, rate, used).await;

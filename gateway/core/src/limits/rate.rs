@@ -237,7 +237,8 @@ impl RateGate {
     /// Counts a request against its client's rates, then against its service's. Returns the rate that refused it, or else the
     /// client's rate with the least remaining.
     async fn count(&self, claim: &Claim) -> (Rate, Allowance) {
-        let (service, (client, rate)) = (&claim.service, &claim.first);
+        let service = &claim.service;
+        let (client, rate) = &claim.first;
         let mut counted = (*rate, self.counting.count(client, *rate).await);
         for (client, rate) in &claim.more {
             if !counted.1.is_granted {

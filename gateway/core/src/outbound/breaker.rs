@@ -131,7 +131,8 @@ impl Breaker {
 
     /// Opens the circuit for the shortest pause.
     pub(super) const fn open(&mut self, now: Now) {
-        (self.circuit, self.until) = (Circuit::Open, now.add_ms(PAUSE_MS_MIN));
+        self.circuit = Circuit::Open;
+        self.until = now.add_ms(PAUSE_MS_MIN);
     }
 
     /// Records that a call was abandoned without an outcome. If it was the probe, the next call becomes the probe.

@@ -124,7 +124,8 @@ impl Call {
     /// Of the target's limits, only the timeout for connecting applies.
     #[must_use]
     pub const fn relayed(mut self) -> Self {
-        (self.policy.is_relayed, self.policy.is_judged_by_caller) = (true, true);
+        self.policy.is_relayed = true;
+        self.policy.is_judged_by_caller = true;
         self
     }
 }

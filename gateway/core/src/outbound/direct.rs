@@ -129,7 +129,8 @@ pub(super) async fn exchange(
     body: &[u8],
 ) -> io::Result<(StatusCode, HeaderMap, Body)> {
     // A server may refuse a request before it has read it all, and then close the connection or stop reading.
-    let ((mut reading, mut writing), mut request) = (stream.split(), Buf::chain(head, body));
+    let (mut reading, mut writing) = stream.split();
+    let mut request = Buf::chain(head, body);
     let is_refused = async {
         let mut start = [0; "HTTP/1.1 4".len()];
         reading.peek(&mut start).await.is_ok() && matches!(start, [.., b'4' | b'5'])
@@ -139,7 +140,8 @@ pub(super) async fn exchange(
         sent = writing.write_all_buf(&mut request) => sent.is_ok(),
         true = is_refused => false,
     };
-    let (buffer, read_bytes) = (BytesMut::new(), READ_BYTES.0);
+    let buffer = BytesMut::new();
+    let read_bytes = READ_BYTES.0;
     let mut body = Body {
         stream: Some(stream),
         pool: None,

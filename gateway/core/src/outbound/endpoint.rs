@@ -46,7 +46,8 @@ impl Endpoint {
 
     /// Returns a copy whose URL's path does not end with `suffix`.
     pub(super) fn without_suffix(&self, suffix: &str) -> Self {
-        let (mut url, path) = (self.url.clone(), self.url.path().trim_end_matches('/'));
+        let mut url = self.url.clone();
+        let path = self.url.path().trim_end_matches('/');
         url.set_path(path.strip_suffix(suffix).unwrap_or(path));
         Self {
             host: self.host.clone(),
@@ -82,10 +83,8 @@ impl Endpoint {
         networks: &Arc<AllowedNetworks>,
         timeout: Duration,
     ) -> io::Result<TcpStream> {
-        let (port, timeout) = (
-            self.url.port_or_known_default().unwrap_or(0),
-            CONNECT_TIMEOUT.min(timeout),
-        );
+        let port = self.url.port_or_known_default().unwrap_or(0);
+        let timeout = CONNECT_TIMEOUT.min(timeout);
         let found: Vec<SocketAddr> = match (self.pinned, self.url.domain()) {
             (Some(address), _) => vec![address],
             (None, Some(name)) => {
@@ -108,8 +107,10 @@ impl Endpoint {
         headers: &HeaderMap,
         length: usize,
     ) -> Vec<u8> {
-        let (base, host) = (self.url.path().trim_end_matches('/'), self.url.authority());
-        let (mut head, mut digits) = (Vec::with_capacity(512), itoa::Buffer::new());
+        let base = self.url.path().trim_end_matches('/');
+        let host = self.url.authority();
+        let mut head = Vec::with_capacity(512);
+        let mut digits = itoa::Buffer::new();
         for part in [
             method.as_str(),
             " ",

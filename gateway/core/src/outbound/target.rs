@@ -221,7 +221,8 @@ impl Target {
         if let Some(token) = &self.inner.token {
             request = request.header(header::AUTHORIZATION, token.clone());
         }
-        let (mut response, mut body) = (request.send().await.ok()?, Vec::new());
+        let mut response = request.send().await.ok()?;
+        let mut body = Vec::new();
         while let Some(piece) = response.chunk().await.ok()? {
             body.extend_from_slice(&piece);
             if u64::try_from(body.len()).ok()? > self.inner.response_bytes_max {
@@ -408,7 +409,8 @@ impl Target {
     /// Returns a URL's path and query relative to the target's, if it is below it after normalization.
     pub(super) fn relative_path(&self, url: &Url) -> Option<String> {
         let own = &self.endpoint.url;
-        let (path, own_path) = (normal(url.path()), normal(own.path()));
+        let path = normal(url.path());
+        let own_path = normal(own.path());
         let same = url.scheme() == own.scheme()
             && url.host() == own.host()
             && url.port_or_known_default() == own.port_or_known_default()

@@ -109,7 +109,8 @@ pub(crate) async fn serve(
 
 /// Serves a connection of the Unix socket to its end.
 pub(super) async fn serve_local(stream: UnixStream, plan: ConnectionPlan, idle: IdleList) {
-    let (transport, address) = (Transport::Local(stream), Ipv4Addr::LOCALHOST.into());
+    let transport = Transport::Local(stream);
+    let address = Ipv4Addr::LOCALHOST.into();
     let header_deadline = plan.clock.deadline(plan.header_timeout);
     binary::serve(
         transport,
@@ -145,7 +146,9 @@ async fn serve_http(
     header_deadline: Deadline,
 ) {
     let service = {
-        let (router, clock, activity) = (plan.router, plan.clock.clone(), Arc::clone(&activity));
+        let router = plan.router;
+        let clock = plan.clock.clone();
+        let activity = Arc::clone(&activity);
         let within = plan.request_timeout;
         service_fn(move |request: Request<Incoming>| {
             let deadline = clock.deadline(within);

@@ -239,13 +239,15 @@ impl Admission {
 
     /// The admission control of one model, whose servers now take `slots_max` requests.
     pub(crate) fn of_model(&self, model: &str, slots_max: usize) -> Self {
-        let (shared, mut models) = (&self.shared, self.shared.models.lock());
+        let shared = &self.shared;
+        let mut models = self.shared.models.lock();
         if models.len() > MODELS_KEPT_MAX {
             models.retain(|_, it| Arc::strong_count(&it.shared) > 1);
         }
         let known = models.get(model).cloned();
         let admission = known.unwrap_or_else(|| {
-            let (weights, clock) = (shared.weights.clone(), shared.clock.clone());
+            let weights = shared.weights.clone();
+            let clock = shared.clock.clone();
             let plan = AdmissionPlan {
                 slots_max,
                 queue_max: shared.queue_max,
@@ -310,7 +312,8 @@ impl Admission {
     /// [`ProcessError::Busy`] if none is available to this service.
     pub(crate) fn queue_permit(&self, service: &str) -> Result<QueuePermit, ProcessError> {
         let Some(permit) = self.shared.queue_permits.take(service) else {
-            let (running, queued) = (self.running(), self.queued());
+            let running = self.running();
+            let queued = self.queued();
             let now = self.shared.clock.now();
             // A queue permit is released when the next slot becomes free.
             let retry_after = self.shared.slots.lock().wait(Duration::ZERO, now);

@@ -48,7 +48,8 @@ impl QueuePermits {
 
     /// Adjusts the shared pool to a new number of slots. Permits that are in use are removed by a later call.
     pub(super) fn resize(&self, slots_max: usize) {
-        let (mut present, wanted) = (self.permits_max.lock(), slots_max + self.queue_max);
+        let mut present = self.permits_max.lock();
+        let wanted = slots_max + self.queue_max;
         if wanted > *present {
             self.common
                 .add_permits(wanted - std::mem::replace(&mut *present, wanted));

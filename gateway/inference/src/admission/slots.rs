@@ -64,7 +64,8 @@ impl Slots {
         free_in.resize(free_in.len() + free, Duration::ZERO);
         free_in.sort_unstable();
         let mut free_in = free_in.into_iter();
-        let (mut wait, mut left) = (free_in.next().unwrap_or_default(), before);
+        let mut wait = free_in.next().unwrap_or_default();
+        let mut left = before;
         // The number of slots working on the queued work once `wait` has passed.
         let mut working = 1;
         for next in free_in {

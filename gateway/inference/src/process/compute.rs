@@ -274,8 +274,8 @@ impl RequestContext {
                     .filter(|it| it.prompts().explains_misses())
                 {
                     lookup.model.clone_from(&inner.model.card().name);
-                    (lookup.usable, lookup.block_tokens) =
-                        (usable.len(), chain.inputs().block_tokens);
+                    lookup.usable = usable.len();
+                    lookup.block_tokens = chain.inputs().block_tokens;
                     cluster.prompts().report_lookup(&self.service, lookup, None);
                 }
                 usable

@@ -71,10 +71,8 @@ impl Conversation {
         text: &str,
         deadline: Deadline,
     ) -> Result<Self, ProcessError> {
-        let (key, began) = (
-            [PREFIX, session.as_bytes()].concat(),
-            inner.clock.stopwatch(),
-        );
+        let key = [PREFIX, session.as_bytes()].concat();
+        let began = inner.clock.stopwatch();
         let before = inner.store.kept(domain, key.clone(), deadline).await;
         let before = before.map_err(ProcessError::Entry)?;
         let (version, mut history) = match before {

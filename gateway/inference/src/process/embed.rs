@@ -63,7 +63,8 @@ impl Processor {
             accepts_stale: false,
         };
         let stream = self.open_extended(caller, request, extension, deadline);
-        let (mut stream, mut body) = (stream.await?, Vec::new());
+        let mut stream = stream.await?;
+        let mut body = Vec::new();
         while let Piece::Bytes(bytes) = stream.next_piece().await? {
             body.extend(bytes);
             if body.len() > VECTOR_BYTES_MAX * texts.len() {

@@ -49,7 +49,8 @@ impl Inner {
             return ResponseLookup::default();
         }
         let mut key = RequestKey::new(&self.model_identity, request).extended(extension);
-        let (mut is_cached, mut expected) = (true, None);
+        let mut is_cached = true;
+        let mut expected = None;
         if let Model::Servers(servers) = &self.model {
             key = key.with_weights(&servers.epoch());
             if let Extension::Relay {

@@ -166,8 +166,8 @@ impl Store for ClusterHandle {
             let mut writer = match written.writer.take().filter(|writer| first < writer.end()) {
                 Some(writer) => writer,
                 None => {
-                    let (chain, size) =
-                        ((written.addresses.as_slice(), first), header.payload_bytes);
+                    let chain = (written.addresses.as_slice(), first);
+                    let size = header.payload_bytes;
                     let opened = self.write_chain(&domain, chain, (size, Affinity::Node), deadline);
                     opened
                         .await
@@ -181,9 +181,12 @@ impl Store for ClusterHandle {
             let is_stored = stored != [Stored::NotAdmitted];
             if self.prompts().explains_misses() {
                 let mut store = PromptStore::default();
-                (store.hashes, store.first) = (vec![prefix_hash(&address)], first);
-                (store.block_tokens, store.block_bytes) = (header.tokens, header.payload_bytes);
-                (store.node, store.ttl_ms) = (node.filter(|_| is_stored), hints.ttl_ms);
+                store.hashes = vec![prefix_hash(&address)];
+                store.first = first;
+                store.block_tokens = header.tokens;
+                store.block_bytes = header.payload_bytes;
+                store.node = node.filter(|_| is_stored);
+                store.ttl_ms = hints.ttl_ms;
                 store.new_blocks = u64::from(is_stored && stored != [Stored::Known]);
                 self.prompts().report_store(store);
             }

@@ -132,7 +132,8 @@ impl RequestContext {
     /// Computes the response for all identical requests on the model servers. Whatever happens,
     /// `lead` is settled when this returns or is dropped.
     pub(super) async fn compute_upstream(mut self, servers: Arc<Servers>, lead: Lead) {
-        let (abandoned, extension) = (lead.abandoned(), std::mem::take(&mut self.extension));
+        let abandoned = lead.abandoned();
+        let extension = std::mem::take(&mut self.extension);
         if !matches!(extension, Extension::Relay { .. })
             && let Some(found) = self.found_meanwhile().boxed().await
         {
@@ -186,7 +187,8 @@ impl RequestContext {
         raw: &RawRequest,
         request: SlotRequest,
     ) -> Result<Vec<GenerationPermit>, ProcessError> {
-        let (node, mut permits) = (&self.inner.admission, Vec::new());
+        let node = &self.inner.admission;
+        let mut permits = Vec::new();
         // Without a server, the request fails soon anyway.
         if let capacity @ 1.. = servers.capacity(&raw.model)
             && raw.server.is_none()

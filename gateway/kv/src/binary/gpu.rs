@@ -104,7 +104,8 @@ impl GpuRegion {
 
     /// Checks that every item of a request names a whole page of the registered GPU region.
     pub(super) fn check(&self, items: &[Item]) -> Result<(), Problem> {
-        let (pages, bytes) = (self.page_count, self.block_bytes);
+        let pages = self.page_count;
+        let bytes = self.block_bytes;
         let is_outside = |item: &&Item| {
             item.region != self.number || item.offset >= pages || item.length != bytes
         };

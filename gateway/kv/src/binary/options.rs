@@ -147,7 +147,8 @@ impl Options {
     ) -> Result<(Domain, Namespace, u64, Option<Shape>), Problem> {
         let unsized_layout = || invalid("the layout has a dimension of 0, or its size overflows");
         let shape = self.layout.map(|it| it.shape().ok_or_else(unsized_layout));
-        let (shape, salt) = (shape.transpose()?, self.salt.as_deref());
+        let shape = shape.transpose()?;
+        let salt = self.salt.as_deref();
         let domain = match shape.as_ref().map(|shape| shape.stored.kind) {
             None | Some(BlockKind::Opaque) => state.cluster.domain(&caller.service, salt)?,
             Some(BlockKind::Kv | BlockKind::Latent) => {

@@ -189,7 +189,8 @@ impl Range<'_> {
                 let Some((offset, length)) = self.segments.split_off_first() else {
                     return;
                 };
-                (self.position, self.end) = (self.start + offset, self.start + offset + length);
+                self.position = self.start + offset;
+                self.end = self.start + offset + length;
             }
             let length = bytes.len().min(self.end - self.position);
             // SAFETY: `position` is inside the mapping or at its end.
@@ -209,7 +210,8 @@ impl Source for Range<'_> {
         _context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<Result<usize, Problem>> {
-        let (start, length) = (self.position, buffer.len().min(self.end - self.position));
+        let start = self.position;
+        let length = buffer.len().min(self.end - self.position);
         let (buffer, _) = buffer.split_at_mut(length);
         self.position += length;
         // SAFETY: `start` is inside the mapping or at its end.

@@ -177,7 +177,8 @@ impl Session {
                     "this connection has GPU pages, or the region number is in use",
                 ));
             }
-            let (shared, socket) = (Arc::clone(&self.shared), self.local_socket.clone());
+            let shared = Arc::clone(&self.shared);
+            let socket = self.local_socket.clone();
             let region = GpuRegion::open(pages, shared.state.cluster.cache(), socket).await?;
             self.gpu_region = Some(Arc::new(region));
             return Ok(());

@@ -125,10 +125,12 @@ impl Socket {
         length: usize,
         pools: &Pools,
     ) -> Result<(Vec<u8>, Option<OwnedSemaphorePermit>), Problem> {
-        let (mut body, mut heap) = (Vec::new(), None);
+        let mut body = Vec::new();
+        let mut heap = None;
         self.is_broken = true;
         while body.len() < length {
-            let (start, step) = (body.len(), BODY_STEP_BYTES.min(length - body.len()));
+            let start = body.len();
+            let step = BODY_STEP_BYTES.min(length - body.len());
             if start > 0 {
                 pools.take_heap(step, &mut heap)?;
             }

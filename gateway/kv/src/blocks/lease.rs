@@ -83,7 +83,8 @@ impl HeldLeases {
         };
         self.held.lock().hold(name, lease)?;
         // The timer does not hold the lock while it sleeps, and does nothing if the lease was released early.
-        let (clock, held) = (self.clock.clone(), Arc::downgrade(&self.held));
+        let clock = self.clock.clone();
+        let held = Arc::downgrade(&self.held);
         tokio::spawn(async move {
             tokio::time::sleep(clock.remaining(until)).await;
             if let Some(held) = held.upgrade() {

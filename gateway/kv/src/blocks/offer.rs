@@ -59,7 +59,8 @@ impl Offer<'_> {
         if state.cluster.lanes().is_none() {
             return self.upload(state, domain, put, body, deadline).await;
         }
-        let (key, now) = (put.address.key, state.clock.now());
+        let key = put.address.key;
+        let now = state.clock.now();
         let open = put
             .parent
             .and_then(|parent| state.open_chains.lock().take(&parent, now));

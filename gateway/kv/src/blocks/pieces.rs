@@ -53,7 +53,8 @@ pub(super) async fn checked(
     key: &BlockKey,
     block: Option<BlockLease>,
 ) -> Option<(BlockLease, u64)> {
-    let (block, mut plain) = (block?, Checksum::default());
+    let block = block?;
+    let mut plain = Checksum::default();
     let is_intact = verify(key, &block, |chunk| plain.update(chunk)).await;
     is_intact.then(|| (block, plain.finish()))
 }

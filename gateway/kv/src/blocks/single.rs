@@ -130,7 +130,8 @@ fn block_response(
             ));
         }
     };
-    let (mut pieces, mut position) = (Pieces::default(), 0);
+    let mut pieces = Pieces::default();
+    let mut position = 0;
     for extent in &block.extents {
         let within = |at: usize| at.saturating_sub(position).min(extent.len());
         let piece = extent.slice(within(part.start)..within(part.end));
@@ -201,7 +202,8 @@ pub(super) async fn put_block(
     Params(params): Params<PutParams>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let (length, length_max) = (request.body().size_hint().lower(), length_max(&state));
+    let length = request.body().size_hint().lower();
+    let length_max = length_max(&state);
     if length > length_max.max(state.settings.limits.body_bytes_max) {
         discard(request.into_body());
         let problem = too_large("body_too_large", length, length_max);
@@ -230,7 +232,8 @@ pub(super) async fn put_block(
         .await?;
     let response = PutResponse::from(stored);
     if let Some(ms) = next_use_ms.filter(|_| response.stored) {
-        let (cluster, domain) = (&state.cluster, &target.domain);
+        let cluster = &state.cluster;
+        let domain = &target.domain;
         // The block is stored even if the hint is not delivered.
         let _best_effort = cluster
             .expect(domain, &[target.address], ms, deadline)

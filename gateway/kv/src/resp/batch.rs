@@ -24,7 +24,9 @@ pub(super) type Call = (Bytes, EntryCall);
 
 /// Returns the single call that does all that this command does, if there is one.
 pub(super) fn call_of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Call>> {
-    let (name, arguments, only_if) = (command.name, command.arguments(), OnlyIf::Always);
+    let name = command.name;
+    let arguments = command.arguments();
+    let only_if = OnlyIf::Always;
     match (name, arguments) {
         ("get" | "exists", [key]) => return Ok(Some((key.clone(), EntryCall::Get))),
         ("del" | "unlink", [key]) => return Ok(Some((key.clone(), EntryCall::Delete { only_if }))),
@@ -218,7 +220,8 @@ impl KeyAction {
 fn report_split(service: &Service, command: &str) {
     metrics::counter!("ultrakv_resp_split_commands_total").increment(1);
     service.splits.add(1);
-    let (count, service) = (service.splits.get(), &service.name);
+    let count = service.splits.get();
+    let service = &service.name;
     if count.is_power_of_two() {
         tracing::warn!(
             service,
@@ -251,7 +254,8 @@ pub(super) async fn key_by_key(
     budget: &mut Budget,
 ) -> Outcome<Vec<Reply>> {
     budget.add(each.len() * size_of::<Reply>())?;
-    let (mut batch, mut replies) = (Batch::default(), Vec::with_capacity(each.len()));
+    let mut batch = Batch::default();
+    let mut replies = Vec::with_capacity(each.len());
     for arguments in each {
         let command = Command::parse([&[name.into()], arguments].concat())?;
         let Some(call) = call_of(&command, scope)? else {

@@ -35,8 +35,10 @@ pub(super) async fn run(
     service: &str,
     budget: &mut Budget,
 ) -> Outcome {
-    let (name, arguments) = (command.name, command.arguments());
-    let (cluster, now_ms) = (&scope.state.cluster, scope.store().now_ms());
+    let name = command.name;
+    let arguments = command.arguments();
+    let cluster = &scope.state.cluster;
+    let now_ms = scope.store().now_ms();
     if let Some(Set {
         key,
         value,
@@ -86,7 +88,8 @@ pub(super) async fn run(
 }
 
 async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
-    let (cluster, address) = (&scope.state.cluster, name::address(&scope.domain, key));
+    let cluster = &scope.state.cluster;
+    let address = name::address(&scope.domain, key);
     let addresses = [address];
     let found = cluster.lend(&scope.domain, &addresses, true, scope.deadline);
     let block = match found.await {
@@ -108,8 +111,10 @@ async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
 const fn ignore(_chunk: &[u8]) {}
 
 async fn exists(scope: &Scope<'_>, key: &[u8]) -> Result<bool, RequestError> {
-    let (state, addresses) = (&scope.state, [name::address(&scope.domain, key)]);
-    let (cluster, domain) = (&state.cluster, &scope.domain);
+    let state = &scope.state;
+    let addresses = [name::address(&scope.domain, key)];
+    let cluster = &state.cluster;
+    let domain = &scope.domain;
     let ms = LEASE_MS.min(state.settings.cache.lease_ms_max);
     let local = cluster
         .cache()
@@ -171,7 +176,8 @@ async fn begin<'a>(
     length: usize,
     ttl_ms: Option<u64>,
 ) -> Outcome<Option<Upload<'a>>> {
-    let (state, domain) = (&scope.state, &scope.domain);
+    let state = &scope.state;
+    let domain = &scope.domain;
     let length = to_u64(length);
     let tokens = state.settings.cache.block_tokens;
     check_block(length, tokens, state.cluster.cache().block_bytes_max()).map_err(failed)?;

@@ -205,7 +205,8 @@ impl Items for Elements {
                 removed.for_each(|it| size.remove(it.len()));
             }
             (Edit::RemoveEqual, [start, end, element]) => {
-                let (occurrences, mut seen) = (to_range(start, end, self.len())?, 0..);
+                let occurrences = to_range(start, end, self.len())?;
+                let mut seen = 0..;
                 self.retain(|it| {
                     let is_removed =
                         it == element && seen.next().is_some_and(|at| occurrences.contains(&at));

@@ -122,7 +122,8 @@ impl<'a> Connection<'a> {
     pub(super) async fn receive(&mut self) -> bool {
         loop {
             if self.input.is_empty() && (self.input_budget.clear() || self.busy.is_none()) {
-                (self.input, self.parser) = (BytesMut::new(), Parser::default());
+                self.input = BytesMut::new();
+                self.parser = Parser::default();
                 self.output = Output::default();
             }
             if let Some((more, uncounted)) = self.shortfall() {
@@ -161,7 +162,8 @@ impl<'a> Connection<'a> {
             _ => {}
         }
         loop {
-            let (shared, is_counted) = (self.shared, is_counted || self.input_budget.is_counted());
+            let shared = self.shared;
+            let is_counted = is_counted || self.input_budget.is_counted();
             let progress = poll_fn(|context| self.poll_progress(context));
             match Box::pin(unless_stalled(shared, is_counted, progress)).await {
                 Some(Ok(true)) => return true,

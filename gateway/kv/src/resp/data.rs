@@ -71,7 +71,8 @@ fn scan<'a>(
     without: &str,
     elements: impl Iterator<Item = (&'a Bytes, Option<Bytes>)>,
 ) -> Outcome {
-    let (options, mut found) = (ScanOptions::parse(arguments, without)?, Vec::new());
+    let options = ScanOptions::parse(arguments, without)?;
+    let mut found = Vec::new();
     let mut steps = 0;
     for (name, value) in elements {
         steps += name.len() * options.pattern.len();

@@ -72,14 +72,12 @@ impl DecodedCache {
         // The elements are slices of the stored value.
         let stored_bytes = decoded.old.length + decoded.parts.map_or(0, |it| it.peak_bytes);
         let bytes = ITEM_OVERHEAD_BYTES + key.len() + stored_bytes + decoded.data.held_bytes();
-        let (name, item) = (
-            (*space, key.to_vec().into()),
-            Item {
-                decoded,
-                bytes,
-                is_recent: true,
-            },
-        );
+        let name = (*space, key.to_vec().into());
+        let item = Item {
+            decoded,
+            bytes,
+            is_recent: true,
+        };
         // Freeing a large collection takes long, so it happens after the lock is released.
         let mut dropped = Vec::new();
         let mut items = self.items.lock();

@@ -58,7 +58,9 @@ pub(super) fn failed(problem: impl Into<Problem>) -> Reply {
         _ => "ERR",
     };
     let body = problem.body(None);
-    let (code, detail, hint) = (body.code, body.detail, body.hint);
+    let code = body.code;
+    let detail = body.detail;
+    let hint = body.hint;
     Reply::error_line(format!("{class} {code}: {detail}; {hint}"))
 }
 
@@ -104,7 +106,8 @@ pub(super) fn unknown(name: &[u8], arguments: &[Bytes]) -> Reply {
 }
 
 pub(super) fn unknown_subcommand(command: &str, name: &[u8]) -> Reply {
-    let (command, name) = (command.to_ascii_uppercase(), shown(name));
+    let command = command.to_ascii_uppercase();
+    let name = shown(name);
     Reply::error(format!("unknown subcommand '{name}'. Try {command} HELP."))
 }
 

@@ -17,8 +17,10 @@ const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) async fn run(shared: &Shared, scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
     let is_requested = |title: &str| selects(arguments, title);
     let service = scope.service;
-    let (version, port) = (env!("CARGO_PKG_VERSION"), shared.port);
-    let (process, seconds) = (std::process::id(), shared.uptime.elapsed().as_secs());
+    let version = env!("CARGO_PKG_VERSION");
+    let port = shared.port;
+    let process = std::process::id();
+    let seconds = shared.uptime.elapsed().as_secs();
     let server = format!(
         "redis_version:{REDIS_VERSION}\r\nredis_git_sha1:00000000\r\nserver_name:ultrakv\r\nultrakv_version:{version}\r\n\
          redis_mode:standalone\r\narch_bits:{}\r\nprocess_id:{process}\r\ntcp_port:{port}\r\n\
@@ -26,7 +28,8 @@ pub(super) async fn run(shared: &Shared, scope: &Scope<'_>, arguments: &[Bytes])
         usize::BITS,
         seconds / 86_400
     );
-    let (logouts, logins) = (service.logouts.get(), service.logins.get());
+    let logouts = service.logouts.get();
+    let logins = service.logins.get();
     let clients = format!(
         "connected_clients:{}\r\nblocked_clients:0\r\n",
         logins.saturating_sub(logouts)
@@ -44,10 +47,8 @@ pub(super) async fn run(shared: &Shared, scope: &Scope<'_>, arguments: &[Bytes])
         "total_connections_received:{logins}\r\ntotal_commands_processed:{commands}\r\n{removed}keyspace_hits:{hits}\r\n\
          keyspace_misses:{misses}\r\n"
     );
-    let (bytes_max, policy) = (
-        shared.state.settings.cache.entry_bytes_max,
-        scope.policy.name(),
-    );
+    let bytes_max = shared.state.settings.cache.entry_bytes_max;
+    let policy = scope.policy.name();
     let _ = write!(
         memory,
         "maxmemory:{bytes_max}\r\nmaxmemory_human:{}\r\nmaxmemory_policy:{policy}\r\n",
@@ -126,7 +127,9 @@ fn cpu() -> String {
 fn command_stats(service: &Service) -> String {
     let mut lines = String::new();
     for (command, [calls, rejected]) in command::all().zip(&service.calls) {
-        let (name, calls, rejected) = (command.name, calls.get(), rejected.get());
+        let name = command.name;
+        let calls = calls.get();
+        let rejected = rejected.get();
         if calls + rejected > 0 {
             let _ = write!(
                 lines,
@@ -143,7 +146,8 @@ async fn counts(scope: &Scope<'_>) -> Option<[String; 3]> {
         .chain([SCRIPTS])
         .map(|it| scope.store().domain(it))
         .collect();
-    let (domains, deadline) = (domains.ok()?, scope.state.clock.deadline(COUNT_TIMEOUT));
+    let domains = domains.ok()?;
+    let deadline = scope.state.clock.deadline(COUNT_TIMEOUT);
     let counts = scope
         .service
         .entries

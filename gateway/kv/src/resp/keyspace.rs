@@ -59,7 +59,9 @@ pub(super) async fn matching(
     pattern: &[u8],
     budget: &mut Budget,
 ) -> Outcome<Bytes> {
-    let (pattern, mut pages, mut found) = (checked(pattern)?, Pages(*scope, Some(0)), Vec::new());
+    let pattern = checked(pattern)?;
+    let mut pages = Pages(*scope, Some(0));
+    let mut found = Vec::new();
     while let Some(names) = pages.next().await? {
         for name in names {
             if is_match(pattern, &name) {
@@ -90,14 +92,16 @@ pub(super) async fn flush(scope: &Scope<'_>) -> Outcome {
 }
 
 async fn size(scope: &Scope<'_>) -> Outcome {
-    let (entries, domains) = (&scope.service.entries, [scope.domain]);
+    let entries = &scope.service.entries;
+    let domains = [scope.domain];
     if let Ok(counts) = entries.count(&domains, scope.slots, scope.deadline).await
         && let [(keys, _)] = *counts.domains
     {
         return Ok(Reply::Integer(keys.cast_signed()));
     }
     // Fall back to a scan, which waits for moving slots and which older nodes support.
-    let (mut pages, mut count) = (Pages(*scope, Some(0)), 0);
+    let mut pages = Pages(*scope, Some(0));
+    let mut count = 0;
     while let Some(names) = pages.next().await? {
         count += names.len();
     }
@@ -126,7 +130,8 @@ pub(super) fn check_flush(options: &[Bytes]) -> Outcome<()> {
 }
 
 async fn page(scope: &Scope<'_>, cursor: u64, count: usize) -> Outcome<(u64, Vec<Bytes>)> {
-    let (entries, keys) = (&scope.service.entries, (&scope.domain, scope.slots));
+    let entries = &scope.service.entries;
+    let keys = (&scope.domain, scope.slots);
     let page = entries.scan(keys, cursor, count, scope.deadline);
     let (next, mut names) = page.await.map_err(failed)?;
     names.retain(|name| scope.database != 0 || !name.starts_with(INTERNAL_PREFIX));
@@ -215,11 +220,14 @@ pub(super) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
         if pattern == b"*" {
             return true;
         } else if let [b'*', after @ ..] = pattern {
-            (pattern, star) = (after, Some((after, rest)));
+            pattern = after;
+            star = Some((after, rest));
         } else if let Some(after) = match_one(pattern, *byte) {
-            (pattern, text) = (after, rest);
+            pattern = after;
+            text = rest;
         } else if let Some((after, resumed)) = star {
-            (pattern, text) = (after, resumed);
+            pattern = after;
+            text = resumed;
             star = resumed.get(1..).map(|rest| (after, rest));
         } else {
             return false;

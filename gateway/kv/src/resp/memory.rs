@@ -125,7 +125,8 @@ impl Budget {
 
     /// Resets the budget. Returns whether the buffer was large, and so must be freed.
     pub(super) fn clear(&mut self) -> bool {
-        (self.bytes, self.has_waited) = (0, false);
+        self.bytes = 0;
+        self.has_waited = false;
         self.permit.take().is_some()
     }
 

@@ -87,9 +87,12 @@ impl<'a> Options<'a> {
 
     /// Parses the options. An option may be repeated, but not combined with another of its group.
     pub(super) fn parse(command: &str, args: &'a [Bytes], now_ms: i64) -> Outcome<Self> {
-        let (mut options, is_set) = (Self::PLAIN, command == "set");
-        let (mut condition, mut expiry) = (None::<String>, None::<String>);
-        let (mut args, mut time) = (args.iter(), None);
+        let mut options = Self::PLAIN;
+        let is_set = command == "set";
+        let mut condition = None::<String>;
+        let mut expiry = None::<String>;
+        let mut args = args.iter();
+        let mut time = None;
         while let Some(arg) = args.next() {
             let arg = keyword(arg);
             let group = match (arg.as_str(), is_set) {

@@ -36,7 +36,8 @@ pub(super) async fn run(
     watched: &Watched,
     budget: &mut Budget,
 ) -> Outcome<Option<Vec<Reply>>> {
-    let (mut transaction, mut ended) = (Transaction::new(scope.database, commands, watched), None);
+    let mut transaction = Transaction::new(scope.database, commands, watched);
+    let mut ended = None;
     // Reads of strings rarely conflict, and gain nothing from being at the owner.
     if commands.iter().all(|it| matches!(it.name, "get" | "mget"))
         || matches!(commands, [it] if it.name == "exists" && it.argv.len() > 2)
@@ -94,7 +95,8 @@ async fn visit(
     received: Option<Bytes>,
     budget: &mut Budget,
 ) -> Outcome<Ended> {
-    let (entries, is_forwarded) = (&scope.service.entries, received.is_some());
+    let entries = &scope.service.entries;
+    let is_forwarded = received.is_some();
     let names = || transaction.all_names();
     let reply_bytes_max = if is_forwarded {
         MESSAGE_BYTES_MAX

@@ -103,7 +103,8 @@ async fn write(
     value: Bytes,
     old: Option<&EntryFound>,
 ) -> Result<u64, EntryError> {
-    let (domain, mut options) = (store.domain(OPTIONS)?, EntryOptions::kept(None));
+    let domain = store.domain(OPTIONS)?;
+    let mut options = EntryOptions::kept(None);
     options.only_if = old.map_or(OnlyIf::Absent, |it| OnlyIf::Version(it.version));
     let entries = store.entries.with_ack(EntryAck::All);
     entries
@@ -113,7 +114,8 @@ async fn write(
 
 /// Returns the policy that `CONFIG SET` stored through any node, and reads it again if the cached one has expired.
 pub(super) async fn current(service: &Arc<Service>, store: &Store<'_>) -> Policy {
-    let (clock, state) = (&store.state.clock, &service.policy);
+    let clock = &store.state.clock;
+    let state = &service.policy;
     let until = {
         let mut cached = state.cached.lock();
         if service.has_blocks
@@ -130,7 +132,8 @@ pub(super) async fn current(service: &Arc<Service>, store: &Store<'_>) -> Policy
     let is_read = Box::pin(refresh(store.state, service, until, READ_TIMEOUT)).await;
     // Its owner may be too far away for that wait.
     if !is_read && !state.is_reading.swap(true, Ordering::Relaxed) {
-        let (state, service) = (store.state.clone(), Arc::clone(service));
+        let state = store.state.clone();
+        let service = Arc::clone(service);
         tokio::spawn(async move {
             refresh(&state, &service, until, REFRESH_INTERVAL).await;
             service.policy.is_reading.store(false, Ordering::Relaxed);
@@ -172,7 +175,9 @@ pub(crate) async fn class_by_policy(
 
 /// Stores a policy. If it is a change, converts keys for a moment, and the rest in the background.
 pub(super) async fn set(scope: &Scope<'_>, policy: Policy) -> Result<(), Problem> {
-    let (store, clock, state) = (scope.store(), &scope.state.clock, &scope.service.policy);
+    let store = scope.store();
+    let clock = &scope.state.clock;
+    let state = &scope.service.policy;
     let converts = loop {
         let old = read(&store).await?;
         let stored = old.as_ref().and_then(policy_of);
@@ -224,7 +229,8 @@ fn finish(state: &KvState, service: &Arc<Service>) {
     if service.has_blocks || service.policy.is_converting.swap(true, Ordering::Relaxed) {
         return;
     }
-    let (state, service) = (state.clone(), Arc::clone(service));
+    let state = state.clone();
+    let service = Arc::clone(service);
     tokio::spawn(async move {
         loop {
             match convert(&state, &service, None).await {
@@ -304,7 +310,8 @@ async fn convert_keys(
     policy: Policy,
 ) -> Result<(), Problem> {
     while !names.is_empty() {
-        let (mut small, mut results) = (Vec::new(), Vec::new());
+        let mut small = Vec::new();
+        let mut results = Vec::new();
         for (name, found) in names.iter().zip(store.read(&names).await?) {
             let class = policy.class(
                 EntryClass::Kept,

@@ -137,7 +137,9 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
         (Err(error), _) => return Ok(error),
         (_, Err(error)) => return Ok(error.clone()),
     };
-    let (service, clock, database) = (scope.service, &scope.state.clock, snapshot.database);
+    let service = scope.service;
+    let clock = &scope.state.clock;
+    let database = snapshot.database;
     let flag = script
         .sha
         .iter()
@@ -196,16 +198,15 @@ async fn on_thread(
     args: [Vec<Bytes>; 2],
     job: Job,
 ) -> Outcome<(Option<Reply>, Job, bool)> {
-    let (service, clock, script) = (
-        scope.service.index,
-        scope.state.clock.clone(),
-        script.clone(),
-    );
+    let service = scope.service.index;
+    let clock = scope.state.clock.clone();
+    let script = script.clone();
     let permit = Arc::clone(&scope.service.scripts.threads).acquire_owned();
     let permit = tokio::time::timeout(clock.remaining(scope.deadline), permit).await;
     let permit = permit.map_err(|_elapsed| failed(Problem::deadline()))?;
     let thread = tokio::task::spawn_blocking(move || {
-        let (_permit, [keys, arguments]) = (permit, &args);
+        let _permit = permit;
+        let [keys, arguments] = &args;
         let ran = lua::run(service, &clock, LIMITS, &script, [keys, arguments], job)?;
         let needs_thread = ran.job.needs_reader
             || ran.time > QUICK_LIMITS.time / 2
@@ -266,7 +267,8 @@ impl Job {
         let Some((scope, runtime)) = &self.reader else {
             return Ok(None);
         };
-        let (scope, snapshot) = (scope.scope()?, &mut self.snapshot);
+        let scope = scope.scope()?;
+        let snapshot = &mut self.snapshot;
         let served = async {
             let watch = scope.state.clock.stopwatch();
             if scope.store().is_late() {

@@ -119,7 +119,8 @@ impl Session<'_> {
                 ));
             }
         };
-        let (mut login, mut name) = (None, self.name.clone());
+        let mut login = None;
+        let mut name = self.name.clone();
         let mut rest = arguments.get(1..).unwrap_or_default();
         while let Some((option, values)) = rest.split_first() {
             rest = match (keyword(option).as_str(), values) {
@@ -146,7 +147,8 @@ impl Session<'_> {
                 select the RESP protocol version at the same time";
             return Err(Reply::error_line(text));
         }
-        (self.name, self.connection.is_resp3) = (name, is_resp3);
+        self.name = name;
+        self.connection.is_resp3 = is_resp3;
         Ok(Reply::fields(vec![
             ("server", Reply::text("redis")),
             ("version", Reply::text(REDIS_VERSION)),

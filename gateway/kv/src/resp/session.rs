@@ -177,10 +177,8 @@ impl<'a> Session<'a> {
 
     /// Reads more input; false if the connection must end.
     async fn receive(&mut self) -> bool {
-        let (total, is_counted) = (
-            &self.shared.state.redis.buffer_bytes,
-            self.has_large_queue(),
-        );
+        let total = &self.shared.state.redis.buffer_bytes;
+        let is_counted = self.has_large_queue();
         tokio::select! {
             biased;
             is_open = self.connection.receive() => is_open,
@@ -190,7 +188,8 @@ impl<'a> Session<'a> {
 
     /// Runs the commands that have arrived.
     async fn window(&mut self) -> WindowEnd {
-        let (mut commands, mut needs_input) = (0, false);
+        let mut commands = 0;
+        let mut needs_input = false;
         while commands < WINDOW_COMMANDS_MAX
             && self.reply_budget.bytes() < WINDOW_REPLY_BYTES
             && !self.is_closing
@@ -206,7 +205,8 @@ impl<'a> Session<'a> {
             } else {
                 UNAUTHENTICATED_BYTES_MAX
             };
-            let (parser, input) = (&mut connection.parser, &mut connection.input);
+            let parser = &mut connection.parser;
+            let input = &mut connection.input;
             let frame = parser.parse(input, bytes_max, self.has_blocks);
             match frame {
                 Ok(Some(Frame::Command(args))) => self.command(args).await,
@@ -319,14 +319,16 @@ impl<'a> Session<'a> {
             return;
         };
         if !self.batch.is_empty() {
-            let (connection, budget) = (&mut self.connection, &mut self.reply_budget);
+            let connection = &mut self.connection;
+            let budget = &mut self.reply_budget;
             let mut sink = |reply: Reply| connection.reply(reply);
             self.batch.run(&admission.scope, budget, &mut sink).await;
         }
     }
 
     async fn on_entries(&mut self, scope: &Scope<'_>, command: &Command) -> Outcome {
-        let (name, arguments) = (command.name, command.arguments());
+        let name = command.name;
+        let arguments = command.arguments();
         let budget = &mut self.reply_budget;
         match name {
             "mget" | "exists" | "mset" | "del" | "unlink" => {
@@ -472,7 +474,8 @@ impl<'a> Session<'a> {
         let is_write = verb == Verb::Write || commands.iter().any(|it| it.access == Access::Write);
         let bytes = commands.iter().map(Command::bytes).sum();
         let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
-        let (shared, verb) = (self.shared, if is_write { Verb::Write } else { Verb::Read });
+        let shared = self.shared;
+        let verb = if is_write { Verb::Write } else { Verb::Read };
         let login = self.login.as_ref().ok_or_else(not_authenticated)?.0;
         let limits = login.call_limits(self.database, commands);
         if self
@@ -572,7 +575,8 @@ impl<'a> Session<'a> {
         let caller = shared.gate.authorize(&credential, Verb::Read, OPERATION)?;
         let service = executor::service(&shared.state, &caller.service)?;
         service.logins.add(1);
-        (self.login, self.has_blocks) = (Some(Login(service)), service.has_blocks);
+        self.login = Some(Login(service));
+        self.has_blocks = service.has_blocks;
         if service.has_blocks {
             self.database = 0;
         }

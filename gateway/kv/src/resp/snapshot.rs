@@ -155,7 +155,8 @@ impl Snapshot {
         let held_bytes = value.as_ref().map_or(0, |it| it.data.held_bytes());
         let counted = key.count(held_bytes, &mut self.budget);
         counted.inspect_err(|error| self.failure = Some(error.clone()))?;
-        (key.value, key.is_written) = (value, true);
+        key.value = value;
+        key.is_written = true;
         Ok(())
     }
 

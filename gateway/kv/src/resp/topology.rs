@@ -17,7 +17,8 @@ type Owners = BTreeMap<(String, SocketAddr), Vec<(u16, u16)>>;
 
 /// Returns the address that is advertised to clients for this node.
 pub(super) fn advertised(state: &KvState, mut bound: SocketAddr) -> SocketAddr {
-    let (settings, cluster) = (&state.settings, &state.cluster);
+    let settings = &state.settings;
+    let cluster = &state.cluster;
     if bound.ip().is_unspecified() {
         let main = cluster.endpoint(cluster.node_id()).address;
         let hosts = [Some(main.as_str()), settings.cluster.advertise.as_deref()];
@@ -35,7 +36,8 @@ pub(super) fn advertised(state: &KvState, mut bound: SocketAddr) -> SocketAddr {
 
 pub(super) async fn run(scope: &Scope<'_>, own: SocketAddr, arguments: &[Bytes]) -> Outcome {
     let (subcommand, rest) = arguments.split_first().ok_or_else(|| arity("cluster"))?;
-    let (me, name) = (id(scope.state.cluster.node_id()), keyword(subcommand));
+    let me = id(scope.state.cluster.node_id());
+    let name = keyword(subcommand);
     match (name.as_str(), rest) {
         ("keyslot", [key]) => Ok(Reply::Integer(i64::from(entry_slot(key)))),
         ("myid", []) => Ok(Reply::text(me)),
@@ -56,7 +58,8 @@ pub(super) async fn run(scope: &Scope<'_>, own: SocketAddr, arguments: &[Bytes])
 }
 
 async fn owners(scope: &Scope<'_>, own: SocketAddr) -> Owners {
-    let (cluster, mut owners) = (&scope.state.cluster, Owners::new());
+    let cluster = &scope.state.cluster;
+    let mut owners = Owners::new();
     let ranges = cluster.slot_owners(scope.deadline).await;
     for range in ranges {
         let owner = match range.address {
@@ -127,7 +130,8 @@ fn shards(owners: &Owners) -> Reply {
 fn nodes(owners: &Owners, me: &str) -> Reply {
     let mut lines = Vec::new();
     for ((id, address), ranges) in owners {
-        let (host, port) = (host(*address), address.port());
+        let host = host(*address);
+        let port = address.port();
         let myself = if id.as_str() == me { "myself," } else { "" };
         let ranges = ranges
             .iter()

@@ -108,7 +108,8 @@ pub(super) async fn watch(scope: &Scope<'_>, keys: &[Bytes], watched: &mut Watch
         if watched.len() >= WATCHED_KEYS_MAX {
             return Err(failed(too_large().hint("watch at most 512 keys")));
         }
-        let (store, names) = (scope.store(), std::slice::from_ref(&name));
+        let store = scope.store();
+        let names = std::slice::from_ref(&name);
         let version = match store.read_one(&name).await.map_err(failed)? {
             Some(found) => Some(found.version),
             None => store.versions(names).await.map_err(failed)?.pop().flatten(),
@@ -185,7 +186,8 @@ impl<'a> Transaction<'a> {
         snapshot.is_slow = attempts.is_slow;
         snapshot.defers_check = attempts.conflicts == 0 && self.only_adds();
         let may_append = scope.service.entries.has_appends() && !attempts.is_full;
-        let (mut held, mut written) = (scope.budget(), Written::new());
+        let mut held = scope.budget();
+        let mut written = Written::new();
         let tried = async {
             let ended = self
                 .execute(scope, &mut snapshot, reply_bytes_max, &mut held)
@@ -348,7 +350,8 @@ impl<'a> Transaction<'a> {
     }
 
     async fn is_unchanged(&self, scope: &Scope<'_>, snapshot: &Snapshot) -> Outcome<bool> {
-        let (mut absent, mut seen) = (Vec::new(), Vec::new());
+        let mut absent = Vec::new();
+        let mut seen = Vec::new();
         for (name, version) in self.watched {
             if snapshot.version(name) != version.filter(|_| is_present(*version)) {
                 return Ok(false);
@@ -385,7 +388,8 @@ pub(super) async fn execute(
     snapshot: &mut Snapshot,
     command: &Command,
 ) -> Outcome {
-    let (store, names) = (scope.store(), names(command, snapshot.database));
+    let store = scope.store();
+    let names = names(command, snapshot.database);
     tokio::task::consume_budget().await;
     if store.is_late() {
         return Err(failed(Problem::deadline()));
@@ -406,7 +410,8 @@ pub(super) async fn execute(
 
 /// As [`execute`], if the snapshot has the command's keys and it takes no time worth mentioning.
 pub(super) fn try_execute(snapshot: &mut Snapshot, command: &Command) -> Outcome<Option<Reply>> {
-    let (names, needs_values) = (names(command, snapshot.database), command.needs_values());
+    let names = names(command, snapshot.database);
+    let needs_values = command.needs_values();
     for name in &names {
         if !if needs_values {
             snapshot.try_load(name)?

@@ -83,8 +83,9 @@ pub fn redis_entry(kind: &str, elements: Vec<Vec<u8>>) -> Option<Vec<u8>> {
 
 /// Builds a collection from its stored elements and edits. `rest` is a part of `value`.
 fn replay<T: Items>(value: &Bytes, mut rest: &[u8]) -> Option<Collection<T>> {
-    let (mut collection, mut edit, mut elements) =
-        (Collection::<T>::default(), Edit::Add, Vec::new());
+    let mut collection = Collection::<T>::default();
+    let mut edit = Edit::Add;
+    let mut elements = Vec::new();
     loop {
         while !rest.is_empty() && !rest.starts_with(EDIT_MARK) {
             elements.push(value.slice_ref(take_element(&mut rest)?));

@@ -48,7 +48,8 @@ impl Store<'_> {
             return Ok(Vec::new());
         };
         let name: Name = (space, key.name.to_vec().into());
-        let (domain, mut incomplete) = (self.domain(PARTS)?, None);
+        let domain = self.domain(PARTS)?;
+        let mut incomplete = None;
         while let Some(head) = self
             .read_one(&name)
             .await?

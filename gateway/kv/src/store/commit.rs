@@ -184,14 +184,16 @@ impl Store<'_> {
     }
 
     async fn commit_in_slot(&self, space: u8, steps: Vec<Step>) -> Result<Attempt, EntryError> {
-        let (domain, mut written) = (self.domain(space)?, Written::new());
+        let domain = self.domain(space)?;
+        let mut written = Written::new();
         let put = |new: Content| EntryChange::Put {
             ttl_ms: ttl_ms(new.expires, self.began.unix_ms),
             class: new.class,
             value: new.bytes,
         };
         let step = |step: Step| {
-            let (base, offset) = (Version(step.version.unwrap_or(0)), step.old_length());
+            let base = Version(step.version.unwrap_or(0));
+            let offset = step.old_length();
             let change = match step.change {
                 Change::Keep => EntryChange::Keep,
                 Change::Delete => EntryChange::Delete,

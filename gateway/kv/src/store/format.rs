@@ -134,7 +134,8 @@ impl Lock {
                 expires,
             }))
         };
-        let (old, new) = (content()?, content()?);
+        let old = content()?;
+        let new = content()?;
         Some(Self { id, old, new })
     }
 
@@ -163,7 +164,8 @@ pub(super) fn list_name(id: &Id, index: usize) -> Name {
 impl Record {
     /// Moves the keys of a large record into lists, and returns those.
     pub(super) fn split(&mut self) -> Vec<Self> {
-        let (keys, mut bytes) = (std::mem::take(&mut self.keys), 0);
+        let keys = std::mem::take(&mut self.keys);
+        let mut bytes = 0;
         let mut is_in_same_list = |name: &Name| {
             let list = bytes / LIST_BYTES;
             bytes += KEY_BYTES_MAX + name.1.len();
@@ -193,14 +195,16 @@ impl Record {
     }
 
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
-        let (uses_reserve, mut input) = (value.starts_with(RESERVE_MARK), unmarked(value));
+        let uses_reserve = value.starts_with(RESERVE_MARK);
+        let mut input = unmarked(value);
         let state = match *take(&mut input, 2)? {
             [RECORD_FORMAT, 0] => State::Pending,
             [RECORD_FORMAT, 1] => State::Committed,
             [RECORD_FORMAT, 2] => State::Aborted,
             _ => return None,
         };
-        let (began, mut keys) = (input.try_get_i64().ok()?, Vec::new());
+        let began = input.try_get_i64().ok()?;
+        let mut keys = Vec::new();
         while let Ok(space) = input.try_get_u8() {
             let length = usize::from(input.try_get_u16().ok()?);
             let key = take(&mut input, length)?;

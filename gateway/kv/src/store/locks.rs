@@ -107,7 +107,8 @@ impl Store<'_> {
             .has_appends()
             .then(|| transaction.record.split());
         for (index, list) in lists.into_iter().flatten().enumerate() {
-            let (value, options) = (list.encode(), EntryOptions::kept(None));
+            let value = list.encode();
+            let options = EntryOptions::kept(None);
             calls.push((
                 list_name(&transaction.id, index),
                 EntryCall::Put { value, options },
@@ -118,11 +119,9 @@ impl Store<'_> {
             return Err(too_large());
         }
         let entries = &self.durable_entries();
-        let (store, domain, options) = (
-            Store { entries, ..*self },
-            self.domain(RECORDS)?,
-            EntryOptions::kept(None),
-        );
+        let store = Store { entries, ..*self };
+        let domain = self.domain(RECORDS)?;
+        let options = EntryOptions::kept(None);
         match entries
             .put(&domain, &transaction.id, pending, options, self.deadline)
             .await
@@ -146,7 +145,8 @@ impl Store<'_> {
     ) -> Result<Attempt, Problem> {
         let mut locked =
             BTreeMap::from_iter(transaction.held.iter().map(|it| (&it.name, &it.change)));
-        let (mut checks, mut is_same) = (Vec::new(), steps.is_some());
+        let mut checks = Vec::new();
+        let mut is_same = steps.is_some();
         for step in steps.into_iter().flatten() {
             match (locked.remove(&step.name), &step.change) {
                 (None, Change::Keep) => checks.push(step),
@@ -166,7 +166,8 @@ impl Store<'_> {
 
     /// Moves the new values that need it into parts. Returns the transaction, and the calls that write those.
     fn plan(&self, locks: &mut [Step], terms: Terms) -> (Locked, Vec<(Name, EntryCall)>) {
-        let (id, mut calls) = (uuid::Uuid::new_v4().into_bytes(), Vec::new());
+        let id = uuid::Uuid::new_v4().into_bytes();
+        let mut calls = Vec::new();
         let mut record = Record {
             state: State::Pending,
             began: self.now_ms(),
@@ -238,7 +239,8 @@ impl Store<'_> {
         results.into_iter().try_for_each(|it| it.map(drop))?;
         let mut locks = locks.into_iter().peekable();
         while locks.peek().is_some() {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while batch.len() < BATCH_CALLS_MAX
                 && bytes < BATCH_BYTES
                 && let Some(step) = locks.next()
@@ -274,7 +276,8 @@ impl Store<'_> {
                 .iter_mut()
                 .map(|step| transaction.lock_call(step))
                 .collect();
-            let (results, mut failure) = (self.each(calls).await, Ok(()));
+            let results = self.each(calls).await;
+            let mut failure = Ok(());
             for (step, result) in std::mem::take(&mut steps).into_iter().zip(results) {
                 transaction.is_in_doubt |= matches!(result, Err(EntryError::OutcomeUnknown(_)));
                 match result {
@@ -303,7 +306,8 @@ impl Store<'_> {
         mut transaction: Locked,
         prepared: Result<(), EntryError>,
     ) -> Result<Attempt, EntryError> {
-        let (id, mut version) = (transaction.id, transaction.version);
+        let id = transaction.id;
+        let mut version = transaction.version;
         let mut result = prepared.map_err(before_commit);
         if result.is_ok() {
             let record = transaction.record.clone();
@@ -337,8 +341,10 @@ impl Store<'_> {
         version: u64,
         written: &mut Written,
     ) -> Result<(), EntryError> {
-        let (id, state) = (transaction.id, transaction.whole.state);
-        let (mut known, mut unknown) = (Vec::new(), Vec::new());
+        let id = transaction.id;
+        let state = transaction.whole.state;
+        let mut known = Vec::new();
+        let mut unknown = Vec::new();
         for Held {
             name,
             version,

@@ -102,7 +102,8 @@ impl Store<'_> {
         only_if: OnlyIf,
         write: impl Fn(EntryRouter, OnlyIf) -> F,
     ) -> Result<T, Problem> {
-        let (mut condition, mut replaced) = (only_if, None);
+        let mut condition = only_if;
+        let mut replaced = None;
         loop {
             // Parts may be deleted only when the write that replaces them is on disk.
             let entries = replaced.map_or_else(|| self.entries.clone(), |_| self.durable_entries());

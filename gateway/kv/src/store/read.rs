@@ -22,7 +22,8 @@ impl Store<'_> {
     /// Reads the raw entries without resolving locks.
     pub(super) async fn peek(&self, names: &[Name]) -> Result<Vec<Option<EntryFound>>, EntryError> {
         if let [(space, key)] = names {
-            let (entries, domain) = (self.timed_entries(), self.domain(*space)?);
+            let entries = self.timed_entries();
+            let domain = self.domain(*space)?;
             return Ok(vec![entries.get(&domain, key, self.deadline).await?]);
         }
         let calls = names.iter().map(|name| (name.clone(), EntryCall::Get));
@@ -37,7 +38,8 @@ impl Store<'_> {
     /// Reads the versions of the raw entries. An absent key has one too, except during an upgrade.
     pub(crate) async fn versions(&self, names: &[Name]) -> Result<Vec<Option<u64>>, EntryError> {
         if let [(space, key)] = names {
-            let (domain, keys) = (self.domain(*space)?, std::slice::from_ref(key));
+            let domain = self.domain(*space)?;
+            let keys = std::slice::from_ref(key);
             return self.entries.versions(&domain, keys, self.deadline).await;
         }
         let mut versions = Vec::with_capacity(names.len());

@@ -45,7 +45,8 @@ impl Store<'_> {
         version: u64,
         lock: Lock,
     ) -> Result<(), Problem> {
-        let (watch, mut poll) = (self.state.clock.stopwatch(), POLL_MIN);
+        let watch = self.state.clock.stopwatch();
+        let mut poll = POLL_MIN;
         let state = loop {
             // A record outlives its locks, unless the transaction aborted.
             let Some((version, record)) = self.record(&lock.id).await? else {
@@ -82,7 +83,8 @@ impl Store<'_> {
         if !self.is_durable() {
             return Ok(());
         }
-        let (entries, domain) = (self.entries.with_ack(EntryAck::Disk), self.domain(RECORDS)?);
+        let entries = self.entries.with_ack(EntryAck::Disk);
+        let domain = self.domain(RECORDS)?;
         match entries
             .touch(&domain, id, None, OnlyIf::Version(version), self.deadline)
             .await
@@ -113,7 +115,8 @@ impl Store<'_> {
         record: Record,
         state: State,
     ) -> Result<Option<u64>, EntryError> {
-        let (domain, mut options) = (self.domain(RECORDS)?, EntryOptions::kept(None));
+        let domain = self.domain(RECORDS)?;
+        let mut options = EntryOptions::kept(None);
         options.only_if = OnlyIf::Version(version);
         let value = Record { state, ..record }.encode();
         let put = self.entries.put(&domain, id, value, options, self.deadline);
@@ -221,7 +224,8 @@ impl Store<'_> {
 
     /// Lets a record of this version expire, since a deletion would wait for the disks. Returns whether it had the version.
     async fn expire(&self, name: &[u8], version: u64) -> Result<bool, EntryError> {
-        let (entries, domain) = (self.entries.with_ack(EntryAck::All), self.domain(RECORDS)?);
+        let entries = self.entries.with_ack(EntryAck::All);
+        let domain = self.domain(RECORDS)?;
         match entries
             .touch(
                 &domain,
@@ -259,7 +263,8 @@ impl Store<'_> {
     }
 
     async fn sweep(&self) -> Result<(), EntryError> {
-        let (domain, mut cursor) = (self.domain(RECORDS)?, 0);
+        let domain = self.domain(RECORDS)?;
+        let mut cursor = 0;
         loop {
             let scope = (&domain, EntrySlots::All);
             let page = self

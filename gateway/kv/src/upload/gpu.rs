@@ -47,7 +47,8 @@ impl Upload<'_> {
         pages: Vec<DeviceRanges>,
         failed: fn(GpuError) -> Problem,
     ) -> Result<(), Problem> {
-        let (mut steps, mut emptied) = (Vec::<(DeviceRanges, Vec<Lent>)>::new(), Vec::new());
+        let mut steps = Vec::<(DeviceRanges, Vec<Lent>)>::new();
+        let mut emptied = Vec::new();
         for (block, page) in self.blocks.iter_mut().zip(pages) {
             let lent = match std::mem::replace(&mut block.sink, Sink::Discard(Stored::NotAdmitted))
             {
@@ -80,7 +81,8 @@ impl Upload<'_> {
         });
         let sinks = try_join_all(steps).await?.into_iter().flatten();
         for (block, sink) in emptied.into_iter().zip(sinks) {
-            (block.sink, block.received) = (sink, block.length);
+            block.sink = sink;
+            block.received = block.length;
         }
         Ok(())
     }

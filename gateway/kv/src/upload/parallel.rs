@@ -75,7 +75,8 @@ impl Upload<'_> {
                 std::iter::from_fn(|| Job::run_next(&queue)).collect::<Vec<_>>()
             })
         });
-        let (others, mut done): (Vec<_>, Vec<_>) = (others.collect(), Vec::new());
+        let others: Vec<_> = others.collect();
+        let mut done: Vec<_> = Vec::new();
         while let Some(job) = Job::run_next(&queue) {
             done.push(job);
             tokio::task::consume_budget().await;
@@ -90,7 +91,8 @@ impl Upload<'_> {
         for job in done {
             let job = job.map_err(|error| device_failed(&error))?;
             if let Some(block) = self.blocks.get_mut(job.index) {
-                (block.sink, block.received) = (Sink::Pages(job.writer), block.length);
+                block.sink = Sink::Pages(job.writer);
+                block.received = block.length;
             }
         }
         Ok(())

@@ -71,7 +71,8 @@ pub(super) fn findings(
 ) -> Vec<Finding> {
     let mut found = quorum(status);
     found.extend(nodes.iter().filter_map(|node| member(node, stalled)));
-    let (mut sum, mut uptime_ms) = (Counters::default(), u64::MAX);
+    let mut sum = Counters::default();
+    let mut uptime_ms = u64::MAX;
     for stats in nodes.iter().filter_map(|node| node.stats.as_ref()) {
         sum = sum.plus(&stats.counters);
         uptime_ms = uptime_ms.min(stats.uptime_ms);

@@ -64,10 +64,8 @@ pub(super) async fn findings(
     disk(&mut found, state, stats);
     upstreams(&mut found, state);
     if let Some(check) = stats.checks.iter().find(|it| it.name == "entries") {
-        let (detail, advice) = (
-            check.detail.clone(),
-            "raise cache.entry_bytes_max and restart",
-        );
+        let detail = check.detail.clone();
+        let advice = "raise cache.entry_bytes_max and restart";
         found.push(Finding::problem(
             "memory",
             "entries_unavailable",
@@ -126,7 +124,9 @@ fn rdma(found: &mut Vec<Finding>, state: &AppState) {
     if let Some(link) = failed.clone().next() {
         let [device, reason] =
             [&link.device, &link.problem].map(|it| it.as_deref().unwrap_or_default());
-        let (count, all, peer) = (failed.count(), report.links.len(), link.peer);
+        let count = failed.count();
+        let all = report.links.len();
+        let peer = link.peer;
         let detail =
             format!("{count} of {all} links failed, such as {device} to node {peer}: {reason}");
         problem("rdma_link_failed", detail);
@@ -226,7 +226,8 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     {
         found.push(of_warning("memory", "memory_beyond_limit", warning));
     }
-    let (usage, budget) = (stats.cache().usage, state.cluster.budget());
+    let usage = stats.cache().usage;
+    let budget = state.cluster.budget();
     let reached = |what: &str, used: u64, limit: u64| {
         let [used_text, limit_text] =
             [used, limit].map(|bytes| ByteSize(bytes).display().iec().to_string());

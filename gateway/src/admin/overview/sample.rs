@@ -18,7 +18,8 @@ const LAST_BOUND_US: u64 = 3_600_000_000;
 
 /// This node's statistics; none if its shards do not respond.
 pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
-    let (cluster, deadline) = (&state.cluster, state.clock.deadline(SAMPLE_TIME));
+    let cluster = &state.cluster;
+    let deadline = state.clock.deadline(SAMPLE_TIME);
     let stats = StatsSnapshot::gather(&state.stats).await;
     stats.shards.as_ref()?;
     let writes = cluster.cache().write_counts(deadline).await.ok()?;
@@ -77,7 +78,8 @@ async fn activity(state: &AppState) -> Vec<ServiceActivity> {
 }
 
 fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> Counters {
-    let (process, cache) = (&stats.process, stats.cache());
+    let process = &stats.process;
+    let cache = stats.cache();
     let traffic = state.cluster.block_traffic();
     let sum = |field: fn(&WriteCounts) -> u64| writes.iter().map(field).sum::<u64>();
     let disk = stats.disk.as_ref();
@@ -109,11 +111,13 @@ fn tiers(state: &AppState, stats: &StatsSnapshot, gpus: &[GpuShardReport]) -> Ve
         limit_bytes,
         blocks,
     };
-    let (cache, budget) = (stats.cache(), state.cluster.budget());
+    let cache = stats.cache();
+    let budget = state.cluster.budget();
     let sum = |field: fn(&GpuShardReport) -> u64| gpus.iter().map(field).sum::<u64>();
     let mut tiers = Vec::new();
     if !gpus.is_empty() {
-        let (used, limit) = (sum(|gpu| gpu.used_bytes), sum(|gpu| gpu.limit_bytes));
+        let used = sum(|gpu| gpu.used_bytes);
+        let limit = sum(|gpu| gpu.limit_bytes);
         tiers.push(tier("gpu", used, limit, sum(|gpu| gpu.blocks)));
     }
     tiers.push(tier(

@@ -202,10 +202,8 @@ impl Connection {
         if !self.is_local || std::mem::replace(&mut self.is_registered, true) {
             return Ok(());
         }
-        let (files, frame) = (
-            [prompt.shared.as_fd()],
-            Kind::Register.frame(&REGION.to_le_bytes()),
-        );
+        let files = [prompt.shared.as_fd()];
+        let frame = Kind::Register.frame(&REGION.to_le_bytes());
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&files));
@@ -263,7 +261,8 @@ impl Connection {
             return Ok(0);
         }
         self.request(Kind::Load, prompt, count)?;
-        let (mut pages, mut loaded) = (prompt.received.chunks_mut(prompt.block_bytes), 0);
+        let mut pages = prompt.received.chunks_mut(prompt.block_bytes);
+        let mut loaded = 0;
         while self.response()?.0 == BLOCK {
             let page = pages.next().ok_or_else(unexpected)?;
             if !self.is_local {
@@ -304,7 +303,8 @@ impl Connection {
 
     /// Sends a request about the prompt's first `count` blocks.
     fn request(&mut self, kind: Kind, prompt: &Prompt, count: u32) -> Result<(), Failure> {
-        let (length, is_store) = (to_u64(prompt.block_bytes), kind == Kind::Store);
+        let length = to_u64(prompt.block_bytes);
+        let is_store = kind == Kind::Store;
         let start = if is_store {
             0
         } else {
@@ -330,7 +330,8 @@ impl Connection {
             items: (0..count).map(item).collect(),
         };
         // Version 2 has a handle and a count after the options; zeros mean none.
-        let (mut body, at) = (chain.encode(kind), size_of::<u32>() + chain.options.len());
+        let mut body = chain.encode(kind);
+        let at = size_of::<u32>() + chain.options.len();
         body.splice(at..at, [0; size_of::<u64>() + size_of::<u32>()]);
         self.write(&kind.frame(&body))
     }

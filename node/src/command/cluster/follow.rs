@@ -25,7 +25,8 @@ pub(super) async fn wait_until_done(
     let mut polls = tokio::time::interval(POLL_INTERVAL);
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut screen = Screen::new();
-    let (mut job, mut failed_polls) = (job, 0);
+    let mut job = job;
+    let mut failed_polls = 0;
     loop {
         screen.show(&job);
         if job.state.is_over() {
@@ -33,7 +34,10 @@ pub(super) async fn wait_until_done(
         }
         polls.tick().await;
         match client.get(&path).await.and_then(NodeResponse::into_result) {
-            Ok(report) => (job, failed_polls) = (report, 0),
+            Ok(report) => {
+                job = report;
+                failed_polls = 0;
+            }
             Err(failure) if failed_polls < FAILED_POLLS_MAX && is_transient(&failure) => {
                 failed_polls += 1
             }
@@ -114,7 +118,8 @@ fn status_line(job: &JobReport) -> String {
         total,
         ..
     } = job;
-    let (kind, state) = (kind.name(), state.name());
+    let kind = kind.name();
+    let state = state.name();
     format!("job {id} ({kind}) is {state}, {done} of {total} slots: {reason}")
 }
 

@@ -73,7 +73,8 @@ pub(super) fn settled(layout: &LayoutReport) -> String {
 /// Returns the table rows with all details of one job.
 pub(super) fn job(job: &JobReport) -> Vec<Vec<String>> {
     let row = |label: &str, value: String| vec![label.to_owned(), value];
-    let (done, total) = (u64::from(job.done), u64::from(job.total));
+    let done = u64::from(job.done);
+    let total = u64::from(job.total);
     let mut rows = vec![
         row("job", job.id.to_string()),
         row("kind", kind(job)),

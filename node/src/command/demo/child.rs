@@ -97,7 +97,8 @@ impl DemoNode {
             files,
         } = spec;
         let file = |ending: &str| folder.join(format!("{name}.{ending}"));
-        let (announce, log) = (file("json"), file("log"));
+        let announce = file("json");
+        let log = file("log");
         // A node that was killed has left it.
         let _absent = std::fs::remove_file(&announce);
         let cannot = |error: std::io::Error| Failure::caused("starting a demo node", &error);

@@ -190,7 +190,8 @@ pub(super) fn median_ms(times: &[Duration]) -> f64 {
         .map(|time| time.as_secs_f64() * 1_000.0)
         .collect();
     sorted.sort_by(f64::total_cmp);
-    let (low, high) = (sorted.len().saturating_sub(1) / 2, sorted.len() / 2);
+    let low = sorted.len().saturating_sub(1) / 2;
+    let high = sorted.len() / 2;
     match (sorted.get(low), sorted.get(high)) {
         (Some(low), Some(high)) => f64::midpoint(*low, *high),
         _ => 0.0,

@@ -218,7 +218,8 @@ impl Findings for Report {
         if self.right {
             return Ok(());
         }
-        let (wrong, failed) = (self.wrong, self.failed);
+        let wrong = self.wrong;
+        let failed = self.failed;
         let text = self.complaints.join("\n  ");
         let message =
             format!("{wrong} responses were wrong and {failed} requests failed:\n  {text}");

@@ -163,8 +163,10 @@ async fn run_chat(
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
     progress.step("holding a conversation over the OpenAI-compatible route");
-    let (at, system) = (2, prefix());
-    let (one, other) = (client_at(clients, 1)?, client_at(clients, at)?);
+    let at = 2;
+    let system = prefix();
+    let one = client_at(clients, 1)?;
+    let other = client_at(clients, at)?;
     let models = one.get("/v1/models").await?;
     let model = models
         .pointer("/data/0/id")
@@ -196,7 +198,8 @@ async fn share_entries(
     outcome: &mut Outcome,
 ) {
     progress.step("writing entries at each node and reading them at the next");
-    let (writers, readers) = (clients.iter().cycle(), clients.iter().cycle().skip(1));
+    let writers = clients.iter().cycle();
+    let readers = clients.iter().cycle().skip(1);
     for (number, (writer, reader)) in (0..entries.len()).zip(writers.zip(readers)) {
         let wrote = entries.write(number, writer).await.map(drop);
         record_result(wrote, outcome);

@@ -175,7 +175,8 @@ impl<'a> Stream<'a> {
     /// Writes entries at one node and reads them at the next.
     async fn write(&self, entries: &mut Entries) {
         let clients = self.clients.get(self.first..).unwrap_or_default();
-        let (writers, readers) = (clients.iter().cycle(), clients.iter().cycle().skip(1));
+        let writers = clients.iter().cycle();
+        let readers = clients.iter().cycle().skip(1);
         let mut every = tokio::time::interval(ENTRY_EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let numbers = (0..entries.len()).cycle();

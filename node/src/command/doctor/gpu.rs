@@ -43,7 +43,9 @@ struct Problem {
 
 impl From<Unavailable> for Problem {
     fn from(why: Unavailable) -> Self {
-        let (code, detail, hint) = (why.code(), why.to_string(), why.hint());
+        let code = why.code();
+        let detail = why.to_string();
+        let hint = why.hint();
         Self { code, detail, hint }
     }
 }
@@ -143,7 +145,8 @@ fn lines(report: &Report) -> Vec<String> {
 async fn examine(info: GpuInfo, report: &mut GpuReport) -> Result<(), Problem> {
     let gpu = Gpu::open(info, 0, true).await?;
     let measured = measure(&gpu, &mut report.rates).await;
-    (report.batches, report.pinned) = (gpu.has_batches(), gpu.is_pinned());
+    report.batches = gpu.has_batches();
+    report.pinned = gpu.is_pinned();
     measured.map_err(|error| Problem {
         code: "gpu_ipc_unavailable",
         detail: error.to_string(),
@@ -181,7 +184,8 @@ async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
         Ok(reply.map_err(|error| format!("in the second process: {error}"))?)
     };
     let handle = <[u8; HANDLE_BYTES]>::try_from(reply()?).map_err(|_| "a malformed handle")?;
-    let (pages, len) = (gpu.import(handle).await?, u64::from(BYTES));
+    let pages = gpu.import(handle).await?;
+    let len = u64::from(BYTES);
     let arena = HostDevice::new(64 << 10).open("doctor", len)?;
     let read = || Arc::clone(&arena).read(0, len);
 
@@ -195,8 +199,10 @@ async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
         gpu.time_driver(len, ROUNDS).await?,
     ));
     for kib in PIECES_KIB {
-        let (mut times, clock) = ([Duration::MAX; 2], Clock::machine());
-        let ([load, save], span) = (&mut times, in_pieces(&pages, kib << 10)?);
+        let mut times = [Duration::MAX; 2];
+        let clock = Clock::machine();
+        let [load, save] = &mut times;
+        let span = in_pieces(&pages, kib << 10)?;
         for _ in 0..ROUNDS {
             let watch = clock.stopwatch();
             gpu.download_into(span.clone(), arena.lend(0, len)?).await?;

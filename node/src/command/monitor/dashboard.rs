@@ -41,7 +41,8 @@ async fn show(
     arguments: &MonitorArguments,
     mut signals: impl Stream<Item = ()> + Unpin,
 ) -> io::Result<()> {
-    let (mut screen, open) = (Screen::default(), Clock::machine().stopwatch());
+    let mut screen = Screen::default();
+    let open = Clock::machine().stopwatch();
     screen.update(first, open.elapsed());
     let mut events = events();
     let mut sample = Box::pin(fetch_after(client, arguments.refresh));

@@ -30,7 +30,9 @@ pub(super) struct Traffic {
 impl Rates {
     /// Computes the rates of these nodes since `earlier`. A node that is not in it, or has restarted, is measured from its start.
     pub(super) fn between(earlier: &Overview, nodes: &[NodeOverview]) -> Self {
-        let (mut sum, mut requests, mut operations) = (Counters::default(), 0.0, 0.0);
+        let mut sum = Counters::default();
+        let mut requests = 0.0;
+        let mut operations = 0.0;
         for stats in nodes.iter().filter_map(|node| node.stats.as_ref()) {
             let mut known = earlier.nodes.iter().filter_map(|node| node.stats.as_ref());
             let (counted, ms) = match known.find(|known| known.boot_id == stats.boot_id) {
@@ -170,13 +172,16 @@ fn total(histogram: &Histogram) -> u64 {
 /// Estimates a latency percentile in milliseconds by interpolating within its bucket. The last, unbounded bucket gives its start.
 fn percentile_ms(histogram: &Histogram, fraction: f64) -> Option<f64> {
     let rank = float(total(histogram)) * fraction;
-    let (mut start, mut below) = (0.0, 0.0);
+    let mut start = 0.0;
+    let mut below = 0.0;
     for (bound, within) in histogram.iter().take(histogram.len().saturating_sub(1)) {
-        let (end, within) = (float(*bound) / 1_000.0, float(*within));
+        let end = float(*bound) / 1_000.0;
+        let within = float(*within);
         if within >= rank && within > below {
             return Some(start + (end - start) * (rank - below) / (within - below));
         }
-        (start, below) = (end, within);
+        start = end;
+        below = within;
     }
     (rank > 0.0).then_some(start)
 }

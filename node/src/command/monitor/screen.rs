@@ -58,10 +58,8 @@ impl Screen {
                 ServiceRates::between(&self.latest, &overview, it),
             )
         });
-        let (services, rates) = (
-            services.collect(),
-            Rates::between(&self.latest, &overview.nodes),
-        );
+        let services = services.collect();
+        let rates = Rates::between(&self.latest, &overview.nodes);
         self.history.push_front(Sample {
             at,
             rates,
@@ -78,14 +76,17 @@ impl Screen {
             .nodes
             .iter()
             .map(|node| node_cells(&self.earlier, node));
-        let (nodes, gpus) = (nodes.collect::<Vec<_>>(), gpu_cells(overview));
-        let (models, servers) = (model_cells(overview), server_cells(overview));
+        let nodes = nodes.collect::<Vec<_>>();
+        let gpus = gpu_cells(overview);
+        let models = model_cells(overview);
+        let servers = server_cells(overview);
         // The lines and their border; an empty panel is left out.
         let height = |lines: usize| match lines {
             0 => 0,
             _ => u16::try_from(lines + 2).unwrap_or(u16::MAX),
         };
-        let (services, curve) = (service_cells(overview), curve_cells(overview));
+        let services = service_cells(overview);
+        let curve = curve_cells(overview);
         let [
             title,
             model_area,

@@ -206,7 +206,8 @@ impl<'a> Body<'a> {
     fn picture(&mut self, picture: &Picture, description: &str, width_max: f32) {
         self.pictures += 1;
         let [width, height] = picture.size_within(width_max, TEXT_HEIGHT);
-        let (number, xml) = (self.pictures.to_string(), &mut self.xml);
+        let number = self.pictures.to_string();
+        let xml = &mut self.xml;
         let id = self
             .relations
             .add("image", &format!("media/{}", picture.name));
@@ -303,7 +304,8 @@ impl<'a> Body<'a> {
                     ""
                 });
                 for &(column, width) in part {
-                    let ((spans, align), size) = (table.cell(row, column), layout.size);
+                    let (spans, align) = table.cell(row, column);
+                    let size = layout.size;
                     self.cell(
                         spans,
                         align,

@@ -157,7 +157,8 @@ impl<'a> Flow<'a> {
         let is_rtl = is_rtl(&plain(title), self.document.is_rtl);
         let outer = std::mem::replace(&mut self.is_rtl, is_rtl);
         self.paragraph(title, 0.0, self.heading_style(16.0, 0.0));
-        (self.page_top, self.is_rtl) = (self.top, outer);
+        self.page_top = self.top;
+        self.is_rtl = outer;
     }
 
     const fn heading_style(&self, size: f32, before: f32) -> ParagraphStyle {
@@ -171,7 +172,8 @@ impl<'a> Flow<'a> {
     }
 
     fn add_to_outline(&mut self, text: String) {
-        let (page, top) = (self.pages.len(), self.top);
+        let page = self.pages.len();
+        let top = self.top;
         self.headings.push(Heading { text, page, top });
     }
 
@@ -192,7 +194,8 @@ impl<'a> Flow<'a> {
 
     fn new_page(&mut self) {
         self.pages.push(std::mem::take(&mut self.page));
-        (self.top, self.page_top) = (self.paper.margin, self.paper.margin);
+        self.top = self.paper.margin;
+        self.page_top = self.paper.margin;
         let title = std::mem::take(&mut self.slide_title);
         if !title.is_empty() {
             self.title_of_slide(&title);
@@ -221,7 +224,8 @@ impl<'a> Flow<'a> {
     }
 
     fn put(&mut self, line: Line, left: f32, style: ParagraphStyle) {
-        let (left, baseline) = (self.left(left, line.width), self.top + style.size);
+        let left = self.left(left, line.width);
+        let baseline = self.top + style.size;
         let ParagraphStyle { size, colour, .. } = style;
         self.page.items.push(Item::Text {
             line,
@@ -233,7 +237,8 @@ impl<'a> Flow<'a> {
     }
 
     fn area(&mut self, left: f32, width: f32, height: f32, colour: Colour) {
-        let (left, top) = (self.left(left, width), self.top);
+        let left = self.left(left, width);
+        let top = self.top;
         self.page.items.push(Item::Area {
             left,
             top,
@@ -265,7 +270,8 @@ impl<'a> Flow<'a> {
         } else {
             0.0
         };
-        let (left, width) = (self.paper.margin + indent, self.paper.text_width() - indent);
+        let left = self.paper.margin + indent;
+        let width = self.paper.text_width() - indent;
         for part in spans.split_inclusive(|span| span.picture().is_some()) {
             for line in self.lines(part, width, style) {
                 self.ensure_space(style.size * LEADING);
@@ -361,7 +367,8 @@ impl<'a> Flow<'a> {
             if let Some(mark) = mark {
                 self.put(mark, self.paper.margin + indent + 2.0, style);
             }
-            let (page, top) = (self.pages.len(), self.top);
+            let page = self.pages.len();
+            let top = self.top;
             self.blocks(
                 item,
                 inner,

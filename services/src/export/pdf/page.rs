@@ -160,7 +160,8 @@ fn draw_footer(
         "" => format!("{number} / {count}"),
         footer => format!("{footer} · {number} / {count}"),
     };
-    let (paper, is_rtl) = (Paper::of(document), is_rtl(&footer, false));
+    let paper = Paper::of(document);
+    let is_rtl = is_rtl(&footer, false);
     let mut baseline = paper.bottom + 2.5 * FOOTER_SIZE;
     for line in lines(
         &[Span::of(footer)],
@@ -214,7 +215,8 @@ fn text(
     let mut at = left;
     for piece in &line.pieces {
         let glyphs = Vec::from_iter(piece.glyphs.iter().map(|glyph| {
-            let ([x, y], [start, end]) = (glyph.offset, glyph.source);
+            let [x, y] = glyph.offset;
+            let [start, end] = glyph.source;
             KrillaGlyph::new(
                 GlyphId::new(glyph.id),
                 glyph.advance,

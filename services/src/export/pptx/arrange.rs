@@ -267,7 +267,10 @@ impl<'a> Arranger<'a> {
 
 /// Divides a paragraph at whitespace into parts that fit a page, and leaves out its pictures.
 fn parts(spans: Vec<Span>) -> Vec<Vec<Span>> {
-    let (mut parts, mut part, mut characters, mut lines) = (Vec::new(), Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut characters = 0;
+    let mut lines = 0;
     for span in spans.into_iter().filter(|span| span.picture().is_none()) {
         let piece = |text: &str| Span {
             text: text.to_owned(),
@@ -276,7 +279,8 @@ fn parts(spans: Vec<Span>) -> Vec<Vec<Span>> {
         };
         let mut start = 0;
         for (at, letter) in span.text.char_indices() {
-            (characters, lines) = (characters + 1, lines + usize::from(letter == '\n'));
+            characters = characters + 1;
+            lines = lines + usize::from(letter == '\n');
             let is_full = characters >= PART_CHARACTERS || lines >= PART_LINES;
             // Some scripts have no spaces.
             if is_full && letter.is_whitespace() || characters >= PART_CHARACTERS + 50 {
@@ -285,7 +289,9 @@ fn parts(spans: Vec<Span>) -> Vec<Vec<Span>> {
                     span.text.get(start..end).unwrap_or_default().trim_end(),
                 ));
                 parts.push(std::mem::take(&mut part));
-                (start, characters, lines) = (end, 0, 0);
+                start = end;
+                characters = 0;
+                lines = 0;
             }
         }
         part.push(piece(span.text.get(start..).unwrap_or_default()));

@@ -146,7 +146,8 @@ impl<'a> SlideWriter<'a> {
     /// Opens a placeholder, or without one a text box, and its text. Without a frame, it has the layout's.
     fn open_text(&mut self, name: &str, placeholder: Attributes<'_>, frame: Option<[f32; 4]>) {
         self.open_shape(["p:sp", "p:nvSpPr"], name, "");
-        let (xml, is_box) = (&mut self.xml, placeholder.is_empty());
+        let xml = &mut self.xml;
+        let is_box = placeholder.is_empty();
         if is_box {
             xml.fixed(r#"<p:cNvSpPr txBox="1"/><p:nvPr/>"#);
         } else {
@@ -219,10 +220,8 @@ impl<'a> SlideWriter<'a> {
             is_rtl,
         } in paragraphs
         {
-            let (level, margin) = (
-                depth.saturating_sub(1).to_string(),
-                emu(INDENT * f32::from(*depth)),
-            );
+            let level = depth.saturating_sub(1).to_string();
+            let margin = emu(INDENT * f32::from(*depth));
             let indent = emu(if mark.is_some() { -INDENT } else { 0.0 });
             let [rtl, align] = direction(*is_rtl, Align::Start);
             self.xml.open("a:p", &[]);

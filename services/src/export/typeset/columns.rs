@@ -75,7 +75,8 @@ fn needed(part: &[Extent]) -> f32 {
 /// Gives each column its longest word, and shares the rest by how much more each would need to stay on one line.
 fn widths(part: &[Extent], available: f32) -> Vec<(usize, f32)> {
     let want = |column: &Extent| column.line - column.word + EXTRA;
-    let (spare, wanted) = (available - needed(part), part.iter().map(want).sum::<f32>());
+    let spare = available - needed(part);
+    let wanted = part.iter().map(want).sum::<f32>();
     let width = |column: &Extent| column.word + spare.max(0.0) * want(column) / wanted;
     part.iter()
         .map(|column| (column.index, width(column)))

@@ -133,7 +133,8 @@ impl Fonts {
 
     /// The glyphs of a word with its letters joined and its marks positioned, in reading order.
     pub(crate) fn shape(&self, style: Style, word: &str, is_rtl: bool) -> Vec<Glyph> {
-        let (face, mut buffer) = (self.face(style), UnicodeBuffer::new());
+        let face = self.face(style);
+        let mut buffer = UnicodeBuffer::new();
         buffer.push_str(word);
         buffer.set_direction(if is_rtl {
             Direction::RightToLeft

@@ -47,7 +47,8 @@ impl Slots {
         let Some(record) = self.get(change.slot) else {
             return refused(FieldName::Slot);
         };
-        let (present, wanted) = (&record.ownership, &change.in_sync);
+        let present = &record.ownership;
+        let wanted = &change.in_sync;
         if !are_few_and_distinct(wanted.iter().map(|member| member.node)) {
             return refused(FieldName::InSync);
         }

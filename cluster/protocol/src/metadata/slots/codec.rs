@@ -99,7 +99,8 @@ impl SlotsRebuild {
 }
 
 fn record(from: &mut &[u8]) -> Option<SlotRecord> {
-    let (epoch, founded) = (from.try_get_u64_le().ok()?, from.try_get_u64_le().ok()?);
+    let epoch = from.try_get_u64_le().ok()?;
+    let founded = from.try_get_u64_le().ok()?;
     let members = usize::from(from.try_get_u8().ok()?);
     let targets = usize::from(from.try_get_u8().ok()?);
     if members > COPIES_MAX || targets > COPIES_MAX {

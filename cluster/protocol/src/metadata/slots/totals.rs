@@ -43,7 +43,8 @@ impl SlotTotals {
     }
 
     fn count(&mut self, record: &SlotRecord, step: impl Fn(&mut u32)) {
-        let (members, targets) = (&record.ownership.in_sync, &record.targets);
+        let members = &record.ownership.in_sync;
+        let targets = &record.targets;
         if members.is_empty() {
             step(&mut self.ownerless);
         }

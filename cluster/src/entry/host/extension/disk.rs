@@ -129,7 +129,8 @@ impl EntryShard {
 
     /// Claims a slot that has no owner, unless the slot waits for another node's log.
     pub(super) fn claim(&mut self, state: &SlotState, world: &mut ExtensionContext<'_>) {
-        let (slot, epoch) = (state.slot, state.ownership.epoch);
+        let slot = state.slot;
+        let epoch = state.ownership.epoch;
         let retry_ms = self.shared.plan.timing.propose_ms;
         let last_claim = self.moves.claimed_at.get(&slot);
         if last_claim.is_some_and(|at| world.now.since_ms(*at) < retry_ms) {

@@ -56,7 +56,8 @@ impl EntryHost {
 
 impl EntryShard {
     pub(super) fn export(&mut self, export: Export, world: &mut ExtensionContext<'_>) {
-        let (mut page, mut bytes) = (SlotPage::default(), 0);
+        let mut page = SlotPage::default();
+        let mut bytes = 0;
         for (slot, after) in export.slots {
             self.apply_slot_update(slot, world);
             if !self.serves(slot) {

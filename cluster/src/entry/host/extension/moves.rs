@@ -204,7 +204,8 @@ impl EntryShard {
             retired: &self.live_members.retired,
             reserved_bytes: self.reserved_bytes,
         };
-        let (mut effects, replica) = (Vec::new(), self.replicas.get_mut(slot));
+        let mut effects = Vec::new();
+        let replica = self.replicas.get_mut(slot);
         let is_moved =
             replica.is_some_and(|it| it.move_if_empty(&mut store, world.now, &mut effects));
         if is_moved {

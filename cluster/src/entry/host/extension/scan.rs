@@ -113,7 +113,8 @@ impl EntryShard {
         if self.live_members.retired.contains(&scan.domain.tag()) {
             return names;
         }
-        let (prefix, now) = (scan.domain.domain.as_slice(), world.now);
+        let prefix = scan.domain.domain.as_slice();
+        let now = world.now;
         for slot in scan.slots.iter().copied() {
             let first = u64::from(slot) << SLOT_SHIFT;
             self.apply_slot_update(slot, world);
@@ -121,7 +122,8 @@ impl EntryShard {
                 names.end_at(first);
                 break;
             }
-            let (at, shift) = (EntryBox(slot), u64::BITS - SLOT_SHIFT);
+            let at = EntryBox(slot);
+            let shift = u64::BITS - SLOT_SHIFT;
             let from = scan.from.saturating_sub(first) << shift;
             world.entries.list(at, prefix, from, |hash, name, entry| {
                 let position = first | (hash >> shift);

@@ -128,7 +128,8 @@ impl Shared {
         if terms.deadline.passed(self.links.clock.now()) {
             return Err(RequestError::Deadline);
         }
-        let (permit, (caller, receiver)) = (port.request(window.payload_bytes())?, Caller::new());
+        let permit = port.request(window.payload_bytes())?;
+        let (caller, receiver) = Caller::new();
         port.try_send(permit, Box::new(ExtensionMsg::Window(window, caller)))?;
         Ok(Sent::Waiting(receiver))
     }
@@ -192,14 +193,17 @@ impl EntryShard {
 
     /// Passes a batch of requests to their replicas. Consecutive ones of a slot form one event, and so one message to each follower.
     pub(super) fn serve(&mut self, window: Window, world: &mut ExtensionContext<'_>) {
-        let (count, terms, now) = (window.requests.len(), window.terms, world.now);
+        let count = window.requests.len();
+        let terms = window.terms;
+        let now = world.now;
         if window.is_for_a_client {
             self.pace.count_requests(count, world.now);
         }
         self.prefetch(&window.requests, &world.entries);
         let is_late = terms.deadline.passed(now);
         let first = self.pending_replies.begin(count, terms.ttls_from);
-        let (mut requests, mut run) = ((first..).zip(window.requests).peekable(), Vec::new());
+        let mut requests = (first..).zip(window.requests).peekable();
+        let mut run = Vec::new();
         while let Some((ticket, (slot, mut request))) = requests.next() {
             let is_purged = self.live_members.retired.contains(&request.key.tag());
             let mut respond = |response| self.pending_replies.respond(ticket, response, now);

@@ -102,7 +102,8 @@ impl BulkTransport {
 
     /// Tests every link to these peers. It measures those to the first peer that has a working one, and TCP beside them.
     pub async fn check_rdma(&self, peers: &[NodeId]) -> Option<RdmaReport> {
-        let (shared, rdma) = (&self.shared, self.shared.rdma.get()?);
+        let shared = &self.shared;
+        let rdma = self.shared.rdma.get()?;
         let tests = join_all(peers.iter().map(|peer| test(shared, rdma, *peer))).await;
         let mut report = self.rdma_report()?;
         let failed = peers.iter().zip(tests).filter(|(_, test)| test.is_err());

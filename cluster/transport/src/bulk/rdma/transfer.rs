@@ -37,7 +37,8 @@ pub(in crate::bulk) async fn send(
     peer: NodeId,
     frame: Outgoing,
 ) -> Result<(), ReadError> {
-    let (request, message) = (frame.envelope.request, &frame.gathered.message);
+    let request = frame.envelope.request;
+    let message = &frame.gathered.message;
     let bytes = frame.gathered.len_bytes() - message.len_bytes();
     if let Some(rdma) = shared.rdma.get()
         && bytes >= BYTES_MIN
@@ -113,7 +114,8 @@ pub(in crate::bulk) async fn receive(
         return Err(ReadError::Lost(format!("the peer offered {bytes} bytes")));
     }
     let permit = acquire_budget(budget, length).await?;
-    let (mut pulled, mut failure) = (None, None);
+    let mut pulled = None;
+    let mut failure = None;
     if let Some(connection) = channel.rdma.take() {
         let rail = Arc::clone(&connection.rail);
         let outcome = tokio::select! {
@@ -121,7 +123,10 @@ pub(in crate::bulk) async fn receive(
             () = channel.ended() => return Err(ended()),
         };
         match outcome {
-            Ok((connection, payload)) => (channel.rdma, pulled) = (Some(connection), Some(payload)),
+            Ok((connection, payload)) => {
+                channel.rdma = Some(connection);
+                pulled = Some(payload);
+            }
             Err(error) => failure = Some((rail, error.to_string())),
         }
     }
@@ -137,7 +142,8 @@ pub(in crate::bulk) async fn receive(
     }
     if let Some(payload) = pulled {
         rdma.meters.bytes_in.increment(bytes);
-        (received.message.payload, received.budget) = (payload, permit);
+        received.message.payload = payload;
+        received.budget = permit;
         received.is_pulled = true;
     }
     Ok(Some(received))

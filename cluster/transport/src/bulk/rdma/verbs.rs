@@ -117,7 +117,8 @@ pub(super) fn open(options: &RdmaOptions) -> Result<Vec<Arc<dyn Device>>, String
     let mut count = 0;
     // SAFETY: it writes only the count.
     let list = unsafe { (verbs.ibv_get_device_list)(&raw mut count) };
-    let (mut opened, mut problems) = (Vec::<Arc<dyn Device>>::new(), Vec::new());
+    let mut opened = Vec::<Arc<dyn Device>>::new();
+    let mut problems = Vec::new();
     let mut missing = options.devices.clone();
     for index in 0..usize::try_from(count).unwrap_or(0) {
         // SAFETY: the list has `count` devices.
@@ -190,7 +191,8 @@ impl Adapter {
     /// Returns the first active port. Its state and addresses can change at any time.
     fn port(&self) -> io::Result<Port> {
         for number in 1..=self.limits.phys_port_cnt {
-            let (context, mut attributes) = (self.context.pointer, PortAttr::default());
+            let context = self.context.pointer;
+            let mut attributes = PortAttr::default();
             // SAFETY: the context is open, and `attributes` has at least the size that is written.
             let result =
                 unsafe { (self.verbs.ibv_query_port)(context, number, &raw mut attributes) };
@@ -211,7 +213,8 @@ impl Adapter {
     }
 
     fn gid(&self, port: u8, index: u8) -> Option<Gid> {
-        let (context, mut gid) = (self.context.pointer, Gid::default());
+        let context = self.context.pointer;
+        let mut gid = Gid::default();
         // SAFETY: the context is open, and `gid` has the size that is written.
         let result =
             unsafe { (self.verbs.ibv_query_gid)(context, port, index.into(), &raw mut gid) };
@@ -265,10 +268,8 @@ impl Device for Arc<Adapter> {
     }
 
     fn register(&self, addresses: Range<usize>) -> io::Result<Registration> {
-        let (domain, access) = (
-            &self.protection_domain,
-            abi::ACCESS_LOCAL_WRITE | abi::ACCESS_REMOTE_READ,
-        );
+        let domain = &self.protection_domain;
+        let access = abi::ACCESS_LOCAL_WRITE | abi::ACCESS_REMOTE_READ;
         let start = ptr::with_exposed_provenance_mut(addresses.start);
         // SAFETY: the protection domain is valid, and the kernel checks the addresses.
         let region =

@@ -98,10 +98,12 @@ impl Action for RunAgent {
             let inputs = parameters.inputs.unwrap_or_default();
             let mut order = agent::order(capability, &inputs, call.preferred_language())?;
             order.system = call.references().before(order.system).await?;
-            (order.max_length, order.payer, order.cache) =
-                (parameters.max_length, call.caller.payer(), call.cache);
+            order.max_length = parameters.max_length;
+            order.payer = call.caller.payer();
+            order.cache = call.cache;
             let watch = call.state.clock.stopwatch();
-            let (writer, service) = (call.state.writer(), &call.caller.service);
+            let writer = call.state.writer();
+            let service = &call.caller.service;
             let written = writer
                 .write_full(service, order, call.deadline, |_| {})
                 .await?;

@@ -169,7 +169,8 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     let mut result = match known {
         Some(found) => found.value,
         None => {
-            let (language, own) = (call.language, parameters.clone());
+            let language = call.language;
+            let own = parameters.clone();
             let computed = tokio::task::spawn_blocking(move || compute(measure, &own));
             let computed = computed.await;
             let computed = computed.map_err(|_panicked| Problem::internal("analysis_failed"))?;

@@ -157,10 +157,8 @@ impl Action for Validate {
                 mut document,
                 format,
             } = call.parameters()?;
-            let (format, language) = (
-                view::format(format.as_deref().unwrap_or("pdf"))?,
-                call.language,
-            );
+            let format = view::format(format.as_deref().unwrap_or("pdf"))?;
+            let language = call.language;
             let locale = call.locale(document.language.clone());
             document.language = Some(document.language_or(tag(language)).to_owned());
             let (scores, warnings) = off_thread(move || {

@@ -102,25 +102,22 @@ impl Action for Generate {
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
-            let (writer, mut parameters) = (call.state.writer(), call.parameters::<Parameters>()?);
+            let writer = call.state.writer();
+            let mut parameters = call.parameters::<Parameters>()?;
             let drafter = writer.drafter();
             let builder = ResultBuilder {
                 model: drafter.processor.model().name.clone(),
                 language: call.language,
                 system: system_text(&call).await?,
             };
-            let (is_streamed, may_be_empty) = (
-                call.events.are_sent(parameters.stream),
-                parameters.may_be_empty,
-            );
+            let is_streamed = call.events.are_sent(parameters.stream);
+            let may_be_empty = parameters.may_be_empty;
             let labels = std::mem::take(&mut parameters.labels);
             let request = request(&call, parameters, drafter, builder.system.clone())?;
             if !labels.is_empty() {
                 let (outcome, choice) = classify(&call, request, &labels).await?;
-                let (text, warning) = (
-                    choice.label.clone(),
-                    drafter.is_placeholder.then_some(PLACEHOLDER),
-                );
+                let text = choice.label.clone();
+                let warning = drafter.is_placeholder.then_some(PLACEHOLDER);
                 let result = builder.result(
                     &Draft {
                         text,
@@ -236,7 +233,8 @@ fn pieces(
 impl ResultBuilder {
     /// Builds the result, from which the profile shapes the response.
     fn result(&self, draft: &Draft, choice: Option<&Choice>) -> Value {
-        let (outcome, output) = (&draft.outcome, draft.outcome.output());
+        let outcome = &draft.outcome;
+        let output = draft.outcome.output();
         let label = choice.map(|choice| &choice.label);
         let scores = choice.and_then(|choice| choice.scores.as_ref());
         json!({

@@ -41,7 +41,8 @@ pub(super) fn model_name(call: &Call) -> Option<&str> {
 
 /// How close two texts are in meaning, from 0 to 1.
 pub(super) async fn score(call: &Call, [one, other]: [&str; 2]) -> Result<f64, Problem> {
-    let (ours, theirs) = (embed(call, one).await?, embed(call, other).await?);
+    let ours = embed(call, one).await?;
+    let theirs = embed(call, other).await?;
     let nearest = |from: &[Vec<f32>], to: &[Vec<f32>]| {
         let best = from
             .iter()
@@ -53,7 +54,8 @@ pub(super) async fn score(call: &Call, [one, other]: [&str; 2]) -> Result<f64, P
 }
 
 async fn embed(call: &Call, text: &str) -> Result<Vec<Vec<f32>>, Problem> {
-    let (passages, mut vectors) = (passages(&restored(text)), Vec::new());
+    let passages = passages(&restored(text));
+    let mut vectors = Vec::new();
     let failed = |reason: String| {
         Problem::new(
             StatusCode::BAD_GATEWAY,
@@ -63,7 +65,8 @@ async fn embed(call: &Call, text: &str) -> Result<Vec<Vec<f32>>, Problem> {
         .hint("check model.embedding_folder or model.embedding_name")
     };
     let Some(model) = &call.state.catalogue.sentence_model else {
-        let (processor, name) = (&call.state.processor, model_name(call).unwrap_or_default());
+        let processor = &call.state.processor;
+        let name = model_name(call).unwrap_or_default();
         for batch in passages.chunks(BATCH_MAX) {
             let embedded = processor
                 .embed(&call.caller, name, batch, call.deadline)

@@ -315,7 +315,8 @@ async fn record_call(
     let stopwatch = call.state.clock.stopwatch();
     let (status, response) = pending.await;
     let elapsed_us = to_micros(stopwatch.elapsed());
-    let (ok, processing_time) = (status.is_success(), seconds(elapsed_us));
+    let ok = status.is_success();
+    let processing_time = seconds(elapsed_us);
     let detail = response.get("detail").and_then(Value::as_str);
     let error = (!ok).then(|| detail.unwrap_or("failed").to_owned());
     call.state.catalogue.journal().record(JournalEntry {

@@ -113,7 +113,9 @@ impl Action for Task {
 }
 
 async fn perform(call: &Call, parameters: &Parameters) -> Result<Reply, Problem> {
-    let (tasks, service, deadline) = (&call.state.tasks, &call.caller.service, call.deadline);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
+    let deadline = call.deadline;
     let id = || view::id(parameters.id.as_deref());
     let status_names = &parameters.words;
     let result = match parameters.r#do {

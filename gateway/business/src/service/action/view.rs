@@ -113,10 +113,8 @@ pub(super) fn attachment(
     bytes: Bytes,
     warnings: &[impl AsRef<str>],
 ) -> Result<Response, Problem> {
-    let (plain, name) = (
-        ascii_file_name(name),
-        utf8_percent_encode(name, NON_ALPHANUMERIC),
-    );
+    let plain = ascii_file_name(name);
+    let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
     let disposition = format!("attachment; filename=\"{plain}\"; filename*=UTF-8''{name}");
     let mut response = Response::builder();
     for warning in warnings {

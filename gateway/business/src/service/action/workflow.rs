@@ -119,8 +119,10 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
 }
 
 async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError> {
-    let (tasks, store) = (&call.state.tasks, call.state.workflows());
-    let (service, deadline) = (&call.caller.service, call.deadline);
+    let tasks = &call.state.tasks;
+    let store = call.state.workflows();
+    let service = &call.caller.service;
+    let deadline = call.deadline;
     if let Operation::List = parameters.r#do {
         let area = parameters.area.as_deref();
         let all = store.list(service, deadline).await?;
@@ -247,7 +249,9 @@ async fn execute(
     stored: &StoredWorkflow,
     inputs: Map<String, Value>,
 ) -> Result<Value, TaskError> {
-    let (tasks, service, deadline) = (&call.state.tasks, &call.caller.service, call.deadline);
+    let tasks = &call.state.tasks;
+    let service = &call.caller.service;
+    let deadline = call.deadline;
     let workflow = Checked::new(stored.definition.clone()).map_err(|_| TaskError::Unreadable)?;
     // A step's own text may be the English of a template, so Spanish inputs decide for the whole run.
     let given = Vec::from_iter(inputs.values().filter_map(Value::as_str)).join("\n");

@@ -88,7 +88,8 @@ impl Target {
         let admitted = if call.policy.is_relayed {
             Ok(())
         } else {
-            let (mut breaker, now) = (self.breaker().lock(), inner.clock.now());
+            let mut breaker = self.breaker().lock();
+            let now = inner.clock.now();
             if call.policy.is_judged_by_caller && breaker.circuit() != Circuit::Closed {
                 Err(breaker.pause(now))
             } else {
@@ -127,7 +128,8 @@ impl Target {
     }
 
     fn headers_of(&self, call: &Call) -> HeaderMap {
-        let (inner, mut headers) = (&self.inner, crate::edge::onward());
+        let inner = &self.inner;
+        let mut headers = crate::edge::onward();
         headers.extend(call.headers.clone());
         if let Some(token) = &inner.token {
             // Replace a caller's token, since a server that gets two may use either.
@@ -157,8 +159,10 @@ impl Target {
     }
 
     async fn send_directly(&self, call: &Call) -> Result<Response, OutboundError> {
-        let (inner, endpoint) = (&self.inner, &self.endpoint);
-        let (headers, pool) = (self.headers_of(call), &endpoint.pool);
+        let inner = &self.inner;
+        let endpoint = &self.endpoint;
+        let headers = self.headers_of(call);
+        let pool = &endpoint.pool;
         let head = endpoint.head(&call.method, &call.path, &headers, call.body.len());
         let connect = || Box::pin(endpoint.connect(&inner.networks, inner.timeout));
         let exchange = |stream| direct::exchange(stream, pool, &head, &call.body);
@@ -290,7 +294,8 @@ impl Attempt<'_> {
     fn end(mut self, response: Result<Response, OutboundError>) -> Result<Response, OutboundError> {
         self.ended = true;
         let response = response?;
-        let (status, is_counted) = (response.0, !self.policy.is_judged_by_caller);
+        let status = response.0;
+        let is_counted = !self.policy.is_judged_by_caller;
         // A 501 for an unimplemented feature is no sign of an unhealthy server.
         if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
             self.target.failed("target_fault", is_counted);

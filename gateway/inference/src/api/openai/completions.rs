@@ -123,7 +123,8 @@ pub(super) async fn create(
     if batch.parameters.stream {
         return batch.stream(prompts, head, deadline).await;
     }
-    let (mut choices, mut usage) = (Vec::new(), Usage::default());
+    let mut choices = Vec::new();
+    let mut usage = Usage::default();
     for (index, prompt) in prompts.into_iter().enumerate() {
         let outcome = async { batch.open(prompt, deadline).await?.whole().await };
         let outcome = outcome.await.map_err(|error| error.problem(PROMPT))?;

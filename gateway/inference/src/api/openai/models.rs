@@ -53,10 +53,8 @@ fn served(processor: &Processor) -> Vec<Model> {
         max_model_len,
         origin,
     };
-    let (card, mut others) = (
-        processor.model(),
-        processor.servers().map(Servers::models).unwrap_or_default(),
-    );
+    let card = processor.model();
+    let mut others = processor.servers().map(Servers::models).unwrap_or_default();
     let (context, origin) = others
         .remove(&card.name)
         .map(|it| (it.context_tokens, it.origin))

@@ -117,7 +117,8 @@ pub(super) struct ClientHead {
 impl ClientHead {
     /// Also gives `raw` the query and the headers that are meant for the server.
     pub(super) fn read(request: &Request, raw: &mut RawRequest) -> Result<Self, Problem> {
-        let (headers, query) = (request.headers(), request.uri().query().unwrap_or_default());
+        let headers = request.headers();
+        let query = request.uri().query().unwrap_or_default();
         if query.len() > QUERY_BYTES_MAX {
             return Err(
                 Problem::bad_request("query_invalid", "the query is longer than 8 KiB")
@@ -180,7 +181,8 @@ impl ClientHead {
         cache_salt: Option<String>,
         ids: Option<Ids>,
     ) -> Result<Response, Problem> {
-        let (api, is_stream) = (raw.api, raw.is_stream());
+        let api = raw.api;
+        let is_stream = raw.is_stream();
         let (route, request) = self.process_request(&raw, cache_salt);
         let mut rewriter = Rewriter::new(processor, route, &raw, ids);
         let extension = Extension::Relay {

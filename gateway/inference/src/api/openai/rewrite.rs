@@ -53,7 +53,8 @@ impl Rewriter {
     }
 
     pub(super) fn begin(&mut self, is_shared: bool, server: Option<String>) {
-        (self.is_shared, self.server) = (is_shared, server);
+        self.is_shared = is_shared;
+        self.server = server;
     }
 
     /// Rewrites a response that is not streamed, or the beginning of a long one.

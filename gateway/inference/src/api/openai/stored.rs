@@ -45,7 +45,8 @@ pub(super) async fn retrieve(
         &processor.model().name,
         Object::without_fields(Bytes::new()),
     );
-    (raw.path, raw.server) = (format!("{}/{id}", raw.path), Some(server));
+    raw.path = format!("{}/{id}", raw.path);
+    raw.server = Some(server);
     let head = ClientHead::read(&request, &mut raw)?;
     drop(request);
     head.send(&processor, &caller, deadline, raw, None, Some(ids))

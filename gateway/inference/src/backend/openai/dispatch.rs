@@ -113,7 +113,8 @@ impl<'a> Dispatch<'a> {
         payload: &Payload,
         sink: &mut dyn Sink,
     ) -> Result<(Ticket<'a>, Opened), Failure> {
-        let (mut running, mut latest) = (FuturesUnordered::new(), None);
+        let mut running = FuturesUnordered::new();
+        let mut latest = None;
         let mut span = Span::step("ultrakv.route");
         loop {
             match self.next_ticket(running.is_empty()).await {
@@ -222,7 +223,8 @@ impl<'a> Dispatch<'a> {
             AttemptError::Unpaired(failure) => return Err(failure),
             AttemptError::Unsent => {
                 server.listing().is_current = false;
-                (self.sent, self.is_transient) = (self.sent - 1, true);
+                self.sent = self.sent - 1;
+                self.is_transient = true;
                 return Ok(());
             }
             AttemptError::Silent | AttemptError::Broken => {
@@ -244,7 +246,8 @@ impl<'a> Dispatch<'a> {
         rejection: Box<Rejection>,
         is_midway: bool,
     ) -> Result<(), Failure> {
-        let (job, status) = (self.job, rejection.status.as_u16());
+        let job = self.job;
+        let status = rejection.status.as_u16();
         let context = server.listing().context_tokens(&job.model);
         match (status, rejection.retry_after_s()) {
             (429, seconds) | (503, seconds @ Some(_)) => {
@@ -335,7 +338,8 @@ impl<'a> Dispatch<'a> {
 
     /// A server for a request that still waits on another. It must be healthy, so that a saturated fleet gets no more work.
     fn find_second(&mut self) -> Option<Ticket<'a>> {
-        let (mut servers, now_ms) = (self.job.candidates(), self.job.now_ms());
+        let mut servers = self.job.candidates();
+        let now_ms = self.job.now_ms();
         // The only server gets a request again if it has lost requests, as a load balancer does when a server behind it hangs.
         let is_lost = match servers.as_slice() {
             [only] => self.pool.has(only) && self.sent_ms < only.health().lost_before_ms,
@@ -358,7 +362,8 @@ impl<'a> Dispatch<'a> {
     }
 
     fn find(&mut self) -> Found<'a> {
-        let (job, now_ms) = (self.job, self.job.now_ms());
+        let job = self.job;
+        let now_ms = self.job.now_ms();
         let mut servers = job.candidates();
         if servers.is_empty() && self.pauses > 0 && job.stored_at.is_none() {
             servers = job.servers.last_resorts(&job.model);
@@ -414,7 +419,8 @@ pub(super) fn keep_best<R: Ord + Copy>(
     rank: impl Fn(&Server) -> R,
 ) {
     let ranks: Vec<R> = servers.iter().map(|it| rank(it)).collect();
-    let (best, mut ranks) = (ranks.iter().min(), ranks.iter());
+    let best = ranks.iter().min();
+    let mut ranks = ranks.iter();
     servers.retain(|_| ranks.next() == best);
 }
 

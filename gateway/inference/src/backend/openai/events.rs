@@ -132,7 +132,8 @@ impl EventReader {
         } else if rest.len() > EVENT_BYTES_MAX || self.is_inside_event {
             let (unread, last) = rest.split_at(rest.len().saturating_sub(2));
             self.pass_unread(unread, progress)?;
-            (self.rest, self.is_inside_event) = (last.to_vec(), true);
+            self.rest = last.to_vec();
+            self.is_inside_event = true;
         } else if rest.len() == buffer.len() {
             self.rest = buffer.into_owned();
         } else {
@@ -223,7 +224,8 @@ impl EventReader {
         }
         match ENDS.iter().find(|(kind, _)| fields.kind() == Some(kind)) {
             Some((_, is_failed)) => {
-                (self.is_done, self.is_failed) = (true, *is_failed);
+                self.is_done = true;
+                self.is_failed = *is_failed;
                 self.hold(&event);
             }
             None => self.pass(&event),
@@ -269,10 +271,8 @@ impl EventReader {
                 .continued_id()
                 .map(|id: &Value| ("id", json_text(id))),
         );
-        let (mut event, is_finish) = (
-            Cow::Borrowed(event),
-            fields.finish_reasons().next().is_some(),
-        );
+        let mut event = Cow::Borrowed(event);
+        let is_finish = fields.finish_reasons().next().is_some();
         if !edits.is_empty() {
             event = edit_data(&event, |it| it.edited(&edits)).into();
         } else if fields.has_choices() && !is_finish && !progress.is_tracking() {

@@ -50,7 +50,8 @@ impl Servers {
         request: &UpstreamRequest<'_>,
         parts: &[Part<'_>],
     ) -> Option<Explanation> {
-        let (raw, (cluster, service)) = (&request.raw, request.tenant?);
+        let raw = &request.raw;
+        let (cluster, service) = request.tenant?;
         let explains = cluster.prompts().explains_misses();
         (raw.api.generates() && (explains || raw.keep.is_some())).then_some(())?;
         let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(request.salt.as_bytes()));

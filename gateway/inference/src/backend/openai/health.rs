@@ -74,7 +74,9 @@ impl Health {
     }
 
     pub(super) fn succeeded(&mut self, now_ms: u64) {
-        (self.failures, self.trial_ms, self.output_ms) = (0, None, now_ms);
+        self.failures = 0;
+        self.trial_ms = None;
+        self.output_ms = now_ms;
         self.succeeded_ms = now_ms;
         self.failure_rate *= 1.0 - LATEST_WEIGHT;
         if self.failure_rate < LATEST_WEIGHT / 2.0 {

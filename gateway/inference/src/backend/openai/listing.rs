@@ -83,7 +83,8 @@ impl Listing {
             return false;
         };
         let is_changed = !self.is_current || !models.is_empty() && models != self.models;
-        (self.was_listed, self.is_current) = (true, true);
+        self.was_listed = true;
+        self.is_current = true;
         if !models.is_empty() {
             self.models = models;
         }

@@ -29,7 +29,8 @@ impl Servers {
         self.discover(&cluster).await;
         self.fleet.epoch.follow();
         self.refresh(&cluster).await;
-        let (servers, routing) = (Arc::clone(self), Arc::clone(&self.routing));
+        let servers = Arc::clone(self);
+        let routing = Arc::clone(&self.routing);
         let boot = xxh3_64(cluster.boot_id().to_string().as_bytes());
         let handler: Arc<RouterHandler> =
             Arc::new(move |request| Arc::clone(&routing).serve(boot, request).boxed());
@@ -89,10 +90,8 @@ impl Servers {
             tracing::debug!(%error, "failed to share the epoch of the model servers' weights");
         }
         self.fleet.update_target_circuits();
-        let (servers, has_lookups) = (
-            self.fleet.servers.load_full(),
-            !cluster.model_lookups().is_empty(),
-        );
+        let servers = self.fleet.servers.load_full();
+        let has_lookups = !cluster.model_lookups().is_empty();
         // A server that stopped has lost its cache.
         let running = servers.iter().filter(|it| it.listing().is_current);
         let running: BTreeSet<u64> = running
@@ -202,10 +201,8 @@ impl Servers {
         change: impl Fn(&mut Overrides) -> Result<(), Problem>,
         deadline: Deadline,
     ) -> Result<(), Problem> {
-        let (domain, entries) = (
-            domain(cluster)?,
-            cluster.entries(cluster.strongest_entry_ack()),
-        );
+        let domain = domain(cluster)?;
+        let entries = cluster.entries(cluster.strongest_entry_ack());
         // Ends with the deadline at the latest.
         loop {
             let (only_if, mut overrides) = read(cluster, deadline).await?;

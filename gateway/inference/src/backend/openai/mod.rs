@@ -313,11 +313,9 @@ impl Servers {
         mut request: UpstreamRequest<'_>,
         sink: &mut dyn Sink,
     ) -> Result<Completed, Failure> {
-        let (form, is_kept, salt) = (
-            request.form,
-            request.is_kept,
-            self.salted.then_some(request.salt),
-        );
+        let form = request.form;
+        let is_kept = request.is_kept;
+        let salt = self.salted.then_some(request.salt);
         let (job, explanation) = {
             let parts = prompt::parts(&request.raw);
             (

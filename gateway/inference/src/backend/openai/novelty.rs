@@ -92,10 +92,8 @@ impl Texts {
 
     /// Adds a hash, and returns whether it was there.
     fn add(&self, hash: u64) -> bool {
-        let (index, tag) = (
-            hash >> (u64::BITS - INDEX_BITS),
-            u32::try_from(hash & 0xFFFF_FFFF).debug_unwrap_or(0),
-        );
+        let index = hash >> (u64::BITS - INDEX_BITS);
+        let tag = u32::try_from(hash & 0xFFFF_FFFF).debug_unwrap_or(0);
         let entry = usize::try_from(index)
             .ok()
             .and_then(|index| self.table.get(index));
@@ -114,17 +112,23 @@ impl Texts {
             is_known
         };
         // Each element after the longest known prefix, with the hash of what precedes it.
-        let (mut unseen, mut prefix, mut total) = (Vec::new(), seed, 0);
+        let mut unseen = Vec::new();
+        let mut prefix = seed;
+        let mut total = 0;
         for (position, text) in parts.iter().flat_map(|(name, json)| elements(name, json)) {
             unseen.push((position, text, prefix));
-            (prefix, total) = (xxh3_64_with_seed(text, prefix), total + text.len());
+            prefix = xxh3_64_with_seed(text, prefix);
+            total = total + text.len();
             if add(prefix) {
                 unseen.clear();
             }
         }
         let bytes: usize = unseen.iter().map(|(_, text, _)| text.len()).sum();
         // The bytes that continue the known prefix, those that were sent elsewhere, and the end of the last of these.
-        let (mut continued, mut moved, mut moved_end, mut at) = (0, 0, 0, 0);
+        let mut continued = 0;
+        let mut moved = 0;
+        let mut moved_end = 0;
+        let mut at = 0;
         for (_, text, mut prefix) in unseen.iter().copied() {
             for stretch in stretches(text) {
                 if at > CUT_BYTES_MAX {
@@ -138,7 +142,8 @@ impl Texts {
                 if is_continued {
                     continued = at;
                 } else if is_known && stretch.len() >= STRETCH_BYTES_MIN {
-                    (moved, moved_end) = (moved + stretch.len(), at);
+                    moved = moved + stretch.len();
+                    moved_end = at;
                 }
             }
         }
@@ -168,10 +173,8 @@ fn elements<'a>(name: &'static str, json: &'a [u8]) -> impl Iterator<Item = (Pos
     let list = json
         .strip_prefix(b"[")
         .filter(|it| it.trim_ascii_start().starts_with(b"{"));
-    let (whole, mut rest) = (
-        list.is_none().then_some((Position(name, None), json)),
-        list.unwrap_or_default(),
-    );
+    let whole = list.is_none().then_some((Position(name, None), json));
+    let mut rest = list.unwrap_or_default();
     whole.into_iter().chain((0..).map_while(move |index| {
         let element;
         (element, rest) = rest.split_at_checked(value_end(rest)?)?;
@@ -182,7 +185,8 @@ fn elements<'a>(name: &'static str, json: &'a [u8]) -> impl Iterator<Item = (Pos
 
 /// The offset of the comma or bracket that ends the first value of a list, or the first field of an object.
 pub(super) fn value_end(json: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (0, 0_usize);
+    let mut at = 0;
+    let mut depth = 0_usize;
     loop {
         match json.get(at)? {
             b',' | b']' | b'}' if depth == 0 => return Some(at),
@@ -208,7 +212,8 @@ fn stretches(text: &[u8]) -> impl Iterator<Item = &[u8]> {
         let next = text.get(*at..).and_then(<[u8]>::first_chunk);
         next.is_some_and(|bytes| u64::from_le_bytes(*bytes).wrapping_mul(MIX) >> 61 == 0)
     };
-    let (cuts, mut start) = (memchr3_iter(b'w', b'7', 0x80, text).filter(is_cut), 0);
+    let cuts = memchr3_iter(b'w', b'7', 0x80, text).filter(is_cut);
+    let mut start = 0;
     let ends = cuts.chain([text.len()]);
     ends.filter_map(move |end| text.get(std::mem::replace(&mut start, end)..end))
         .flat_map(|stretch| stretch.chunks(STRETCH_BYTES_MAX))

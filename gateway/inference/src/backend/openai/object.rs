@@ -52,7 +52,8 @@ impl Object {
 
     fn read(&mut self) -> serde_json::Result<()> {
         let mut reader = serde_json::Deserializer::from_slice(&self.text);
-        let (base, fields) = (self.text.as_ptr().addr(), &mut self.fields);
+        let base = self.text.as_ptr().addr();
+        let fields = &mut self.fields;
         fields.reserve(12);
         reader.deserialize_map(FieldReader { base, fields })?;
         reader.end()

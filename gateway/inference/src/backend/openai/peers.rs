@@ -150,7 +150,8 @@ impl Routing {
 
     /// Long-polls every other cluster member for its routing events and load. Never returns.
     pub(super) async fn follow_all(self: &Arc<Self>, cluster: &ClusterHandle) {
-        let (mut tasks, started) = (JoinSet::new(), cluster.clock().stopwatch());
+        let mut tasks = JoinSet::new();
+        let started = cluster.clock().stopwatch();
         let mut followed = BTreeMap::<NodeId, AbortHandle>::new();
         loop {
             while tasks.try_join_next().is_some() {}

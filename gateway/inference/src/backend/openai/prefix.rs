@@ -43,7 +43,8 @@ impl Prefixes {
                 text.extend_from_slice(chunk);
             }
         }
-        let (mut digests, mut start) = (Vec::new(), 0);
+        let mut digests = Vec::new();
+        let mut start = 0;
         for end in &*ENDS {
             let end = usize::try_from(*end).map_or(text.len(), |end| end.min(text.len()));
             let before = digests.last().copied().unwrap_or(seed);
@@ -124,7 +125,8 @@ impl Cache {
         let digests = prompt.digests.as_slice();
         let steps_below =
             |limit| digests.partition_point(|it| self.age(it).is_some_and(|age| age < limit));
-        let (steps, held) = (steps_below(u64::MAX), steps_below(self.capacity));
+        let steps = steps_below(u64::MAX);
+        let held = steps_below(self.capacity);
         let last = |steps: usize| digests.get(steps.checked_sub(1)?);
         let given = prompt.bytes_of(steps);
         // Tokens are not spread evenly over bytes, and servers cache whole blocks.

@@ -69,7 +69,8 @@ impl Progress {
 
     /// Records that the response can be neither continued nor cached.
     pub(super) fn give_up(&mut self) {
-        (self.has_more, self.sum) = (true, None);
+        self.has_more = true;
+        self.sum = None;
     }
 
     pub(super) const fn has_content(&self) -> bool {
@@ -90,7 +91,8 @@ impl Progress {
 
     /// Prepares to continue the response on another server after a failure. Returns false if that is impossible.
     pub(super) const fn resume(&mut self) -> bool {
-        (self.read, self.is_resumed) = (0, self.id.is_some());
+        self.read = 0;
+        self.is_resumed = self.id.is_some();
         self.can_resume()
     }
 
@@ -108,7 +110,8 @@ impl Progress {
         bytes: usize,
     ) -> Result<(&str, bool), Diverged> {
         let is_plain = self.form == Form::Text || is_plain(chunk);
-        let (piece, before) = (text_of(chunk), self.text.len());
+        let piece = text_of(chunk);
+        let before = self.text.len();
         let known = self.text.get(self.read..).ok_or(Diverged)?;
         let new = match piece.strip_prefix(known) {
             Some(new) => new,

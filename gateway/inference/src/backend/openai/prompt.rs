@@ -33,7 +33,9 @@ pub(super) type Part<'a> = (&'static str, Cow<'a, [u8]>);
 
 /// The parts of the prompt, in the order in which chat templates have them.
 pub(super) fn parts(request: &RawRequest) -> Vec<Part<'_>> {
-    let (body, text, name) = (&request.body, &**request.body.text(), request.api.prompt());
+    let body = &request.body;
+    let text = &**request.body.text();
+    let name = request.api.prompt();
     if matches!(request.api, Api::Audio(_)) {
         let middle = text.split_at(text.len() / 2).1.chunks(AUDIO_BYTES);
         return middle.take(1).map(|it| (name, it.into())).collect();
@@ -67,7 +69,8 @@ fn without_unseen(json: &[u8]) -> Cow<'_, [u8]> {
         return json.into();
     }
     spans.sort_unstable();
-    let (mut kept, mut from) = (Vec::with_capacity(json.len()), 0);
+    let mut kept = Vec::with_capacity(json.len());
+    let mut from = 0;
     for (start, end) in spans {
         let before = json
             .get(from..start)

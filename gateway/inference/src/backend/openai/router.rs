@@ -181,7 +181,8 @@ impl Router {
     /// Assumes that the servers share a cache, until their responses show otherwise.
     pub(super) const fn assume_shared_cache(&mut self) {
         if !self.has_connectors {
-            (self.has_connectors, self.shared.capacity) = (true, u64::MAX);
+            self.has_connectors = true;
+            self.shared.capacity = u64::MAX;
         }
     }
 
@@ -243,7 +244,8 @@ impl Router {
         candidates: &[Address],
         now_ms: u64,
     ) -> Option<Choice> {
-        let (loads, shared) = (self.loads(now_ms), self.shared.find(prompt));
+        let loads = self.loads(now_ms);
+        let shared = self.shared.find(prompt);
         let load = |it: &Address| self.penalized_load(it.server, &loads, now_ms);
         let idlest = candidates.iter().map(|it| load(it).active).min()?;
         let pace = Self::pace(
@@ -255,8 +257,8 @@ impl Router {
         let saturation = float(to_u64(queued)) / float(to_u64(candidates.len()));
         let weight = WORK_WEIGHT + SATURATION_WEIGHT * saturation.powi(8);
         let choices = candidates.iter().enumerate().map(|(index, address)| {
-            let (server, Load { pending, active }) =
-                (self.servers.get(&address.server), load(address));
+            let server = self.servers.get(&address.server);
+            let Load { pending, active } = load(address);
             let own = server.map(|it| it.cache.find(prompt)).unwrap_or_default();
             let (work, reason) = work(prompt.bytes, &own, &shared, address.host);
             let slowness = server.map_or(1.0, |it| {
@@ -302,7 +304,8 @@ impl Router {
         } else {
             now_ms.saturating_add(predicted_ms)
         };
-        let (server, sent_ms) = (choice.address.server, now_ms);
+        let server = choice.address.server;
+        let sent_ms = now_ms;
         self.next_request += 1;
         self.open
             .insert(self.next_request, Open { choice, sent_ms });

@@ -149,7 +149,8 @@ impl Transfer<'_> {
         }
         self.send_head(ticket, &opened, BodyKind::Long);
         self.payload = None;
-        let (mut summary, mut next) = (Summary::default(), Some(std::mem::take(&mut opened.bytes)));
+        let mut summary = Summary::default();
+        let mut next = Some(std::mem::take(&mut opened.bytes));
         while let Some(piece) = next {
             if ticket.job.api.uses_engine() {
                 summary.scan(&piece);
@@ -180,7 +181,8 @@ impl Transfer<'_> {
         let step = KEEP_ALIVE.min(ticket.server.target.timeout() / 4);
         let mut is_first = true;
         let mut tick = pin!(tokio::time::sleep(step));
-        let (mut pause, mut piece) = (None, Some(std::mem::take(&mut opened.bytes)));
+        let mut pause = None;
+        let mut piece = Some(std::mem::take(&mut opened.bytes));
         loop {
             if let Some(bytes) = piece.take() {
                 pause = None;
@@ -249,7 +251,8 @@ impl Transfer<'_> {
         reader: &mut EventReader,
         paused: Duration,
     ) -> Result<(), AttemptError> {
-        let (job, server) = (ticket.job, &ticket.server);
+        let job = ticket.job;
+        let server = &ticket.server;
         job.probe_if_due(server, false);
         let is_silent = server.health().silence_ms(job.now_ms()) >= server.timeout_ms();
         let factor = if is_silent { 1 } else { BUSY_PAUSE_FACTOR };
@@ -285,7 +288,8 @@ impl Transfer<'_> {
         };
         drop(tokio::time::timeout(END_TIMEOUT, rest).await);
         let text = self.progress.finish()?;
-        let (summary, mut last) = (&reader.summary, reader.held);
+        let summary = &reader.summary;
+        let mut last = reader.held;
         if is_passed {
             self.send_head(ticket, &opened, BodyKind::Events);
         } else if self.form == Form::Text {

@@ -51,16 +51,15 @@ impl Epoch {
         cluster: &ClusterHandle,
         deadline: Deadline,
     ) -> Result<(), EntryError> {
-        let (domain, before) = (domain(cluster)?, *self.0.lock());
+        let domain = domain(cluster)?;
+        let before = *self.0.lock();
         let stored = cluster.entry_get(&domain, EPOCH_KEY, deadline).await?;
         let stored = stored
             .and_then(|it| decode(&it.value))
             .filter(|_| !before.1);
         if stored.is_none() {
-            let (entries, value) = (
-                cluster.entries(cluster.strongest_entry_ack()),
-                encode(before.0),
-            );
+            let entries = cluster.entries(cluster.strongest_entry_ack());
+            let value = encode(before.0);
             entries
                 .put(
                     &domain,

@@ -90,7 +90,8 @@ impl Rejection {
         let status = code
             .filter(|code| (400..600).contains(code))
             .and_then(|code| StatusCode::from_u16(code).ok());
-        (rejection.status, rejection.is_event) = (status.unwrap_or(rejection.status), is_event);
+        rejection.status = status.unwrap_or(rejection.status);
+        rejection.is_event = is_event;
         rejection
     }
 

@@ -47,10 +47,8 @@ pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outc
             ("hsetnx", _) => hash.apply(Edit::Add, arguments),
             ("hdel", fields) => hash.apply(Edit::Remove, fields),
             ("hincrby", [field, by]) => {
-                let (by, old) = (
-                    number(by)?,
-                    hash.get(field).map_or(Some(0), |it| integer(it)),
-                );
+                let by = number(by)?;
+                let old = hash.get(field).map_or(Some(0), |it| integer(it));
                 let old = old.ok_or_else(|| Reply::error("hash value is not an integer"))?;
                 let sum = add_integers(old, by)?;
                 hash.apply(Edit::Add, &[field.clone(), sum.to_string().into()]);

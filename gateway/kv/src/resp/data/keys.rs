@@ -79,7 +79,8 @@ pub(in crate::resp) fn target(command: &Command, current: u8) -> Outcome<(Name, 
         (_, [_, key, options @ ..]) => (key, options.iter()),
         _ => return Err(syntax()),
     };
-    let (mut index, mut replaces) = (current, false);
+    let mut index = current;
+    let mut replaces = false;
     while let Some(arg) = options.next() {
         match keyword(arg).as_str() {
             "replace" => replaces = true,
@@ -115,7 +116,10 @@ impl Snapshot {
     }
 
     fn expire(&mut self, name: &str, key: &Bytes, time: &[u8], flags: &[Bytes]) -> Outcome {
-        let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
+        let mut nx = false;
+        let mut xx = false;
+        let mut gt = false;
+        let mut lt = false;
         for arg in flags {
             match keyword(arg).as_str() {
                 "nx" => nx = true,

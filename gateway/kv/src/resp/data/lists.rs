@@ -36,7 +36,8 @@ pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outc
     match (command.name, command.arguments()) {
         ("rpoplpush", [from, to]) => transfer(snapshot, (from, false), (to, true)),
         ("lmove", [from, to, source, target]) => {
-            let (source, target) = (is_left(&keyword(source))?, is_left(&keyword(target))?);
+            let source = is_left(&keyword(source))?;
+            let target = is_left(&keyword(target))?;
             transfer(snapshot, (from, source), (to, target))
         }
         ("lmpop", arguments) => {
@@ -63,7 +64,8 @@ fn edit(list: &mut List<'_>, name: &str, arguments: &[Bytes]) -> Outcome {
         ("lpush" | "rpush" | "lpushx" | "rpushx", elements) => push(list, is_left, elements),
         ("lpop" | "rpop", []) => return Ok(Reply::optional(pop(list, is_left, 1).pop())),
         ("lpop" | "rpop", [count]) => {
-            let (count, is_absent) = (pop_count(count)?, list.is_empty());
+            let count = pop_count(count)?;
+            let is_absent = list.is_empty();
             let popped = Reply::Array(Reply::strings(&pop(list, is_left, count)));
             return Ok(if is_absent { Reply::NullArray } else { popped });
         }
@@ -102,10 +104,8 @@ fn edit(list: &mut List<'_>, name: &str, arguments: &[Bytes]) -> Outcome {
             return Ok(Reply::flag(found.is_some()));
         }
         ("lrem", [count, element]) => {
-            let (count, found) = (
-                number(count)?,
-                list.iter().filter(|it| *it == element).count(),
-            );
+            let count = number(count)?;
+            let found = list.iter().filter(|it| *it == element).count();
             let wanted = to_usize(count.unsigned_abs());
             let removed = if count == 0 { found } else { wanted.min(found) };
             let first = if count < 0 { found - removed } else { 0 };
@@ -136,7 +136,8 @@ fn push(list: &mut List<'_>, is_left: bool, elements: &[Bytes]) {
 }
 
 fn pop(list: &mut List<'_>, is_left: bool, count: usize) -> Vec<Bytes> {
-    let (count, length) = (count.min(list.len()), list.len());
+    let count = count.min(list.len());
+    let length = list.len();
     let range = if is_left {
         0..count
     } else {
@@ -171,7 +172,9 @@ fn transfer(snapshot: &mut Snapshot, from: (&Bytes, bool), to: (&Bytes, bool)) -
 }
 
 fn find(list: &Elements, element: &Bytes, options: &[Bytes]) -> Outcome {
-    let (mut rank, mut count, mut compared) = (1, None, 0);
+    let mut rank = 1;
+    let mut count = None;
+    let mut compared = 0;
     for option in options.chunks(2) {
         let [arg, value] = option else {
             return Err(syntax());

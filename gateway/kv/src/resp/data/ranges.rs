@@ -35,7 +35,9 @@ impl Selection {
             _ => By::Rank,
         };
         let is_general = matches!(name, "zrange" | "zrangestore");
-        let (mut is_reversed, mut has_scores, mut limit) = (name.starts_with("zrev"), false, None);
+        let mut is_reversed = name.starts_with("zrev");
+        let mut has_scores = false;
+        let mut limit = None;
         let mut options = options.iter();
         while let Some(arg) = options.next() {
             match keyword(arg).as_str() {
@@ -85,10 +87,8 @@ fn select(
     (from, to): (&Bytes, &Bytes),
     is_reversed: bool,
 ) -> Outcome<Range<usize>> {
-    let (length, (min, max)) = (
-        members.len(),
-        if is_reversed { (to, from) } else { (from, to) },
-    );
+    let length = members.len();
+    let (min, max) = if is_reversed { (to, from) } else { (from, to) };
     let (start, end) = match by {
         By::Rank => {
             let ranks = range(number(from)?, number(to)?, length);

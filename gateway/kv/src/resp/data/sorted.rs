@@ -21,10 +21,8 @@ type SortedSet<'a> = Editor<'a, Ranked>;
 type Scores = IndexMap<Bytes, f64>;
 
 pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outcome {
-    let (name, (key, arguments)) = (
-        command.name,
-        command.arguments().split_first().ok_or_else(syntax)?,
-    );
+    let name = command.name;
+    let (key, arguments) = command.arguments().split_first().ok_or_else(syntax)?;
     if matches!(name, "zunion" | "zinter" | "zdiff" | "zintercard") {
         let (members, options) = combine(snapshot, name, command.arguments())?;
         return match name {
@@ -85,10 +83,8 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
 }
 
 pub(in crate::resp) fn write(snapshot: &mut Snapshot, command: &Command) -> Outcome {
-    let (name, (key, arguments)) = (
-        command.name,
-        command.arguments().split_first().ok_or_else(syntax)?,
-    );
+    let name = command.name;
+    let (key, arguments) = command.arguments().split_first().ok_or_else(syntax)?;
     let stored = match (name, arguments) {
         ("zunionstore" | "zinterstore" | "zdiffstore", _) => combine(snapshot, name, arguments)?.0,
         ("zrangestore", [source, arguments @ ..]) => {
@@ -158,7 +154,8 @@ fn listed<'a>(members: impl IntoIterator<Item = &'a (Bytes, f64)>, has_scores: b
 }
 
 fn pop(members: &mut SortedSet<'_>, is_min: bool, count: usize) -> Vec<[Reply; 2]> {
-    let (count, length) = (count.min(members.len()), members.len());
+    let count = count.min(members.len());
+    let length = members.len();
     let ranks = if is_min {
         0..count
     } else {
@@ -223,7 +220,8 @@ fn add(members: &mut SortedSet<'_>, mut arguments: &[Bytes]) -> Outcome {
         ));
     }
     let scores: Outcome<Vec<f64>> = pairs.iter().map(|[score, _]| float(score)).collect();
-    let (mut count, mut last) = (0, Reply::Null);
+    let mut count = 0;
+    let mut last = Reply::Null;
     for (score, [_, member]) in scores?.into_iter().zip(pairs) {
         let old = members.scores().get(member).copied();
         let new = score + old.filter(|_| incr).unwrap_or(0.0);
@@ -298,7 +296,8 @@ fn combine(
     let (keys, options) = counted(arguments)?;
     let options = Combination::parse(name, keys.len(), options)?;
     let or_zero = |score: f64| if score.is_nan() { 0.0 } else { score };
-    let (mut result, mut seen) = (Scores::new(), 0);
+    let mut result = Scores::new();
+    let mut seen = 0;
     for (index, (key, weight)) in keys.iter().zip(&options.weights).enumerate() {
         let input: Scores = match snapshot.value(key).map(|value| &value.data) {
             None => Scores::new(),

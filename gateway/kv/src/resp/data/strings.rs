@@ -16,7 +16,8 @@ use crate::resp::{Outcome, Reply};
 use crate::store::VALUE_BYTES_MAX;
 
 pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcome {
-    let (name, arguments) = (command.name, command.arguments());
+    let name = command.name;
+    let arguments = command.arguments();
     if let Some(set) = Set::parse(name, arguments, snapshot.now_ms)? {
         return set.run(name, snapshot);
     }
@@ -33,10 +34,8 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
             Ok(Reply::optional(old))
         }
         ("getex", [key, rest @ ..]) => {
-            let (options, old) = (
-                Options::parse(name, rest, snapshot.now_ms)?,
-                snapshot.string(key)?,
-            );
+            let options = Options::parse(name, rest, snapshot.now_ms)?;
+            let old = snapshot.string(key)?;
             if !options.keeps_ttl {
                 snapshot.set_expiry(key, options.expires);
             }
@@ -44,7 +43,9 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
         }
         ("strlen", [key]) => Ok(Reply::count(snapshot.bytes(key)?.len())),
         ("getrange" | "substr", [key, start, end]) => {
-            let (start, end, bytes) = (number(start)?, number(end)?, snapshot.bytes(key)?);
+            let start = number(start)?;
+            let end = number(end)?;
+            let bytes = snapshot.bytes(key)?;
             Ok(Reply::Bulk(bytes.slice(byte_range(
                 start,
                 end,
@@ -92,7 +93,8 @@ impl Snapshot {
     }
 
     fn set_all(&mut self, command: &Command) -> Outcome {
-        let (pairs, only_new) = (command.pairs(0)?, command.name == "msetnx");
+        let pairs = command.pairs(0)?;
+        let only_new = command.name == "msetnx";
         if only_new && command.keys().any(|key| self.value(key).is_some()) {
             return Ok(Reply::flag(false));
         }
@@ -108,7 +110,8 @@ impl Snapshot {
 
     /// Writes bytes at an offset of a key's string, after zeros if the string is shorter, and returns the length.
     pub(super) fn overwrite(&mut self, key: &Bytes, offset: usize, new: &[u8]) -> Outcome {
-        let (old, end) = (self.bytes(key)?, offset.saturating_add(new.len()));
+        let old = self.bytes(key)?;
+        let end = offset.saturating_add(new.len());
         if end > VALUE_BYTES_MAX {
             return Err(value_too_large());
         }

@@ -98,7 +98,8 @@ pub(super) fn to_lua(
             field("set", Value::Table(set))
         }
         Reply::Map(items) if is_resp3 => {
-            let (map, mut items) = (lua.create_table()?, items.into_iter());
+            let map = lua.create_table()?;
+            let mut items = items.into_iter();
             while let Some((name, value)) = items.next().zip(items.next()) {
                 map.raw_set(convert(name)?, convert(value)?)?;
             }

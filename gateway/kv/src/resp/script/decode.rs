@@ -118,7 +118,8 @@ impl<'de> Visitor<'de> for Builder<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let ((table, inner), mut index) = (self.table()?, 0_usize);
+        let (table, inner) = self.table()?;
+        let mut index = 0_usize;
         while let Some(item) = items.next_element_seed(inner)? {
             index += 1;
             table.raw_set(index, item).map_err(Error::custom)?;

@@ -25,7 +25,8 @@ impl LikelyKeys {
                 Reply::Bulk(key) if check_key(key).is_ok() => Some(key.clone()),
                 _ => None,
             });
-            (self.keys, self.ahead) = (keys.collect(), 0);
+            self.keys = keys.collect();
+            self.ahead = 0;
         }
     }
 

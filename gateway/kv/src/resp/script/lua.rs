@@ -103,7 +103,8 @@ pub(super) fn parse_header(source: &[u8]) -> Outcome<(bool, &[u8])> {
     let header = String::from_utf8_lossy(header);
     let refused =
         |what: &str, text: &str| Reply::error(format!("{what}: {}", shown(text.as_bytes())));
-    let (mut options, mut is_read_only) = (header.split_whitespace(), false);
+    let mut options = header.split_whitespace();
+    let mut is_read_only = false;
     if let Some(engine) = options.next().filter(|it| *it != "#!lua") {
         return Err(refused("Unexpected engine in script shebang", engine));
     }
@@ -225,7 +226,8 @@ impl Context {
 
 impl Interpreter {
     fn new() -> mlua::Result<Self> {
-        let (lua, context) = (interpreter()?, Rc::new(Context::default()));
+        let lua = interpreter()?;
+        let context = Rc::new(Context::default());
         let native = lua.create_table()?;
         add_calls(&lua, &native, &context)?;
         let own = Rc::clone(&context);
@@ -275,7 +277,8 @@ impl Interpreter {
     }
 
     fn run(&mut self, script: &Script, args: [&[Bytes]; 2]) -> Option<Reply> {
-        let (lua, limits) = (&self.lua, self.context.limits.get());
+        let lua = &self.lua;
+        let limits = self.context.limits.get();
         // Under a limit, mlua wraps each allocation in a protected call, which costs several times as much.
         let strings = args.into_iter().flatten();
         let do_fit = strings

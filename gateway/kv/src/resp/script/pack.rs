@@ -59,7 +59,8 @@ impl Packer<'_> {
 
     /// Encodes a Lua table in MessagePack: as an array if its keys are exactly 1 to n, and otherwise as a map.
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
-        let (mut count, mut last) = (0_u32, 0);
+        let mut count = 0_u32;
+        let mut last = 0;
         table.for_each(|key: Value, _: Value| {
             count += 1;
             last = last.max(key.as_integer().filter(|it| *it > 0).unwrap_or(i64::MAX));

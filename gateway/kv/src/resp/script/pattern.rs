@@ -36,7 +36,8 @@ pub(super) fn search(
     (text, pattern, from, is_plain): (LuaString, LuaString, usize, bool),
     is_stopped: &dyn Fn() -> bool,
 ) -> mlua::Result<MultiValue> {
-    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
     let number = |at: usize| Value::Integer(i64::try_from(at).debug_unwrap_or(0));
     let nothing = MultiValue::from_vec(vec![Value::Nil]);
     if is_plain {

@@ -112,10 +112,8 @@ async fn store(scope: &Scope<'_>, source: &Bytes) -> Outcome<String> {
     let sha = sha1(source);
     if stored(scope, sha.as_bytes()).await?.is_none() {
         let domain = scope.store().domain(SCRIPTS).map_err(failed)?;
-        let (entries, options) = (
-            scope.service.entries.with_ack(EntryAck::All),
-            EntryOptions::cached(None),
-        );
+        let entries = scope.service.entries.with_ack(EntryAck::All);
+        let options = EntryOptions::cached(None);
         let put = entries.put(
             &domain,
             sha.as_bytes(),

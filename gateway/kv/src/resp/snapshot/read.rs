@@ -25,17 +25,13 @@ impl Snapshot {
 
     /// Reads the keys that are not in the snapshot yet.
     pub(in crate::resp) async fn read(&mut self, scope: &Scope<'_>, names: &[Name]) -> Outcome<()> {
-        let (store, mut names) = (
-            scope.store(),
-            Vec::from_iter(names.iter().filter(|it| !self.has(it)).cloned()),
-        );
+        let store = scope.store();
+        let mut names = Vec::from_iter(names.iter().filter(|it| !self.has(it)).cloned());
         names.sort_unstable();
         names.dedup();
         for mut names in names.chunks(READ_KEYS_MAX) {
-            let (taken, rest) = (
-                scope.state.redis.decoded.take(scope.service.index, names),
-                names,
-            );
+            let taken = scope.state.redis.decoded.take(scope.service.index, names);
+            let rest = names;
             let unknown;
             if !taken.0.is_empty() {
                 self.reuse(&store, taken).await?;
@@ -194,7 +190,8 @@ impl Snapshot {
             let Some((whole, expires)) = store.assemble(name, old, parts).await.map_err(failed)?
             else {
                 // The commit deletes the rest of an evicted value, and conflicts if the value was replaced.
-                (key.value, key.is_written) = (None, true);
+                key.value = None;
+                key.is_written = true;
                 return Ok(());
             };
             key.parts = Some(PartsState {

@@ -54,8 +54,8 @@ impl Key {
         if self.edits.is_empty() && value.expires == old.content.expires {
             return Write::Nothing;
         }
-        let (encoded_bytes, entry_bytes) =
-            (value.data.encoded_bytes(), old.length + self.edits.len());
+        let encoded_bytes = value.data.encoded_bytes();
+        let entry_bytes = old.length + self.edits.len();
         let stored_bytes = entry_bytes + old.parts().map_or(0, |it| it.length);
         let do_parts_last =
             self.parts
@@ -132,10 +132,8 @@ impl Snapshot {
         written.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         let mut written = written.into_iter().peekable();
         for (name, key) in self.keys {
-            let (write, new) = (
-                key.write(scope.policy, may_append),
-                written.next_if(|it| it.0 == name),
-            );
+            let write = key.write(scope.policy, may_append);
+            let new = written.next_if(|it| it.0 == name);
             let (Some(old), Some(Value { data, expires, .. })) = (key.old, key.value) else {
                 continue;
             };

@@ -173,10 +173,8 @@ impl Findings for Report {
         output::data("")?;
         output::print_number_table(&SAVINGS, &self.savings())?;
         output::data("")?;
-        let (paths, amiss) = (
-            self.paths,
-            self.calls.iter().filter(|call| call.amiss.is_some()),
-        );
+        let paths = self.paths;
+        let amiss = self.calls.iter().filter(|call| call.amiss.is_some());
         let right = paths.saturating_sub(amiss.count());
         output::data(&format!(
             "{right} of {paths} documented paths respond as documented, {} of them with \"not implemented\"; {:.1} seconds",

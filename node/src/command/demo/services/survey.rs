@@ -41,7 +41,8 @@ pub(super) async fn run(
     client: &ServiceClient,
     progress: &impl Progress,
 ) -> Result<Vec<Call>, Failure> {
-    let (mut created, mut calls) = (CreatedIds::default(), Vec::new());
+    let mut created = CreatedIds::default();
+    let mut calls = Vec::new();
     let mut nodes = (0..client.len()).cycle();
     for listener in client.services() {
         progress.step(&format!("calling every documented route of {listener}"));

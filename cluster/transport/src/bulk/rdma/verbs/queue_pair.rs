@@ -38,7 +38,9 @@ pub(super) struct Reliable {
 
 impl Reliable {
     pub(super) fn new(adapter: &Arc<Adapter>) -> io::Result<Self> {
-        let (verbs, context, port) = (adapter.verbs, adapter.context.pointer, adapter.port()?);
+        let verbs = adapter.verbs;
+        let context = adapter.context.pointer;
+        let port = adapter.port()?;
         let depth = u16::try_from(READS_MAX).unwrap_or(u16::MAX);
         // SAFETY: the context is open.
         let channel = unsafe { (verbs.ibv_create_comp_channel)(context) };
@@ -100,10 +102,8 @@ impl Reliable {
 
     /// Takes the completions that have arrived. The error is that of the first read that failed.
     fn take_completions(&mut self) -> io::Result<()> {
-        let (poll, mut found) = (
-            self.adapter.context.fields().poll_cq,
-            [Wc::default(); READS_MAX],
-        );
+        let poll = self.adapter.context.fields().poll_cq;
+        let mut found = [Wc::default(); READS_MAX];
         let capacity = c_int::try_from(READS_MAX).unwrap_or(0);
         // SAFETY: the completion queue is valid, and `found` has this capacity.
         let count = unsafe { poll(self.completions.pointer, capacity, found.as_mut_ptr()) };
@@ -139,23 +139,29 @@ impl QueuePair for Reliable {
     }
 
     fn connect(&mut self, remote: Endpoint) -> io::Result<()> {
-        let (own, mut attributes) = (self.endpoint(), QpAttr::default());
+        let own = self.endpoint();
+        let mut attributes = QpAttr::default();
         attributes.qp_access_flags = abi::ACCESS_REMOTE_READ;
         attributes.port_num = self.port.number;
         attributes.path_mtu = own.mtu.min(remote.mtu);
         attributes.dest_qp_num = remote.number;
-        (attributes.sq_psn, attributes.rq_psn) = (own.first_packet, remote.first_packet);
+        attributes.sq_psn = own.first_packet;
+        attributes.rq_psn = remote.first_packet;
         attributes.max_dest_rd_atomic = own.reads_max;
         attributes.max_rd_atomic =
             reads_max(self.adapter.limits.max_qp_init_rd_atom).min(remote.reads_max);
         // Required, although only sends use it.
         attributes.min_rnr_timer = 12;
-        (attributes.timeout, attributes.retry_cnt) = (TIMEOUT, RETRIES);
+        attributes.timeout = TIMEOUT;
+        attributes.retry_cnt = RETRIES;
         let path = &mut attributes.ah_attr;
-        (path.port_num, path.dlid) = (self.port.number, remote.lid);
+        path.port_num = self.port.number;
+        path.dlid = remote.lid;
         if self.port.attributes.link_layer == abi::LINK_LAYER_ETHERNET {
-            (path.is_global, path.hop_limit) = (1, 64);
-            (path.dgid, path.sgid_index) = (Gid(remote.gid), self.port.gid_index);
+            path.is_global = 1;
+            path.hop_limit = 64;
+            path.dgid = Gid(remote.gid);
+            path.sgid_index = self.port.gid_index;
             path.traffic_class = self.adapter.options.traffic_class;
         }
         let mut states = [abi::QPS_INIT, abi::QPS_RTR, abi::QPS_RTS].into_iter();
@@ -170,10 +176,13 @@ impl QueuePair for Reliable {
                 length: to.bytes,
                 lkey: to.key,
             };
-            let (mut request, mut refused) = (SendWr::default(), null_mut());
-            (request.opcode, request.sg_list, request.num_sge) =
-                (abi::WR_RDMA_READ, &raw const target, 1);
-            (request.remote_addr, request.rkey) = (from.address, from.key);
+            let mut request = SendWr::default();
+            let mut refused = null_mut();
+            request.opcode = abi::WR_RDMA_READ;
+            request.sg_list = &raw const target;
+            request.num_sge = 1;
+            request.remote_addr = from.address;
+            request.rkey = from.key;
             // SAFETY: the request is copied. Its target is registered, and `Connection::read` owns it until a completion or a fence.
             let result =
                 unsafe { post(self.queue_pair.pointer, &raw mut request, &raw mut refused) };
@@ -184,10 +193,8 @@ impl QueuePair for Reliable {
     }
 
     fn poll_completed(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (verbs, notify) = (
-            self.adapter.verbs,
-            self.adapter.context.fields().req_notify_cq,
-        );
+        let verbs = self.adapter.verbs;
+        let notify = self.adapter.context.fields().req_notify_cq;
         loop {
             // Before polling, so that no completion falls between the two.
             // SAFETY: the completion queue is valid.
@@ -199,7 +206,8 @@ impl QueuePair for Reliable {
                 return Poll::Ready(Ok(()));
             }
             let mut readiness = ready!(self.events.poll_read_ready(context))?;
-            let (mut queue, mut unused) = (null_mut(), null_mut());
+            let mut queue = null_mut();
+            let mut unused = null_mut();
             // SAFETY: the channel is valid, and its descriptor does not block.
             while unsafe {
                 (verbs.ibv_get_cq_event)(self.channel.pointer, &raw mut queue, &raw mut unused)

@@ -74,7 +74,9 @@ impl<'a> Set<'a> {
     }
 
     pub(super) fn run(&self, name: &str, snapshot: &mut Snapshot) -> Outcome {
-        let (key, options, (mut value, only_if)) = (self.key, self.options, self.write());
+        let key = self.key;
+        let options = self.options;
+        let (mut value, only_if) = self.write();
         let old = match options.returns_old || options.expected.is_some() {
             true => snapshot.string(key)?,
             false => None,
