@@ -29,9 +29,7 @@ use crate::supervise::{
     ActorInfo, ActorState, ChildSpec, Supervisor, SupervisorArgs, SupervisorContext, SupervisorMsg,
     Tree,
 };
-use crate::{
-    BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, Gpus, MemoryFolder, telemetry,
-};
+use crate::{BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, Gpus, MemoryFolder};
 
 /// The path of the root supervisor in the supervision tree.
 const ROOT: &str = "node";

@@ -78,10 +78,10 @@ impl Prediction {
     pub fn look_up_after(&mut self, chain: &HashedChain<'_>, local: usize, now: Now) {
         if now.since_ms(*self.halved.get_or_insert(now)) >= HALVING_MS {
             self.halved = Some(now);
-            self.tokens = self.tokens / 2;
-            self.missed_tokens = self.missed_tokens / 2;
-            self.evicted = self.evicted / 2;
-            self.evicted_age_ms = self.evicted_age_ms / 2;
+            self.tokens /= 2;
+            self.missed_tokens /= 2;
+            self.evicted /= 2;
+            self.evicted_age_ms /= 2;
         }
         self.sample(chain);
         let forest = self.simulation.forest();

@@ -116,9 +116,7 @@ impl Backend for EmbeddedBackend {
         tokens: &[u32],
         sampling: &Sampling,
     ) -> Result<Box<dyn Generation>, ProcessError> {
-        let tokens_max = sampling
-            .tokens_max
-            .map_or(usize::MAX, |tokens_max| to_usize(tokens_max));
+        let tokens_max = sampling.tokens_max.map_or(usize::MAX, to_usize);
         let options = model::SamplingOptions {
             tokens_max,
             temperature: single(sampling.temperature),

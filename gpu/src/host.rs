@@ -82,7 +82,7 @@ impl Span {
         let address = self.address;
         let len = len.min(self.len);
         self.address = address + len;
-        self.len = self.len - len;
+        self.len -= len;
         Self { address, len }
     }
 

@@ -298,7 +298,7 @@ impl<'a> Node<'a> {
             outcomes.push(if self.cache.holds(&wanted.address) {
                 FetchOutcome::Known
             } else {
-                let depth = to_usize(wanted.depth.into());
+                let depth = to_usize(wanted.depth);
                 match self
                     .cache
                     .bring(self.trace, &wanted.address, wanted.parent.as_ref(), depth)

@@ -383,13 +383,10 @@ fn evict(state: &mut ShardState, step: EvictionStep) -> EvictionOutcome {
                 block: state.lend(candidate.lent, arena)?,
             })
         });
-        let candidates = candidates.collect();
+        outcome.candidates = candidates.collect();
         let usage = state.shard.usage_after_demotion();
         let is_below_low = Excess::above(&usage, &budget, budget.watermark_low).is_none();
-        outcome = EvictionOutcome {
-            more: more && !is_below_low,
-            candidates,
-        };
+        outcome.more = more && !is_below_low;
     }
     let report = state.report();
     state.meters.publish(report);

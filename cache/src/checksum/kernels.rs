@@ -79,8 +79,8 @@ macro_rules! kernel {
                     } else {
                         (position..position + length).for_each(&mut step);
                     }
-                    sums.stripes = sums.stripes + length;
-                    count = count - length;
+                    sums.stripes += length;
+                    count -= length;
                     let keys = vectors(sums.key(SCRAMBLE_AT));
                     for ((sum, plain), key) in words.iter_mut().zip(plain).zip(keys) {
                         // Each word is added to its neighbour's sum. Doing this once for all stripes keeps the shuffle out of the loop.

@@ -64,8 +64,8 @@ impl Edges {
             return;
         };
         if edge.all >= TIMES_MAX {
-            edge.times = edge.times / 2;
-            edge.all = edge.all / 2;
+            edge.times /= 2;
+            edge.all /= 2;
         }
         edge.all += 1;
         if edge.child.key == child.key {

@@ -149,11 +149,11 @@ impl Observer {
             return;
         }
         self.own_bytes = self.own_bytes.saturating_add(bytes);
-        self.own_blocks = self.own_blocks + store.new_blocks;
+        self.own_blocks += store.new_blocks;
         if self.own_blocks > 1 << 24 {
-            self.all_bytes = self.all_bytes / 2;
-            self.own_bytes = self.own_bytes / 2;
-            self.own_blocks = self.own_blocks / 2;
+            self.all_bytes /= 2;
+            self.own_bytes /= 2;
+            self.own_blocks /= 2;
         }
         let entry = Entry {
             used: at,

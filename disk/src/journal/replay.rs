@@ -119,18 +119,18 @@ pub(super) fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> io:
     let mut records = 0;
     loop {
         if let Some(record) = record_at(bytes, offset).filter(|record| accept(record)) {
-            records = records + 1;
+            records += 1;
             offset = offset + FRAME_BYTES + record.len();
         } else if is_tail(offset) {
             return Ok(damage);
         } else if let Some(record) = repaired_at(bytes, offset).filter(|record| accept(record)) {
             damage.repaired += 1;
-            records = records + 1;
+            records += 1;
             offset = offset + FRAME_BYTES + record.len();
         } else {
             damage.records_before_loss = records;
             let next = next_record(bytes, offset);
-            damage.lost.push(to_u64(offset)..next.map_or(end, wide));
+            damage.lost.push(to_u64(offset)..next.map_or(end, to_u64));
             let Some(next) = next else {
                 return Ok(damage);
             };

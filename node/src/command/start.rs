@@ -61,7 +61,7 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
     let is_numa_aware = loaded.settings.hardware().numa;
     let sealed_folder = loaded
         .settings
-        .persistence
+        .lifecycle()
         .memory_path
         .clone()
         .filter(|it| MemoryFolder::is_sealed(it));

@@ -1,5 +1,6 @@
 //! Tests of saving a shard's blocks, and of restoring them in another.
 
+use ultrakv_base::to_u64;
 use proptest::prelude::*;
 
 use super::adopt::order;
@@ -113,7 +114,7 @@ proptest! {
             before.put(ReserveBlock { parent, retain, ..Fixture::block(number, pages) });
         }
         let blocks = save(&mut before, usize::MAX);
-        prop_assert_eq!(count(blocks.len()), before.shard.stats().blocks_visible);
+        prop_assert_eq!(to_u64(blocks.len()), before.shard.stats().blocks_visible);
         let mut after = fixed(PolicyKind::LRU, 100);
         after.shard.assume_written(&[32, 32]);
         let mut after = restored(after, &blocks);

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use parking_lot::RwLockWriteGuard;
-use ultrakv_base::to_u64;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::BootId;
 
@@ -93,7 +93,7 @@ impl Writer {
     }
 
     pub(super) fn charged_bytes(&self) -> u64 {
-        let charge = |count: i64, bytes: u64| to_u64(count) * bytes;
+        let charge = |count: i64, bytes: u64| u64::try_from(count).debug_unwrap_or(0) * bytes;
         charge(self.tally.records, RECORD_CHARGE_BYTES)
             + charge(self.tally.overflow, OVERFLOW_CHARGE_BYTES)
     }
@@ -140,7 +140,7 @@ impl Writer {
             }
         }
         DirectoryStats {
-            records: to_u64(self.tally.records),
+            records: u64::try_from(self.tally.records).debug_unwrap_or(0),
             holders,
             void_holders: invalid_holders,
             lives: to_u64(incarnations.currents().count()),

@@ -10,7 +10,7 @@
 
 use std::cmp::Reverse;
 
-use ultrakv_base::{DebugUnwrap as _, to_usize};
+use ultrakv_base::DebugUnwrap as _;
 
 use super::Quota;
 use super::draft::{Draft, Row};
@@ -205,7 +205,7 @@ fn by_remainder(rest: u128, weights: u128, claims: &[Claim], fixed: &[Option<u32
         .filter_map(|(.., at)| parts.get(*at))
         .map(|part| u128::from(*part))
         .sum();
-    let more = to_usize(rest.saturating_sub(given));
+    let more = usize::try_from(rest.saturating_sub(given)).debug_unwrap_or(usize::MAX);
     for (.., at) in order.into_iter().take(more) {
         if let Some(part) = parts.get_mut(at) {
             *part += 1;

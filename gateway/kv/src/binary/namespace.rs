@@ -33,7 +33,7 @@ pub(super) struct Request {
     /// The resolved block addresses, possibly shared with a handle; the request's chain is the first `length` blocks of them.
     pub(super) resolved: Arc<Resolved>,
     length: usize,
-    has_handle: bool,
+    pub(super) has_handle: bool,
     /// The parts of each block, and the one that a `LOAD` or `STORE` moves.
     pub(super) parts: usize,
     pub(super) part: usize,

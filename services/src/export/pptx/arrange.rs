@@ -279,8 +279,8 @@ fn parts(spans: Vec<Span>) -> Vec<Vec<Span>> {
         };
         let mut start = 0;
         for (at, letter) in span.text.char_indices() {
-            characters = characters + 1;
-            lines = lines + usize::from(letter == '\n');
+            characters += 1;
+            lines += usize::from(letter == '\n');
             let is_full = characters >= PART_CHARACTERS || lines >= PART_LINES;
             // Some scripts have no spaces.
             if is_full && letter.is_whitespace() || characters >= PART_CHARACTERS + 50 {

@@ -223,7 +223,7 @@ impl<'a> Dispatch<'a> {
             AttemptError::Unpaired(failure) => return Err(failure),
             AttemptError::Unsent => {
                 server.listing().is_current = false;
-                self.sent = self.sent - 1;
+                self.sent -= 1;
                 self.is_transient = true;
                 return Ok(());
             }

@@ -118,7 +118,7 @@ impl Texts {
         for (position, text) in parts.iter().flat_map(|(name, json)| elements(name, json)) {
             unseen.push((position, text, prefix));
             prefix = xxh3_64_with_seed(text, prefix);
-            total = total + text.len();
+            total += text.len();
             if add(prefix) {
                 unseen.clear();
             }
@@ -142,7 +142,7 @@ impl Texts {
                 if is_continued {
                     continued = at;
                 } else if is_known && stretch.len() >= STRETCH_BYTES_MIN {
-                    moved = moved + stretch.len();
+                    moved += stretch.len();
                     moved_end = at;
                 }
             }
