@@ -52,21 +52,39 @@ def test_a_server_is_added_drained_and_removed(binary, serve):
         assert server_of(node, "hello") == "a"
 
 
-def test_each_address_of_a_host_name_is_a_server(binary, serve, tmp_path):
+def start_gateway_for_name(binary, hosts, port):
+    """A node whose model servers are behind the name engines.test, which it resolves with this hosts file."""
     if not shutil.which("unshare") or subprocess.run(["unshare", "--mount", "true"]).returncode:
         programs.missing("an `unshare` that can make a mount namespace")
-    port = serve(address=("127.0.0.2", 0)).server_port
-    serve(address=("127.0.0.3", port))
-    hosts, wrapper = tmp_path / "hosts", tmp_path / "ultrakv"
-    hosts.write_text("127.0.0.2 engines.test\n127.0.0.3 engines.test\n")
-    (tmp_path / "host.conf").write_text("multi on\n")
+    hosts.with_name("host.conf").write_text("multi on\n")
+    wrapper = hosts.with_name("ultrakv")
     wrapper.write_text(f"""#!/bin/sh
-export RESOLV_HOST_CONF={tmp_path}/host.conf
+export RESOLV_HOST_CONF={hosts.parent}/host.conf
 exec unshare --mount sh -c 'mount --bind {hosts} /etc/hosts && exec "$@"' sh {binary} "$@"
 """)
     wrapper.chmod(0o755)
     target = {"url": f"http://engines.test:{port}", "networks": ["127.0.0.0/8"]}
-    with testbed.start_node(wrapper, {"outbound": {"targets": {"all": target}}, "model": {"name": "m", "servers": ["all"]}}) as node:
+    return testbed.start_node(wrapper, {"outbound": {"targets": {"all": target}}, "model": {"name": "m", "servers": ["all"]}})
+
+
+def test_thousands_of_addresses_are_used_and_further_ones_reported(binary, serve, tmp_path):
+    addresses = [f"127.1.{number // 100}.{1 + number % 100}" for number in range(4100)]
+    port = serve(address=(addresses[4095], 0)).server_port
+    hosts = tmp_path / "hosts"
+    hosts.write_text("".join(f"{address} engines.test\n" for address in addresses))
+    with start_gateway_for_name(binary, hosts, port) as node:
+        assert node.wait_for_log(r'too many model servers.*"unused":(\d+)')[0] == "4"
+        name = f"all@{addresses[4095]}:{port}"
+        wait_until(lambda: admin(node)[name]["state"] == "up", "the last server")
+        assert server_of(node, document()) == name
+
+
+def test_each_address_of_a_host_name_is_a_server(binary, serve, tmp_path):
+    port = serve(address=("127.0.0.2", 0)).server_port
+    serve(address=("127.0.0.3", port))
+    hosts = tmp_path / "hosts"
+    hosts.write_text("127.0.0.2 engines.test\n127.0.0.3 engines.test\n")
+    with start_gateway_for_name(binary, hosts, port) as node:
         names = [f"all@127.0.0.{host}:{port}" for host in (2, 3)]
         assert {server_of(node, document()) for _ in range(30)} == set(names)
         admin(node, "PUT", names[0], {"draining": True})

@@ -84,6 +84,21 @@ pub(super) struct DemoNode {
     pub(super) announced: Announcement,
 }
 
+/// What is known of a node until it announces its addresses.
+fn before_announcement(pid: u32) -> Announcement {
+    let placeholder = SocketAddr::from(([127, 0, 0, 1], 0));
+    Announcement {
+        http: placeholder,
+        admin: placeholder,
+        resp: None,
+        pid,
+        node_id: None,
+        cluster: None,
+        bulk: None,
+        services: BTreeMap::new(),
+    }
+}
+
 impl DemoNode {
     /// Starts the process and does not wait.
     pub(super) fn spawn(spec: &DemoNodeSpec<'_>, clock: &Clock) -> Result<Self, Failure> {
@@ -141,18 +156,8 @@ impl DemoNode {
             .stderr(File::create(&log).map_err(cannot)?)
             .spawn()
             .map_err(cannot)?;
-        let placeholder = SocketAddr::from(([127, 0, 0, 1], 0));
         Ok(Self {
-            announced: Announcement {
-                http: placeholder,
-                admin: placeholder,
-                resp: None,
-                pid: child.id(),
-                node_id: None,
-                cluster: None,
-                bulk: None,
-                services: BTreeMap::new(),
-            },
+            announced: before_announcement(child.id()),
             child,
             announce,
             log,

@@ -298,6 +298,7 @@ impl Group {
 #[derive(Debug)]
 pub(super) struct Fleet {
     groups: Vec<Group>,
+    /// Sorted by id.
     pub(super) servers: ArcSwap<Vec<Arc<Server>>>,
     /// Notified when a full server has capacity again.
     pub(super) freed: Notify,
@@ -332,6 +333,12 @@ impl Fleet {
         Ok(fleet)
     }
 
+    fn with_id(&self, id: &str) -> Option<Arc<Server>> {
+        let servers = self.servers.load();
+        let index = servers.binary_search_by(|it| it.id.as_str().cmp(id)).ok()?;
+        servers.get(index).cloned()
+    }
+
     /// The server of a group at an address, if its target allows that. The only one of its group has the target's name.
     fn server(
         &self,
@@ -345,7 +352,7 @@ impl Fleet {
             |it| format!("{target_name}@{it}"),
         );
         let name = if is_only { target_name } else { &id }.to_owned();
-        let known = self.servers.load().iter().find(|it| it.id == id).cloned();
+        let known = self.with_id(&id);
         if known.as_ref().is_some_and(|it| it.name == name) {
             return known;
         }
@@ -515,15 +522,14 @@ impl Fleet {
     /// Whether a target that may get requests has never said which models it has.
     pub(super) fn has_unlisted(&self) -> bool {
         let servers = self.servers.load();
-        let is_known = |target: &str| {
-            servers
-                .iter()
-                .any(|it| it.target.name() == target && it.listing().was_listed)
-        };
-        let mut unlisted = servers
-            .iter()
-            .filter(|it| !it.is_draining() && !it.listing().was_listed);
-        unlisted.any(|it| !is_known(it.target.name()))
+        self.groups.iter().any(|group| {
+            let own = || {
+                servers
+                    .iter()
+                    .filter(|it| it.target.name() == group.target.name())
+            };
+            own().all(|it| !it.listing().was_listed) && own().any(|it| !it.is_draining())
+        })
     }
 
     pub(super) fn lists(&self, model: &str) -> bool {
