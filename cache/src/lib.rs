@@ -46,7 +46,7 @@
 //!
 //! # Costs
 //! `tests/memory.rs` measures a block's metadata (index, forest, policy and block table), which does not grow with the number of
-//! blocks; `docs/policies.md` has the sizes. Matching n keys takes O(log n)
+//! blocks; `docs/reference/policies.md` has the sizes. Matching n keys takes O(log n)
 //! lookups, usually two or three. Storing, touching, leasing and evicting are O(1) for LRU and O(log of distinct priorities) for
 //! LFU. `tests/benches/forest` compares the forest with the best-known alternative.
 //!

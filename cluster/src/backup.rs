@@ -1,4 +1,4 @@
-//! Backup and restore of a running cluster, as a stream in the archive format of `docs/backup.md`.
+//! Backup and restore of a running cluster, as a stream in the archive format of `docs/reference/formats.md`.
 //!
 //! [`ClusterHandle::export`] gathers an archive from all members, [`Verifier`] checks one, and [`ClusterHandle::restore`] applies
 //! one. Where archives are stored is the caller's concern.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! This crate has no threads and reads no clock. Methods of [`Store`] that do I/O say that they block; the others only take a
-//! short lock. A block that cannot be read back intact is a miss. `docs/persistence.md` specifies the files.
+//! short lock. A block that cannot be read back intact is a miss. `docs/reference/formats.md` specifies the files.
 //!
 //! A [`Store`] is one folder, and [`Stores`] spreads blocks over several. The main folder also holds the file of the entry log, a
 //! [`Journal`].

@@ -1,4 +1,4 @@
-//! The index that a node leaves beside its memory at a clean stop. `docs/restarts.md` specifies it.
+//! The index that a node leaves beside its memory at a clean stop. `docs/reference/formats.md` specifies it.
 //!
 //! After the header come frames, each with its length and checksum: the caller's summary, the blocks, and an empty one. A block has the
 //! disk tier's row, followed by what only memory needs.

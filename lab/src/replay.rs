@@ -55,7 +55,7 @@ impl From<PolicyKind> for Contender {
 }
 
 impl Contender {
-    /// Returns the documented strategies, each with its storage ratio. The ratios are from the codec table (`docs/codecs.md`), for
+    /// Returns the documented strategies, each with its storage ratio. The ratios are from the codec table (`docs/reference/performance.md`), for
     /// blocks of 64 tokens in bf16. `paged` is omitted: the simulation has no pages, so it would equal `adaptive`.
     pub fn strategies() -> Vec<Self> {
         let strategies = [

@@ -1,4 +1,4 @@
-//! The archive format, without I/O. `docs/backup.md` specifies it.
+//! The archive format, without I/O. `docs/reference/formats.md` specifies it.
 //!
 //! ```text
 //! "UKVBACKP" · version u32 · checksum u64

@@ -41,7 +41,12 @@ const SWITCHES: &[Switch] = &[
     },
     Switch {
         keys: &["node.data"],
-        is_on: |it| it.settings.cluster.is_member() || it.settings.persistence.enabled,
+        is_on: |it| {
+            let settings = it.settings;
+            settings.cluster.is_member()
+                || settings.persistence.enabled
+                || settings.lifecycle().memory_path.is_some()
+        },
         message: "keeps no data: the node runs standalone, in memory",
         hint: "set persistence.enabled=true or cluster.certs, or remove this setting",
     },

@@ -92,7 +92,7 @@ impl CodecLevel {
         }
     }
 
-    /// The codec level's name in `docs/codecs.md`.
+    /// The codec level's name in `docs/reference/policies.md`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -127,7 +127,7 @@ impl DumpError {
 
     /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
-        "specify a directory with shape.json, keys.bin, values.bin and queries.bin; docs/codecs.md describes their layout"
+        "specify a directory with shape.json, keys.bin, values.bin and queries.bin; docs/reference/formats.md describes their layout"
     }
 }
 

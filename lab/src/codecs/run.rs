@@ -30,7 +30,7 @@ pub struct CodecsArgs {
     /// Synthetic profiles to measure; all by default.
     #[arg(long, value_enum)]
     pub profile: Vec<Profile>,
-    /// A folder with real keys, values and queries instead (see docs/codecs.md); may be given more than once.
+    /// A folder with real keys, values and queries instead (see docs/reference/formats.md); may be given more than once.
     #[arg(long)]
     pub dump: Vec<PathBuf>,
     /// A model folder in the Hugging Face layout, or a model's name on the hub (Llama, Mistral, Qwen): also measures the model's

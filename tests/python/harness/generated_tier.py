@@ -1,4 +1,4 @@
-"""Writes a block folder with the files and rows of a large one, as `docs/persistence.md` specifies them.
+"""Writes a block folder with the files and rows of a large one, as `docs/reference/formats.md` specifies them.
 
 Each payload has 16 bytes, and a hole gives its file the true length. Each segment has one chain.
 """

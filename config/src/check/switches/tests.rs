@@ -38,6 +38,7 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
         persistence.block_paths=/a,/b | | persistence.enabled=true
         persistence.stripe=true | persistence.enabled=true | persistence.block_paths=/a,/b
         node.data=/d | | service_doors.open=true
+        node.data=/d | | cache.memory_path=/m
         node.dedicated=true | model.folder=/m | cache.bytes_max=1GiB
         cluster.zone=a | | cluster.certs=/c node.data=/d
         cluster.rdma_devices=mlx5_0 | cluster.certs=/c node.data=/d | cluster.rdma=true
