@@ -4,6 +4,8 @@ export CI=true CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
 export CARGO_PROFILE_DEV_DEBUG=false
 # As in the release profile: one unit for each crate takes less CPU time, and the crates keep all cores busy.
 export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+# With the same wrapper, the slow checks reuse the gate's build.
+export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/clippy-wrapper
 # Every run tests the same cases, so that a failed property can be reproduced. A plain `cargo test` draws new ones.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
