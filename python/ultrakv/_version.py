@@ -4,6 +4,9 @@ import re
 import subprocess
 from pathlib import Path
 
+# For a copy of the Python folder alone, as in an engine's Dockerfile. A test compares it with Cargo.toml.
+_VERSION_WITHOUT_CHECKOUT = "0.2.0"
+
 
 def _checkout() -> Path | None:
     """Returns `None` if the Python folder was copied out of its checkout."""
@@ -13,7 +16,7 @@ def _checkout() -> Path | None:
 def _read_version() -> str:
     checkout = _checkout()
     if checkout is None:
-        return "0"
+        return _VERSION_WITHOUT_CHECKOUT
     versions: list[str] = re.findall(r'(?m)^version = "(.+)"', (checkout / "Cargo.toml").read_text(encoding="utf-8"))
     return versions[0]
 

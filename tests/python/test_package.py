@@ -42,10 +42,10 @@ def test_each_commit_of_a_git_url_is_a_new_version_of_both_packages(tmp_path):
         assert (site / name).exists()
 
 
-def test_the_python_folder_builds_without_its_checkout(tmp_path):
+def test_the_python_folder_keeps_its_version_without_its_checkout(tmp_path):
     shutil.copytree(testbed.PACKAGE, tmp_path / "client", ignore=shutil.ignore_patterns("__pycache__"))
     common.output(*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, tmp_path / "client")
-    assert list(tmp_path.glob("ultra_adaptive_kv_cache_engine-*.whl"))
+    assert list(tmp_path.glob(f"ultra_adaptive_kv_cache_engine-{ultrakv.__version__}-*.whl"))
 
 
 def test_the_node_shows_the_clients_version_and_its_commit(binary):

@@ -6,7 +6,7 @@ mod tests;
 use super::encoding::applies_to_any;
 use crate::key::{self, Meaning};
 use crate::problem::{Origin, Warning};
-use crate::settings::{Devices, ModelSource, ServiceStorage, Settings, Strategy};
+use crate::settings::{Devices, ModelSource, PREFILL_PREFIX, ServiceStorage, Settings, Strategy};
 use crate::settle::Loaded;
 use crate::value::Value;
 
@@ -131,9 +131,25 @@ const SWITCHES: &[Switch] = &[
             "limits.service_rate",
             "model.embedding_*",
         ],
-        is_on: |it| it.settings.service_doors.open,
+        // Block members cannot run the services, and often share their settings with members that do.
+        is_on: |it| it.settings.service_doors.open || it.settings.membership().blocks_only,
         message: "has no effect: the business services are off",
         hint: "start with --services (service_doors.open=true), or remove this setting",
+    },
+    Switch {
+        keys: &["services.*.port"],
+        is_on: |it| {
+            let service = it.settings.services.get(it.name());
+            !it.settings.service_doors.open || service.is_some_and(|it| it.profile.is_some())
+        },
+        message: "has no effect: only a service with a profile has a listener",
+        hint: "check the service's name against `ultrakv services`",
+    },
+    Switch {
+        keys: &["outbound.targets.*.url"],
+        is_on: |it| may_call(it.settings, it.name()),
+        message: "has no effect: nothing calls this target",
+        hint: "name it in model.servers or log.trace_target, or start with --services",
     },
     Switch {
         keys: &[
@@ -201,6 +217,12 @@ const SWITCHES: &[Switch] = &[
         hint: "check cache.enabled, cache.device, cache.use_cuda and cache.devices",
     },
     Switch {
+        keys: &["cache.device"],
+        is_on: |it| may_use_gpus(it.settings) || !names_gpus(it.settings),
+        message: "has no effect: the GPUs are off",
+        hint: "check cache.enabled and cache.use_cuda",
+    },
+    Switch {
         keys: &["cache.prefetch_blocks"],
         is_on: |it| it.settings.cache.prefetch,
         message: "has no effect: prefetching is off",
@@ -216,25 +238,25 @@ const SWITCHES: &[Switch] = &[
         keys: &["cache.shrink"],
         is_on: |it| uses_adaptive(it.settings),
         message: "has no effect: it applies only to the strategy `adaptive`",
-        hint: "set cache.strategy=adaptive, or remove this setting",
+        hint: "set cache.strategy=adaptive, unless you change the strategy at run time",
     },
     Switch {
         keys: &["cache.quantization_bits", "services.*.quantization_bits"],
         is_on: |it| applies_to_any(it.settings, it.section(), ServiceStorage::uses_error_bound),
         message: "has no effect: it applies only to quantized blocks",
-        hint: "set `quantize` or the strategy `quantized`, or remove this setting",
+        hint: "set `quantize` or the strategy `quantized`, unless you change the strategy at run time",
     },
     Switch {
         keys: &["services.*.error_max"],
-        is_on: |it| it.settings.storage(it.service()).uses_error_bound(),
+        is_on: |it| it.settings.storage(it.name()).uses_error_bound(),
         message: "has no effect: it applies only to quantized blocks",
-        hint: "set `quantize` or the strategy `quantized`, or remove this setting",
+        hint: "set `quantize` or the strategy `quantized`, unless you change the strategy at run time",
     },
     Switch {
         keys: &["cache.compression_ratio", "services.*.compression_ratio"],
         is_on: |it| applies_to_any(it.settings, it.section(), may_encode),
         message: "has no effect: the blocks it applies to are stored raw",
-        hint: "set `compress` or the strategy `compressed`, or remove this setting",
+        hint: "set `compress` or the strategy `compressed`, unless you change the strategy at run time",
     },
 ];
 
@@ -280,8 +302,13 @@ impl Context<'_> {
             .map_or(self.path, |(section, _)| section)
     }
 
-    fn service(&self) -> &str {
-        self.section().trim_start_matches("services.")
+    /// The name of the key's service or target.
+    fn name(&self) -> &str {
+        let section = self.section();
+        let service = section.strip_prefix("services.");
+        service
+            .or(section.strip_prefix("outbound.targets."))
+            .unwrap_or(section)
     }
 }
 
@@ -298,8 +325,24 @@ fn may_use_gpus(settings: &Settings) -> bool {
     let cache = &settings.cache;
     let is_off =
         !cache.enabled || cache.use_cuda == Some(false) || cache.device.eq_ignore_ascii_case("cpu");
-    let is_requested = cache.use_cuda == Some(true) || !cache.device.eq_ignore_ascii_case("auto");
+    let is_requested = cache.use_cuda == Some(true) || names_gpus(settings);
     !is_off && (is_requested || cache.devices == Devices::Auto)
+}
+
+fn names_gpus(settings: &Settings) -> bool {
+    !matches!(
+        settings.cache.device.to_ascii_lowercase().as_str(),
+        "auto" | "cpu"
+    )
+}
+
+fn may_call(settings: &Settings, target: &str) -> bool {
+    // The services' profiles and workflows may name any target.
+    let is_for_services = settings.service_doors.open || settings.membership().blocks_only;
+    let mut servers = settings.model.servers.iter();
+    is_for_services
+        || servers.any(|it| it.trim_start_matches(PREFILL_PREFIX) == target)
+        || settings.insight().trace_target.as_deref() == Some(target)
 }
 
 fn uses_adaptive(settings: &Settings) -> bool {

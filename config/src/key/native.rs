@@ -256,7 +256,7 @@ pub(super) const KEYS: &[Key] = &[
         1 << 10,
         16 << 20,
         cache.page_bytes,
-        "Allocation unit; a power of two. If system pages exceed 4KiB, use their size."
+        "Allocation unit; a power of two."
     ),
     setting!(
         "cache.watermark_high",

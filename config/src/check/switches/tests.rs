@@ -48,6 +48,8 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
         services.bul.port=9000 | | service_doors.open=true
         services.bul.rate=5/minute | service_doors.open=true limits.rates=false | limits.rates=true
         audit.files_max=2 | | audit.file=/a
+        cache.device=cuda:0 | cache.use_cuda=false | cache.use_cuda=true
+        outbound.targets.a.url=http://127.0.0.1:1 | | model.servers=prefill:a model.name=m
         cache.gpu_bytes_max=1GiB | cache.device=cpu | cache.device=auto
         cache.prefetch_blocks=4 | cache.prefetch=false | cache.prefetch=true
         process.response_ttl=1m | process.response_cache=false | process.response_cache=true";

@@ -72,10 +72,8 @@ fn without_unseen(json: &[u8]) -> Cow<'_, [u8]> {
     let mut kept = Vec::with_capacity(json.len());
     let mut from = 0;
     for (start, end) in spans {
-        let before = json
-            .get(from..start)
-            .debug_unwrap_or_default()
-            .trim_ascii_end();
+        // Nothing lies between spans that overlap.
+        let before = json.get(from..start).unwrap_or_default().trim_ascii_end();
         kept.extend_from_slice(before.strip_suffix(b",").unwrap_or(before));
         from = from.max(end);
         // The first field of an object has its comma after it.
