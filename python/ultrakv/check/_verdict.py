@@ -1,0 +1,93 @@
+"""Decides whether the prompts came from UltraKV, and whether their tokens are right.
+
+A GPU rounds differently when it computes a whole prompt and when it continues a cached one. So a load is compared with a hit in the
+same server's own prefix cache, one request at a time: the same kernels then run on the same bytes.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ._measure import Baseline, Connected
+from ._server import Completion
+
+# Rounding can swap two tokens whose log probabilities are this close: a few steps of a bfloat16 logit.
+_TIE_MIN = 0.5
+
+
+class Agreement(enum.Enum):
+    EQUAL = "equal"
+    TIE = "equal up to a near tie"
+    DIFFERENT = "DIFFERENT"
+
+
+@dataclass
+class Verdict:
+    # Loads against the same server's own hits, and computed prompts against those of the server without the connector.
+    loaded: Counter[Agreement]
+    computed: Counter[Agreement]
+    # The largest changes of a log probability: by a load, and between two of vLLM's own hits.
+    load_drift: float
+    own_drift: float
+    failures: list[str]
+
+
+def _agreement(one: Completion, other: Completion, tie: float | None) -> Agreement:
+    """Only the first difference counts, because all later tokens depend on it."""
+    for at, tokens in enumerate(zip(one.tokens, other.tokens, strict=True)):
+        if tokens[0] != tokens[1]:
+            gap = max(_gap(one.candidates[at], *tokens), _gap(other.candidates[at], *tokens))
+            return Agreement.TIE if tie is not None and gap <= tie else Agreement.DIFFERENT
+    return Agreement.EQUAL
+
+
+def _gap(candidates: dict[str, float], one: str, other: str) -> float:
+    return abs(candidates.get(one, -math.inf) - candidates.get(other, -math.inf))
+
+
+def _drift(ones: Sequence[Completion], others: Sequence[Completion]) -> float:
+    """The largest change of a candidate's log probability, up to the first difference of each pair."""
+    changes = [0.0]
+    for one, other in zip(ones, others, strict=True):
+        for at, (ours, theirs) in enumerate(zip(one.candidates, other.candidates, strict=True)):
+            changes += [abs(ours[token] - theirs[token]) for token in ours.keys() & theirs.keys()]
+            if one.tokens[at] != other.tokens[at]:
+                break
+    return max(changes)
+
+
+def _load_failures(run: Connected) -> list[str]:
+    counts = run.load_counts
+    if "prefix_cache_hits" not in counts:
+        return ["vLLM reports no metrics of its prefix cache, so the source of the hits is unknown"]
+    if counts["prefix_cache_hits"]:
+        return ["vLLM's own prefix cache served tokens after it was emptied, so the hits prove nothing"]
+    if not counts.get("ultrakv_hit_tokens"):
+        return ["nothing was loaded from UltraKV; see the connector's warnings, or raise --tokens above the size of a block"]
+    missed = sum(not completion.cached_tokens for completion in run.loaded)
+    if missed or run.final_counts.get("ultrakv_load_failures"):
+        return [f"loads failed or missed ({missed} of {len(run.loaded)} prompts missed); check the node's memory, or lower --prompts"]
+    return []
+
+
+def judge(baseline: Baseline, run: Connected) -> Verdict:
+    # vLLM's own rounding shows between a prefill and a hit. It can move each of two candidates.
+    tie = max(_TIE_MIN, 2 * _drift(baseline.computed.new, baseline.computed.own_hits))
+    own_drift = _drift(run.computed.own_hits, run.computed.repeats)
+    loaded: Counter[Agreement] = Counter()
+    for own_hit, load in zip(run.computed.own_hits, run.loaded, strict=True):
+        must_be_exact = own_drift == 0 and own_hit.cached_tokens == load.cached_tokens
+        loaded[_agreement(own_hit, load, None if must_be_exact else tie)] += 1
+    # Two servers can tune their kernels differently, and the connector asks for another page layout.
+    computed = Counter(_agreement(one, other, tie) for one, other in zip(baseline.computed.new, run.computed.new, strict=True))
+
+    failures = _load_failures(run)
+    if loaded[Agreement.DIFFERENT]:
+        failures.append("tokens differ after a load; do not use the connector with this set-up, and please report it")
+    if computed[Agreement.DIFFERENT]:
+        failures.append("tokens differ with the connector even without a load; do not use it with this set-up, and please report it")
+    return Verdict(loaded, computed, _drift(run.computed.own_hits, run.loaded), own_drift, failures)

@@ -1,0 +1,118 @@
+"""`python -m ultrakv.check`, with real nodes and a scripted vLLM. full/test_vllm_check.py runs the real one."""
+
+import contextlib
+import os
+import pathlib
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+
+import pytest
+from harness import testbed
+from harness.misbehaving import TOKENS
+
+
+def processes_with(variable):
+    found = []
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):
+            if variable.encode() in pathlib.Path("/proc", pid, "environ").read_bytes().split(b"\0"):
+                found.append(pid)
+    return found
+
+
+@pytest.fixture
+def start(binary, tmp_path):
+    """Starts the check. However it ends, it must leave no process."""
+    main = tmp_path / "vllm/entrypoints/cli/main.py"
+    main.parent.mkdir(parents=True)
+    (tmp_path / "vllm/__init__.py").touch()
+    (tmp_path / "vllm.egg-info").write_text("Name: vllm\nVersion: 0.36.0\n")
+    shutil.copy(pathlib.Path(__file__).with_name("scripted_vllm.py"), main)
+
+    def start(*arguments, fault="", **variables):
+        variables |= {"FAULT": fault, "EVENTS": tmp_path, "TMPDIR": temporary, "ULTRAKV_BIN": binary}
+        variables["PYTHONPATH"] = f"{tmp_path}:{testbed.PACKAGE}"
+        command = [sys.executable, "-m", "ultrakv.check", "model", "--prompts", "2", "--tokens", "128", *arguments]
+        return subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
+
+    # pytest's own folder has too long a path for a socket.
+    with tempfile.TemporaryDirectory() as temporary:
+        yield start
+    assert processes_with(f"EVENTS={tmp_path}") == []
+
+
+def report_of(check, code):
+    report = check.communicate(timeout=300)[0]
+    assert check.returncode == code, report
+    return re.sub(" +", " ", report)
+
+
+def test_it_starts_a_node_without_the_settings_of_a_deployment_and_reports(start):
+    report = report_of(start("-tp", "2", ULTRAKV_CONFIG="/absent.yaml"), 0)
+    for text in ("model -tp 2", "own hit 2 equal\n", "from UltraKV 200\n", "transport TCP 100%", "100% loaded", "driver", "GB/s"):
+        assert text in report
+    assert report.endswith("PASSED\n")
+
+
+@pytest.mark.parametrize("fault", ["rounding", "unrepeatable"])
+def test_the_rounding_of_a_gpu_is_no_failure(start, node, fault):
+    assert "2 equal up to a near tie" in report_of(start("--url", testbed.url(node), fault=fault), 0)
+
+
+@pytest.mark.parametrize(
+    ("fault", "failure"),
+    [
+        ("no saves", "nothing was loaded"),
+        ("no reset", "vLLM's own prefix cache served"),
+        ("partial loads", "loads failed"),
+        ("wrong loads", "tokens differ after a load"),
+        ("wrong prefills", "tokens differ with the connector"),
+    ],
+)
+def test_a_fault_is_named(start, node, fault, failure):
+    report = report_of(start("--url", testbed.url(node), fault=fault), 1)
+    assert f"FAILED: {failure}" in report and report.count("FAILED") == 1
+
+
+def test_a_start_has_a_time_limit(start, node):
+    assert "did not start within 1 s" in report_of(start("--url", testbed.url(node), "--timeout", "1", fault="never listens"), 1)
+
+
+def test_a_crash_shows_its_cause_and_no_secret(start, node):
+    flags = ["--hf-token", "private1", "--hf_token=private2", "--model-loader-extra-config", '{"s3_secret_access_key": "private3"}']
+    flags += ["--tokenizer", "http://user:private4@127.0.0.1/t?signature=private5", "--max-num-batched-tokens", "512"]
+    report = report_of(start("--url", testbed.url(node), *flags, fault="crashes", HF_TOKEN="private6"), 1)
+    assert "ValueError: no memory" in report and "--max-num-batched-tokens 512" in report
+    assert "private" not in report
+
+
+def test_a_node_that_needs_a_token_gets_it_from_a_file(start, guarded, tmp_path):
+    assert "FAILED: cannot use the node" in report_of(start("--url", testbed.url(guarded)), 1)
+    token = next(iter(TOKENS.values()))
+    (tmp_path / "token").write_text(token)
+    report = report_of(start("--url", testbed.url(guarded), "--token-file", tmp_path / "token", "--served-model-name", token), 0)
+    assert "GB/s" in report and token not in report
+
+
+def test_a_missing_vllm_is_named(start, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['vllm'] = None")
+    assert "FAILED: vLLM is not installed" in report_of(start(), 1)
+
+
+@pytest.mark.parametrize("argument", ["--kv_transfer_config={}", "--prompts=0", "--option=token=x", "--token-file=absent"])
+def test_wrong_arguments_are_refused(start, argument):
+    assert report_of(start(argument), 2) == ""
+
+
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_ends_the_node_the_server_and_its_worker(start, tmp_path, stop):
+    check = start(fault="hangs")
+    testbed.wait_until((tmp_path / "hangs").exists, "a request to hang", 300)
+    running = processes_with(f"EVENTS={tmp_path}")
+    check.send_signal(stop)
+    report_of(check, 128 + stop)
+    assert len(running) == 4 and processes_with(f"EVENTS={tmp_path}") == []
