@@ -142,8 +142,10 @@ impl Progress {
                 .ok_or(Diverged)?;
             self.give_up();
         }
-        // The text is empty if the copy was just given up.
-        Ok((self.text.get(before..).unwrap_or_default(), is_rewritten))
+        Ok((
+            self.text.get(before..).debug_unwrap_or_default(),
+            is_rewritten,
+        ))
     }
 
     /// Returns the text, or the merged response as JSON if there is one. Fails if the server that took over ended before it had
