@@ -1,5 +1,5 @@
 # Every part of .ci/full on a runner of its own, with the advisories and the newest vLLM.
-# The part `kubernetes` is left out: it needs cgroup v1, which the hosted runners do not have.
+# The part `kubernetes` is left out: it needs cgroup v1, which the hosted runners do not have. `benchmark-tools` checks nothing.
 name: Nightly
 
 on:
@@ -23,7 +23,7 @@ jobs:
         with:
           persist-credentials: false
       - id: list
-        run: echo "parts=$(.ci/full --list | jq --raw-input --null-input --compact-output '[inputs] - ["kubernetes"]')" >>"$GITHUB_OUTPUT"
+        run: echo "parts=$(.ci/full --list | jq --raw-input --null-input --compact-output '[inputs] - ["kubernetes", "benchmark-tools"]')" >>"$GITHUB_OUTPUT"
 
   part:
     name: ${{ matrix.part }}
