@@ -1,7 +1,7 @@
 //! Tests of saving a shard's blocks, and of restoring them in another.
 
-use ultrakv_base::to_u64;
 use proptest::prelude::*;
+use ultrakv_base::to_u64;
 
 use super::adopt::order;
 use super::*;
