@@ -6,7 +6,7 @@
 
 use serde::Serialize;
 use thiserror::Error;
-use ultrakv_base::{DebugUnwrap as _, to_usize};
+use ultrakv_base::to_usize;
 use ultrakv_model::{
     BeginError, ComputeError, Engine, ModelInfo, ReadTokens, RestoreError, SamplingOptions,
     TokenizeError,
@@ -191,7 +191,7 @@ fn read_all(
             sealed.extend(more.map(|block| block.payload));
         }
         let stored = stored_tokens.saturating_sub(read.first) * info.hidden;
-        states.extend_from_slice(read.states.get(stored..).debug_unwrap_or_default());
+        states.extend(read.states.iter().skip(stored));
         sampler.take(&read);
         let done = read.first + read.states.len() / info.hidden;
         if 4 * done / tokens.len() > quarters {

@@ -82,10 +82,14 @@ fn every_pattern_names_a_key() {
     let of_services = key::service_keys()
         .iter()
         .map(|key| format!("services.a.{}", key.name));
+    let of_targets = key::TARGET_KEYS
+        .iter()
+        .map(|key| format!("outbound.targets.a.{}", key.name));
     let paths = Vec::from_iter(
         key::settings()
             .map(|key| key.path.to_owned())
-            .chain(of_services),
+            .chain(of_services)
+            .chain(of_targets),
     );
     for pattern in SWITCHES.iter().flat_map(|switch| switch.keys) {
         assert!(paths.iter().any(|path| matches(pattern, path)), "{pattern}");
