@@ -23,7 +23,7 @@ KERNEL_OPTIONS = """
 """
 INIT = """#!/bin/busybox sh
 mkdir -p /proc /sys /tmp /dev/shm
-mount -t proc none /proc
+/bin/busybox mount -t proc none /proc
 mount -t sysfs none /sys
 mount -t tmpfs none /dev/shm
 ip link set lo up
