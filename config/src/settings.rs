@@ -236,6 +236,25 @@ impl Settings {
 }
 
 impl CacheSettings {
+    /// Returns whether the node looks for GPUs.
+    #[must_use]
+    pub fn may_use_gpus(&self) -> bool {
+        let is_off = !self.enabled
+            || self.use_cuda == Some(false)
+            || self.device.eq_ignore_ascii_case("cpu");
+        !is_off && (self.requests_gpus() || self.devices == Devices::Auto)
+    }
+
+    /// Returns whether the operator has requested GPUs explicitly, so that their absence deserves a warning.
+    #[must_use]
+    pub fn requests_gpus(&self) -> bool {
+        self.use_cuda == Some(true) || self.names_gpus()
+    }
+
+    pub(crate) fn names_gpus(&self) -> bool {
+        !matches!(self.device.to_ascii_lowercase().as_str(), "auto" | "cpu")
+    }
+
     /// Returns the name of the node's effective eviction policy in the cache's policy registry.
     #[must_use]
     pub fn policy_name(&self) -> &str {

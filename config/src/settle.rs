@@ -371,9 +371,7 @@ fn derive(loaded: &mut Loaded) {
         derive_for_servers(settings, is_set);
     }
     let cache = &mut settings.cache;
-    let device = cache.device.to_ascii_lowercase();
-    let asks_for_gpus = cache.use_cuda == Some(true) || !matches!(device.as_str(), "auto" | "cpu");
-    if asks_for_gpus && !is_set("cache.gpu_bytes_max") {
+    if cache.requests_gpus() && !is_set("cache.gpu_bytes_max") {
         cache.gpu_bytes_max = 256 << 20;
     }
     if !is_set("binary.local") && settings.http.tls_client_ca.is_some() {

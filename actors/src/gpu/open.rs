@@ -5,7 +5,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::OnceCell;
-use ultrakv_config::{CacheSettings, Devices};
+use ultrakv_config::CacheSettings;
 use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
 
 /// Why a node does not use one GPU, or any GPU.
@@ -99,9 +99,8 @@ impl Gpus {
     /// Finds the selected GPUs, and creates no context. What fails becomes a problem, and the node runs without it.
     pub async fn open(settings: &CacheSettings) -> Self {
         let device = settings.device.to_ascii_lowercase();
-        let is_requested = settings.use_cuda == Some(true) || device != "auto";
-        let is_off = !settings.enabled || settings.use_cuda == Some(false) || device == "cpu";
-        if is_off || !is_requested && settings.devices != Devices::Auto {
+        let is_requested = settings.requests_gpus();
+        if !settings.may_use_gpus() {
             return Self::none(GpuProblem {
                 code: "gpu_disabled",
                 detail: "the settings select host memory only".to_owned(),

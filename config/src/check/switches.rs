@@ -6,7 +6,7 @@ mod tests;
 use super::encoding::applies_to_any;
 use crate::key::{self, Meaning};
 use crate::problem::{Origin, Warning};
-use crate::settings::{Devices, ModelSource, PREFILL_PREFIX, ServiceStorage, Settings, Strategy};
+use crate::settings::{ModelSource, PREFILL_PREFIX, ServiceStorage, Settings};
 use crate::settle::Loaded;
 use crate::value::Value;
 
@@ -212,13 +212,13 @@ const SWITCHES: &[Switch] = &[
             "cache.pin_memory",
             "cache.verify_in_background",
         ],
-        is_on: |it| may_use_gpus(it.settings),
+        is_on: |it| it.settings.cache.may_use_gpus(),
         message: "has no effect: the GPUs are off",
         hint: "check cache.enabled, cache.device, cache.use_cuda and cache.devices",
     },
     Switch {
         keys: &["cache.device"],
-        is_on: |it| may_use_gpus(it.settings) || !names_gpus(it.settings),
+        is_on: |it| it.settings.cache.may_use_gpus() || !it.settings.cache.names_gpus(),
         message: "has no effect: the GPUs are off",
         hint: "check cache.enabled and cache.use_cuda",
     },
@@ -236,9 +236,9 @@ const SWITCHES: &[Switch] = &[
     },
     Switch {
         keys: &["cache.shrink"],
-        is_on: |it| uses_adaptive(it.settings),
-        message: "has no effect: it applies only to the strategy `adaptive`",
-        hint: "set cache.strategy=adaptive, unless you change the strategy at run time",
+        is_on: |it| may_shrink(it.settings),
+        message: "has no effect: it applies only to raw blocks under the strategy `adaptive`",
+        hint: "set cache.strategy=adaptive without `compress` and `quantize`, unless you change the strategy at run time",
     },
     Switch {
         keys: &["cache.quantization_bits", "services.*.quantization_bits"],
@@ -321,21 +321,6 @@ fn matches(pattern: &str, path: &str) -> bool {
     }
 }
 
-fn may_use_gpus(settings: &Settings) -> bool {
-    let cache = &settings.cache;
-    let is_off =
-        !cache.enabled || cache.use_cuda == Some(false) || cache.device.eq_ignore_ascii_case("cpu");
-    let is_requested = cache.use_cuda == Some(true) || names_gpus(settings);
-    !is_off && (is_requested || cache.devices == Devices::Auto)
-}
-
-fn names_gpus(settings: &Settings) -> bool {
-    !matches!(
-        settings.cache.device.to_ascii_lowercase().as_str(),
-        "auto" | "cpu"
-    )
-}
-
 fn may_call(settings: &Settings, target: &str) -> bool {
     // The services' profiles and workflows may name any target.
     let is_for_services = settings.service_doors.open || settings.membership().blocks_only;
@@ -345,9 +330,9 @@ fn may_call(settings: &Settings, target: &str) -> bool {
         || settings.insight().trace_target.as_deref() == Some(target)
 }
 
-fn uses_adaptive(settings: &Settings) -> bool {
-    let mut strategies = settings.services.values().filter_map(|it| it.strategy);
-    settings.cache.strategy == Strategy::Adaptive || strategies.any(|it| it == Strategy::Adaptive)
+fn may_shrink(settings: &Settings) -> bool {
+    let mut services = settings.services.keys();
+    settings.node_storage().may_shrink() || services.any(|name| settings.storage(name).may_shrink())
 }
 
 fn may_encode(storage: &ServiceStorage) -> bool {

@@ -219,7 +219,7 @@ impl ServiceStorage {
                     .first_to_reach(&CodecLevel::EXACT)
                     .unwrap_or(CodecLevel::Planes),
             }
-        } else if self.shrink && self.strategy == Strategy::Adaptive {
+        } else if self.shrink && self.may_shrink() {
             // Quantization was not requested, so only an error bound that the service sets explicitly applies.
             let may_lose = self.options.quantize != Some(false);
             let error_ppm = self.options.error_ppm.filter(|_| may_lose).unwrap_or(0);
@@ -234,6 +234,11 @@ impl ServiceStorage {
         } else {
             BlockEncoding::Raw
         }
+    }
+
+    /// Returns whether `cache.shrink` has any effect.
+    pub(crate) fn may_shrink(&self) -> bool {
+        self.strategy == Strategy::Adaptive && !self.is_encoded()
     }
 
     /// Returns whether the service's error bound has any effect.

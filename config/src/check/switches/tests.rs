@@ -51,6 +51,7 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
         cache.device=cuda:0 | cache.use_cuda=false | cache.use_cuda=true
         outbound.targets.a.url=http://127.0.0.1:1 | | model.servers=prefill:a model.name=m
         cache.gpu_bytes_max=1GiB | cache.device=cpu | cache.device=auto
+        cache.shrink=true | cache.compress=true | cache.compress=false
         cache.prefetch_blocks=4 | cache.prefetch=false | cache.prefetch=true
         process.response_ttl=1m | process.response_cache=false | process.response_cache=true";
     for row in rows.lines() {
