@@ -73,7 +73,9 @@ pub(super) fn find(arguments: &PlanArguments, loaded: &Loaded) -> Result<Found, 
             .or(hinted(documented.head_size))
             .unwrap_or(base.head_size),
     };
-    if shape != base {
+    if typed.iter().all(Option::is_some) {
+        "your model".clone_into(&mut from);
+    } else if shape != base {
         from.push_str(", with overrides");
     }
     Ok(Found { shape, from })
