@@ -66,16 +66,16 @@ def test_the_rounding_of_a_gpu_is_no_failure(start, node, fault):
 @pytest.mark.parametrize(
     ("fault", "failure"),
     [
-        ("no saves", "nothing was loaded"),
-        ("no reset", "vLLM's own prefix cache served"),
-        ("partial loads", "loads failed"),
-        ("wrong loads", "tokens differ after a load"),
-        ("wrong prefills", "tokens differ with the connector"),
+        ("no saves", "[nothing_loaded]: nothing was loaded"),
+        ("no reset", "[hits_unproven]: vLLM's own prefix cache served"),
+        ("partial loads", "[loads_failed]: loads failed"),
+        ("wrong loads", "[tokens_differ]: tokens differ after a load"),
+        ("wrong prefills", "[tokens_differ]: tokens differ with the connector"),
     ],
 )
 def test_a_fault_is_named(start, node, fault, failure):
     report = report_of(start("--url", testbed.url(node), fault=fault), 1)
-    assert f"FAILED: {failure}" in report and report.count("FAILED") == 1
+    assert f"FAILED{failure}" in report and report.count("FAILED") == 1
 
 
 def test_a_start_has_a_time_limit(start, node):
@@ -91,7 +91,7 @@ def test_a_crash_shows_its_cause_and_no_secret(start, node):
 
 
 def test_a_node_that_needs_a_token_gets_it_from_a_file(start, guarded, tmp_path):
-    assert "FAILED: cannot use the node" in report_of(start("--url", testbed.url(guarded)), 1)
+    assert "FAILED[node_unusable]: cannot use the node" in report_of(start("--url", testbed.url(guarded)), 1)
     token = next(iter(TOKENS.values()))
     (tmp_path / "token").write_text(token)
     report = report_of(start("--url", testbed.url(guarded), "--token-file", tmp_path / "token", "--served-model-name", token), 0)
@@ -100,7 +100,7 @@ def test_a_node_that_needs_a_token_gets_it_from_a_file(start, guarded, tmp_path)
 
 def test_a_missing_vllm_is_named(start, tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['vllm'] = None")
-    assert "FAILED: vLLM is not installed" in report_of(start(), 1)
+    assert "FAILED[not_installed]: vLLM is not installed" in report_of(start(), 1)
 
 
 @pytest.mark.parametrize("argument", ["--kv_transfer_config={}", "--prompts=0", "--option=token=x", "--token-file=absent"])

@@ -43,7 +43,7 @@ def _reach_node(options: dict[str, object]) -> None:
         with EngineOptions.parse(shared).client() as client:
             client.nearest_node()
     except (UltraKVError, OSError) as error:
-        raise CheckError(f"cannot use the node: {error}") from None
+        raise CheckError("node_unusable", f"cannot use the node: {error}") from None
 
 
 def _compare(arguments: Arguments, options: dict[str, object], folder: Path, report: Report) -> _measure.Connected:
@@ -84,7 +84,7 @@ def _check(arguments: Arguments, folder: Path, report: Report) -> None:
     if arguments.options:
         report.facts["connector"] = json.dumps(arguments.options)
     if importlib.util.find_spec("vllm") is None:
-        raise CheckError("vLLM is not installed for this Python; run the check in vLLM's environment")
+        raise CheckError("not_installed", "vLLM is not installed for this Python; run the check in vLLM's environment")
     # Before vLLM takes the GPUs' memory.
     report.add("ultrakv doctor --gpu", program.output("doctor", "--gpu"))
     with contextlib.ExitStack() as stack:
@@ -119,7 +119,7 @@ def main() -> int:
     try:
         _check(arguments, folder, report)
     except CheckError as error:
-        report.failures.append(str(error))
+        report.failures.append(error)
     finally:
         if report.failures and (folder / "baseline.log").exists():
             print(f"the logs stay in {folder}; unlike the report, they can contain secrets", file=sys.stderr)

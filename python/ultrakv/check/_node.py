@@ -43,7 +43,8 @@ class Program:
     def node(self, budget: int) -> Iterator[str]:
         """Runs a node on free loopback ports, and yields its URL."""
         if self._path is None:
-            raise CheckError("the `ultrakv` program is not installed; install the package with the node, or name a node with --url")
+            message = "the `ultrakv` program is not installed; install the package with the node, or name a node with --url"
+            raise CheckError("not_installed", message)
         announce = self._folder / "node.json"
         command = [self._path, "start", "--stop-with-stdin", "--announce", str(announce), "--http", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
         # LRU admits the newest prompts even if the memory cannot hold all.

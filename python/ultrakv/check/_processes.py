@@ -19,7 +19,11 @@ _EXCEPTION = re.compile(r"\b[\w.]*(?:Error|Exception): .*|\berror(?:\[\w+\])?: .
 
 
 class CheckError(Exception):
-    """The check cannot go on. The message is for the user."""
+    """A failure of the check, with a stable code and a message for the user."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
@@ -41,17 +45,17 @@ class Child:
     def output(self) -> str:
         return self.log.read_text(errors="replace")
 
-    def error(self, what: str) -> CheckError:
+    def error(self, code: str, what: str) -> CheckError:
         """An error with the likely cause. vLLM logs that long before its last traceback."""
         output = self.output()
         lines = list(dict.fromkeys(_EXCEPTION.findall(output))) or output.splitlines()
-        return CheckError("\n  ".join([f"{self.name} {what}", *lines[-_EXCERPT_LINES:]]))
+        return CheckError(code, "\n  ".join([f"{self.name} {what}", *lines[-_EXCERPT_LINES:]]))
 
     def wait_until_ready(self, is_ready: Callable[[], bool], seconds: float) -> None:
         if not wait_until(lambda: self.process.poll() is not None or is_ready(), seconds):
-            raise self.error(f"did not start within {seconds:g} s; raise --timeout if it needs longer")
+            raise self.error("start_failed", f"did not start within {seconds:g} s; raise --timeout if it needs longer")
         if self.process.returncode is not None:
-            raise self.error(f"did not start (exit code {self.process.returncode})")
+            raise self.error("start_failed", f"did not start (exit code {self.process.returncode})")
 
 
 @contextlib.contextmanager
@@ -63,7 +67,7 @@ def running(name: str, command: Sequence[str], environment: Mapping[str, str], l
                 command, env=environment, stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True
             )
         except OSError as error:
-            raise CheckError(f"{name} did not start: {error}") from None
+            raise CheckError("start_failed", f"{name} did not start: {error}") from None
     try:
         yield Child(name, process, log)
     finally:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from .._connection import TRANSPORTS
 from ._measure import Baseline, Connected
+from ._processes import CheckError
 from ._server import Completion
 from ._verdict import Agreement, Verdict
 
@@ -23,7 +24,7 @@ class Report:
 
     def __init__(self) -> None:
         self.facts: dict[str, str] = {}
-        self.failures: list[str] = []
+        self.failures: list[CheckError] = []
         self._sections: list[str] = []
 
     def add(self, title: str, text: str) -> None:
@@ -66,7 +67,7 @@ class Report:
             self.add("The connector's warnings", "\n".join(warnings[:_WARNINGS_MAX]))
 
     def __str__(self) -> str:
-        outcome = "\n".join(f"FAILED: {failure}" for failure in self.failures) or "PASSED"
+        outcome = "\n".join(f"FAILED[{failure.code}]: {failure}" for failure in self.failures) or "PASSED"
         return "\n\n".join([_table(self.facts, width=10), *self._sections, outcome])
 
 

@@ -61,7 +61,7 @@ class Server:
                     raise ValueError(f"status {response.status}, {response.read().decode(errors='replace')}")
                 yield response
         except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
-            raise self._child.error(f"failed at {route}: {error}") from None
+            raise self._child.error("request_failed", f"failed at {route}: {error}") from None
 
     def _json(self, route: str, body: Mapping[str, object] | None = None) -> Any:
         with self._request(route, body) as response:
@@ -94,7 +94,7 @@ class Server:
         # A save holds its pages until it ends. One that never ends shows as a miss afterwards.
         wait_until(lambda: not self.metrics()["kv_cache_usage_perc"], min(_SAVE_SECONDS, self._timeout))
         if not wait_until(lambda: bool(self._json("/reset_prefix_cache", {})["success"]), self._timeout):
-            raise self._child.error("did not empty its prefix cache")
+            raise self._child.error("request_failed", "did not empty its prefix cache")
 
     def complete(self, prompt: list[int]) -> Completion:
         body: dict[str, object] = {"prompt": prompt, "max_tokens": NEW_TOKENS, "ignore_eos": True}

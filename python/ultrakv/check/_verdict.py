@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ._measure import Baseline, Connected
+from ._processes import CheckError
 from ._server import Completion
 
 # Rounding can swap two tokens whose log probabilities are this close: a few steps of a bfloat16 logit.
@@ -33,7 +34,7 @@ class Verdict:
     # The largest changes of a log probability: by a load, and between two of vLLM's own hits.
     load_drift: float
     own_drift: float
-    failures: list[str]
+    failures: list[CheckError]
 
 
 def _agreement(one: Completion, other: Completion, tie: float | None) -> Agreement:
@@ -60,17 +61,21 @@ def _drift(ones: Sequence[Completion], others: Sequence[Completion]) -> float:
     return max(changes)
 
 
-def _load_failures(run: Connected) -> list[str]:
+def _load_failures(run: Connected) -> list[CheckError]:
     counts = run.load_counts
     if "prefix_cache_hits" not in counts:
-        return ["vLLM reports no metrics of its prefix cache, so the source of the hits is unknown"]
+        message = "vLLM reports no metrics of its prefix cache, so the source of the hits is unknown"
+        return [CheckError("hits_unproven", message)]
     if counts["prefix_cache_hits"]:
-        return ["vLLM's own prefix cache served tokens after it was emptied, so the hits prove nothing"]
+        message = "vLLM's own prefix cache served tokens after it was emptied, so the hits prove nothing"
+        return [CheckError("hits_unproven", message)]
     if not counts.get("ultrakv_hit_tokens"):
-        return ["nothing was loaded from UltraKV; see the connector's warnings, or raise --tokens above the size of a block"]
+        message = "nothing was loaded from UltraKV; see the connector's warnings, or raise --tokens above the size of a block"
+        return [CheckError("nothing_loaded", message)]
     missed = sum(not completion.cached_tokens for completion in run.loaded)
     if missed or run.final_counts.get("ultrakv_load_failures"):
-        return [f"loads failed or missed ({missed} of {len(run.loaded)} prompts missed); check the node's memory, or lower --prompts"]
+        message = f"loads failed or missed ({missed} of {len(run.loaded)} prompts missed); check the node's memory, or lower --prompts"
+        return [CheckError("loads_failed", message)]
     return []
 
 
@@ -87,7 +92,9 @@ def judge(baseline: Baseline, run: Connected) -> Verdict:
 
     failures = _load_failures(run)
     if loaded[Agreement.DIFFERENT]:
-        failures.append("tokens differ after a load; do not use the connector with this set-up, and please report it")
+        message = "tokens differ after a load; do not use the connector with this set-up, and please report it"
+        failures.append(CheckError("tokens_differ", message))
     if computed[Agreement.DIFFERENT]:
-        failures.append("tokens differ with the connector even without a load; do not use it with this set-up, and please report it")
+        message = "tokens differ with the connector even without a load; do not use it with this set-up, and please report it"
+        failures.append(CheckError("tokens_differ", message))
     return Verdict(loaded, computed, _drift(run.computed.own_hits, run.loaded), own_drift, failures)
