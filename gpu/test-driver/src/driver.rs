@@ -256,6 +256,9 @@ impl Device {
                 if let Some(first) = host.bytes_mut().first_mut() {
                     *first ^= u8::from(self.injects("corrupt"));
                 }
+                if let Some(far) = host.bytes_mut().get_mut(64 << 10) {
+                    *far ^= u8::from(self.injects("corrupt-large"));
+                }
                 Ok(())
             }
             Work::Copy { from, to, len } => {

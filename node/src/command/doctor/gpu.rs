@@ -23,6 +23,7 @@ const PIECES_KIB: [u32; 3] = [2_048, 64, 8];
 const SMALL_BYTES: u32 = 8 << 10;
 const IPC_HINT: &str =
     "see docs/gpu.md for what CUDA IPC needs; the connector works without it, more slowly";
+const EXCLUSIVE_HINT: &str = "in exclusive-process mode a second process needs MPS; the connector works without it, more slowly";
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
@@ -147,14 +148,23 @@ async fn examine(info: GpuInfo, report: &mut GpuReport) -> Result<(), Problem> {
     let measured = measure(&gpu, &mut report.rates).await;
     report.batches = gpu.has_batches();
     report.pinned = gpu.is_pinned();
-    measured.map_err(|error| Problem {
-        code: "gpu_ipc_unavailable",
-        detail: error.to_string(),
-        hint: match report.exclusive {
-            true => "in exclusive-process mode a second process needs MPS; the connector works without it, more slowly",
-            false => IPC_HINT,
+    let hint = match report.exclusive {
+        true => EXCLUSIVE_HINT,
+        false => IPC_HINT,
+    };
+    measured.map_err(|error| match error.downcast::<Unavailable>() {
+        Ok(why) => Problem::from(*why),
+        Err(error) => Problem {
+            code: "gpu_ipc_unavailable",
+            detail: error.to_string(),
+            hint,
         },
     })
+}
+
+/// Unlike missing CUDA IPC, this makes the GPU unsafe to use.
+fn wrong_bytes(copy: &str) -> Box<dyn Error> {
+    Unavailable::SelfTestFailed(format!("{copy} gave wrong bytes")).into()
 }
 
 /// The child process that plays an inference engine in the CUDA IPC check. The process is killed on drop.
@@ -192,7 +202,7 @@ async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
     gpu.download_into(in_pieces(&pages, BYTES)?, arena.lend(0, len)?)
         .await?;
     if read()? != pattern(1) {
-        return Err("a save gave wrong bytes".into());
+        return Err(wrong_bytes("a save"));
     }
     rates.push(Rate::new(
         "the driver's own copy".to_owned(),
@@ -216,13 +226,16 @@ async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
     gpu.download_into(in_pieces(&pages, BYTES)?, arena.lend(0, len)?)
         .await?;
     if read()? != pattern(1) {
-        return Err("saves and loads in pieces changed the bytes".into());
+        return Err(wrong_bytes("saves and loads in pieces"));
     }
     arena.write(0, &pattern(2))?;
     gpu.upload(vec![read()?], in_pieces(&pages, SMALL_BYTES)?)
         .await?;
     writeln!(input)?;
-    reply().map(drop)
+    if reply()? != [u8::from(true)] {
+        return Err(wrong_bytes("a load"));
+    }
+    Ok(())
 }
 
 /// Returns ranges that cover all the imported pages in pieces of `piece` bytes, in reverse order so that they are not merged.
@@ -258,10 +271,8 @@ pub(super) async fn run_mock_engine(ordinal: u32) -> Result<(), Failure> {
             .await?;
         reply(Ok(handle.to_vec())).map_err(|_| "cannot print the handle")?;
         std::io::stdin().read_line(&mut String::new())?;
-        if gpu.download(in_pieces(&pages, SMALL_BYTES)?).await? != pattern(2) {
-            return Err("a load gave wrong bytes".into());
-        }
-        Ok(Vec::new())
+        let is_intact = gpu.download(in_pieces(&pages, SMALL_BYTES)?).await? == pattern(2);
+        Ok(vec![u8::from(is_intact)])
     };
     reply(play().await.map_err(|error| error.to_string()))
 }
