@@ -42,6 +42,10 @@ def candidates_for(source):
     match FAULT:
         case "wrong loads" if source == "load":
             return {"b": -0.6, "a": -0.8}
+        case "slightly wrong loads" if source == "load":
+            return {"a": -0.5, "b": -0.9}
+        case "wrong concurrent loads" if source == "load" and counts["resets"] > 2:
+            return {"b": -0.1, "a": -5.0}
         case "wrong prefills" if cache:
             return {"b": -0.1, "a": -5.0}
         case "rounding" if cache and source == "prefill":
@@ -72,6 +76,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/metrics":
             self.respond("".join(f'vllm:{name}_total{{engine="0"}} {count}\n' for name, count in counts.items()))
+        elif FAULT == "other responses":
+            self.respond("{}")
         else:
             self.respond(json.dumps({"data": [{"max_model_len": 116}]}))
 

@@ -34,7 +34,7 @@ def start(binary, tmp_path):
     shutil.copy(pathlib.Path(__file__).with_name("scripted_vllm.py"), main)
 
     def start(*arguments, fault="", **variables):
-        variables |= {"FAULT": fault, "EVENTS": tmp_path, "TMPDIR": temporary, "ULTRAKV_BIN": binary}
+        variables = {"FAULT": fault, "EVENTS": tmp_path, "TMPDIR": temporary, "ULTRAKV_BIN": binary} | variables
         variables["PYTHONPATH"] = f"{tmp_path}:{testbed.PACKAGE}"
         command = [sys.executable, "-m", "ultrakv.check", "model", "--prompts", "2", "--tokens", "128", *arguments]
         return subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
@@ -69,13 +69,24 @@ def test_the_rounding_of_a_gpu_is_no_failure(start, node, fault):
         ("no saves", "[nothing_loaded]: nothing was loaded"),
         ("no reset", "[hits_unproven]: vLLM's own prefix cache served"),
         ("partial loads", "[loads_failed]: loads failed"),
-        ("wrong loads", "[tokens_differ]: tokens differ after a load"),
+        ("wrong loads", "[tokens_differ]: tokens or their probabilities differ after a load"),
+        ("slightly wrong loads", "[tokens_differ]: tokens or their probabilities differ after a load"),
+        ("wrong concurrent loads", "[tokens_differ]: tokens or their probabilities differ after a load"),
+        ("other responses", "[internal]: Traceback"),
         ("wrong prefills", "[tokens_differ]: tokens differ with the connector"),
     ],
 )
 def test_a_fault_is_named(start, node, fault, failure):
     report = report_of(start("--url", testbed.url(node), fault=fault), 1)
     assert f"FAILED{failure}" in report and report.count("FAILED") == 1
+
+
+def test_wrong_bytes_in_the_doctor_or_the_benchmark_fail_the_check(start, node, tmp_path):
+    program = tmp_path / "program"
+    program.write_text("#!/bin/sh\n[ $1 = bench ] && echo 'error[bench_mismatch]' || echo PROBLEM gpu_self_test_failed")
+    program.chmod(0o755)
+    report = report_of(start("--url", testbed.url(node), ULTRAKV_BIN=program), 1)
+    assert re.findall(r"FAILED\[(\w+)", report) == ["gpu_self_test_failed", "bench_mismatch"]
 
 
 def test_a_start_has_a_time_limit(start, node):
@@ -85,6 +96,7 @@ def test_a_start_has_a_time_limit(start, node):
 def test_a_crash_shows_its_cause_and_no_secret(start, node):
     flags = ["--hf-token", "private1", "--hf_token=private2", "--model-loader-extra-config", '{"s3_secret_access_key": "private3"}']
     flags += ["--tokenizer", "http://user:private4@127.0.0.1/t?signature=private5", "--max-num-batched-tokens", "512"]
+    flags += ["--option", "salt=private7"]
     report = report_of(start("--url", testbed.url(node), *flags, fault="crashes", HF_TOKEN="private6"), 1)
     assert "ValueError: no memory" in report and "--max-num-batched-tokens 512" in report
     assert "private" not in report

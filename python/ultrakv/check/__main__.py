@@ -11,6 +11,7 @@ import shutil
 import signal
 import sys
 import tempfile
+import traceback
 from pathlib import Path
 
 from .. import __commit__, __version__
@@ -86,7 +87,7 @@ def _check(arguments: Arguments, folder: Path, report: Report) -> None:
     if importlib.util.find_spec("vllm") is None:
         raise CheckError("not_installed", "vLLM is not installed for this Python; run the check in vLLM's environment")
     # Before vLLM takes the GPUs' memory.
-    report.add("ultrakv doctor --gpu", program.output("doctor", "--gpu"))
+    report.add_command("ultrakv doctor --gpu", program.output("doctor", "--gpu"))
     with contextlib.ExitStack() as stack:
         if arguments.url is None:
             budget = budget_for((1 + 2 * arguments.prompts) * arguments.tokens)
@@ -98,7 +99,7 @@ def _check(arguments: Arguments, folder: Path, report: Report) -> None:
         options = _connector_options(arguments, url)
         _reach_node(options)
         run = _compare(arguments, options, folder, report)
-        report.add("ultrakv bench", program.output("bench", *_bench_flags(arguments, url, run)))
+        report.add_command("ultrakv bench", program.output("bench", *_bench_flags(arguments, url, run)))
 
 
 def _interrupt(number: int, _frame: object) -> None:
@@ -120,6 +121,9 @@ def main() -> int:
         _check(arguments, folder, report)
     except CheckError as error:
         report.failures.append(error)
+    except Exception:
+        # Such as a response that another release of vLLM has changed. The report so far is still of use.
+        report.failures.append(CheckError("internal", traceback.format_exc()))
     finally:
         if report.failures and (folder / "baseline.log").exists():
             print(f"the logs stay in {folder}; unlike the report, they can contain secrets", file=sys.stderr)

@@ -25,6 +25,7 @@ class Prompts:
 class Batch:
     prompt_tokens_per_second: float
     cached_share: float
+    completions: list[Completion]
 
 
 @dataclass
@@ -80,12 +81,13 @@ def _run_batch(server: Server, prompts: list[list[int]]) -> Batch:
     pool = ThreadPoolExecutor(len(prompts))
     began = monotonic()
     try:
-        cached = sum(completion.cached_tokens for completion in pool.map(server.complete, prompts))
+        completions = list(pool.map(server.complete, prompts))
     finally:
         # After Ctrl-C, the requests end only when the server does.
         pool.shutdown(wait=False)
     tokens = sum(map(len, prompts))
-    return Batch(tokens / (monotonic() - began), cached / tokens)
+    cached = sum(completion.cached_tokens for completion in completions)
+    return Batch(tokens / (monotonic() - began), cached / tokens, completions)
 
 
 def without_connector(server: Server, prompts: Prompts) -> Baseline:

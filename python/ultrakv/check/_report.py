@@ -17,6 +17,8 @@ from ._verdict import Agreement, Verdict
 _SETBACK = re.compile(r"ultrakv_(\w+_(?:failures|given_up|skipped_(?:down|slow|short|backlog)))")
 _WARNING = re.compile(r"WARNING .*?\] (.*UltraKV\b.*|blocks travel .*)")
 _WARNINGS_MAX = 8
+# The commands' other problems, such as missing CUDA IPC, cost only speed.
+_WRONG_BYTES_CODES = ("gpu_self_test_failed", "bench_mismatch")
 
 
 class Report:
@@ -30,11 +32,16 @@ class Report:
     def add(self, title: str, text: str) -> None:
         self._sections.append(f"{title}\n{textwrap.indent(text, '  ')}")
 
+    def add_command(self, command: str, output: str) -> None:
+        self.add(command, output)
+        self.failures += [CheckError(code, f"see `{command}` above") for code in _WRONG_BYTES_CODES if code in output]
+
     def add_results(self, baseline: Baseline, run: Connected, verdict: Verdict) -> None:
         self.failures += verdict.failures
         counts = run.load_counts
         tokens = {
             "loaded, against vLLM's own hit": _agreements(verdict.loaded),
+            "loaded at once, against computed": _agreements(verdict.concurrent),
             "computed, with and without connector": _agreements(verdict.computed),
             "largest change of a log probability": f"{verdict.load_drift:.2g} by a load, {verdict.own_drift:.2g} by a repeat",
         }

@@ -13,7 +13,7 @@ from ..errors import RequestError
 
 _HIDDEN = "[hidden]"
 # Not `max-num-batched-tokens` or `tokenizer`.
-_NAME = r"(?:token|key|secret|password|passwd|credentials?|authorization)(?![a-z])"
+_NAME = r"(?:token|key|salt|secret|password|passwd|credentials?|authorization)(?![a-z])"
 _SECRET_NAME = re.compile(_NAME, re.IGNORECASE)
 _SECRET_FIELD = re.compile(rf"""{_NAME}[\w-]*["']\s*:\s*\[?["']([^"']+)""", re.IGNORECASE)
 # A URL's user and query, a bearer token, and a token of Hugging Face.

@@ -18,6 +18,8 @@ from ._server import Completion
 
 # Rounding can swap two tokens whose log probabilities are this close: a few steps of a bfloat16 logit.
 _TIE_MIN = 0.5
+# Where vLLM is repeatable, the same bytes give the same log probabilities. Wrong bytes can move them, and still leave the tokens equal.
+_EXACT_DRIFT_MAX = 0.01
 
 
 class Agreement(enum.Enum):
@@ -31,19 +33,30 @@ class Verdict:
     # Loads against the same server's own hits, and computed prompts against those of the server without the connector.
     loaded: Counter[Agreement]
     computed: Counter[Agreement]
+    # Requests at once, loaded against computed. Only here do copies overlap with other requests' kernels.
+    concurrent: Counter[Agreement]
     # The largest changes of a log probability: by a load, and between two of vLLM's own hits.
     load_drift: float
     own_drift: float
     failures: list[CheckError]
 
 
-def _agreement(one: Completion, other: Completion, tie: float | None) -> Agreement:
+def _agreement(one: Completion, other: Completion, tie: float) -> Agreement:
     """Only the first difference counts, because all later tokens depend on it."""
     for at, tokens in enumerate(zip(one.tokens, other.tokens, strict=True)):
         if tokens[0] != tokens[1]:
             gap = max(_gap(one.candidates[at], *tokens), _gap(other.candidates[at], *tokens))
-            return Agreement.TIE if tie is not None and gap <= tie else Agreement.DIFFERENT
+            return Agreement.TIE if gap <= tie else Agreement.DIFFERENT
     return Agreement.EQUAL
+
+
+def _agreements(ones: Sequence[Completion], others: Sequence[Completion], tie: float) -> Counter[Agreement]:
+    return Counter(_agreement(one, other, tie) for one, other in zip(ones, others, strict=True))
+
+
+def _exact_agreement(one: Completion, other: Completion) -> Agreement:
+    is_equal = one.tokens == other.tokens and _drift([one], [other]) <= _EXACT_DRIFT_MAX
+    return Agreement.EQUAL if is_equal else Agreement.DIFFERENT
 
 
 def _gap(candidates: dict[str, float], one: str, other: str) -> float:
@@ -72,9 +85,10 @@ def _load_failures(run: Connected) -> list[CheckError]:
     if not counts.get("ultrakv_hit_tokens"):
         message = "nothing was loaded from UltraKV; see the connector's warnings, or raise --tokens above the size of a block"
         return [CheckError("nothing_loaded", message)]
-    missed = sum(not completion.cached_tokens for completion in run.loaded)
+    loads = run.loaded + run.loaded_batch.completions
+    missed = sum(not completion.cached_tokens for completion in loads)
     if missed or run.final_counts.get("ultrakv_load_failures"):
-        message = f"loads failed or missed ({missed} of {len(run.loaded)} prompts missed); check the node's memory, or lower --prompts"
+        message = f"loads failed or missed ({missed} of {len(loads)} prompts missed); check the node's memory, or lower --prompts"
         return [CheckError("loads_failed", message)]
     return []
 
@@ -86,15 +100,17 @@ def judge(baseline: Baseline, run: Connected) -> Verdict:
     loaded: Counter[Agreement] = Counter()
     for own_hit, load in zip(run.computed.own_hits, run.loaded, strict=True):
         must_be_exact = own_drift == 0 and own_hit.cached_tokens == load.cached_tokens
-        loaded[_agreement(own_hit, load, None if must_be_exact else tie)] += 1
+        agreement = _exact_agreement(own_hit, load) if must_be_exact else _agreement(own_hit, load, tie)
+        loaded[agreement] += 1
     # Two servers can tune their kernels differently, and the connector asks for another page layout.
-    computed = Counter(_agreement(one, other, tie) for one, other in zip(baseline.computed.new, run.computed.new, strict=True))
+    computed = _agreements(baseline.computed.new, run.computed.new, tie)
+    concurrent = _agreements(run.new_batch.completions, run.loaded_batch.completions, tie)
 
     failures = _load_failures(run)
-    if loaded[Agreement.DIFFERENT]:
-        message = "tokens differ after a load; do not use the connector with this set-up, and please report it"
+    if loaded[Agreement.DIFFERENT] or concurrent[Agreement.DIFFERENT]:
+        message = "tokens or their probabilities differ after a load; unless the node quantizes blocks, do not use this set-up"
         failures.append(CheckError("tokens_differ", message))
     if computed[Agreement.DIFFERENT]:
         message = "tokens differ with the connector even without a load; do not use it with this set-up, and please report it"
         failures.append(CheckError("tokens_differ", message))
-    return Verdict(loaded, computed, _drift(run.computed.own_hits, run.loaded), own_drift, failures)
+    return Verdict(loaded, computed, concurrent, _drift(run.computed.own_hits, run.loaded), own_drift, failures)
