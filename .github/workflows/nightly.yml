@@ -25,6 +25,17 @@ jobs:
       - id: list
         run: echo "parts=$(.ci/full --list | jq --raw-input --null-input --compact-output '[inputs] - ["kubernetes", "benchmark-tools"]')" >>"$GITHUB_OUTPUT"
 
+  # So that a tag is not the first build for aarch64.
+  arm:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: tests/release-archive
+
   part:
     name: ${{ matrix.part }}
     needs: list
