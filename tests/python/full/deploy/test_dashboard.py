@@ -42,8 +42,8 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, con
     queries |= set(re.findall(r"\b(?:up|(?:ultrakv|kv_cache|system)_\w+)(?:\{.*?\})?", text))
     # This cluster has no GPU, database, outbound target or client that falls back to TCP. Their metrics must at least be defined.
     optional = {name for name in queries if re.fullmatch(r"ultrakv_(gpu|database|outbound|binary_fallbacks)_\w+", name)}
-    source = "".join(path.read_text() for path in (common.ROOT / "gateway/src").rglob("*.rs"))
-    assert {name for name in optional if f'"{name}"' not in source} == set()
+    catalog = (common.ROOT / "gateway/src/telemetry/catalog.txt").read_text()
+    assert optional - set(re.findall(r"^\w+", catalog, re.MULTILINE)) == set()
     queries -= optional
 
     (tmp_path / "tokens").write_text("".join(f"{scope} {token}\n" for scope, token in TOKENS.items()))
