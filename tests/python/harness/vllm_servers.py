@@ -5,6 +5,7 @@ import json
 import os
 import pathlib
 import random
+import re
 import sys
 
 from harness import common, nodes, testbed
@@ -54,7 +55,10 @@ def server(logs, name, command, port):
             with testbed.process(command, port, 600, env=os.environ | ENVIRONMENT, stdout=log, stderr=log) as process:
                 yield process
         except BaseException:
-            print(pathlib.Path(log.name).read_text()[-4000:], file=sys.stderr)
+            output = pathlib.Path(log.name).read_text()
+            # vLLM logs the cause long before its last traceback.
+            errors = dict.fromkeys(re.findall(r"\w+Error: .*", output))
+            print(output[-4000:], f"the errors of {name}:", *errors, sep="\n", file=sys.stderr)
             raise
 
 
