@@ -50,7 +50,9 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, con
     (tmp_path / "token").write_text(TOKENS["admin:read"])
     settings = {"cluster": testbed.LONG_TIMEOUTS, "auth": {"token_file": str(tmp_path / "tokens")}}
     settings |= {"persistence": {"enabled": True}, "backup": {"enabled": True, "target": str(tmp_path / "backups")}}
-    with nodes.Cluster(binary, 3, settings, bearer("admin:read")) as cluster:
+    # Only a node with block folders has metrics by folder.
+    overrides = {0: {"persistence": {"enabled": True, "block_paths": [str(tmp_path / "blocks")]}}}
+    with nodes.Cluster(binary, 3, settings, bearer("admin:read"), overrides=overrides) as cluster:
         config = yaml.safe_load((DEPLOY / "prometheus/prometheus.yml").read_text())
         config["global"]["scrape_interval"], config["rule_files"] = "1s", [str(rules)]
         (job,) = config["scrape_configs"]
