@@ -16,7 +16,8 @@ import tempfile
 
 from harness import common
 
-PACKAGES = ["qemu-system-x86", "seabios", "busybox-static", "kmod", "iproute2", "libibverbs1", "ibverbs-providers"]
+QEMU_PACKAGES = ["qemu-system-x86", "qemu-system-common", "qemu-system-data", "seabios"]
+PACKAGES = [*QEMU_PACKAGES, "busybox-static", "kmod", "iproute2", "libibverbs1", "ibverbs-providers"]
 MODULES = ["virtio_pci", "9pnet_virtio", "9p", "overlay", "dummy", "crc32_generic", "rdma_rxe"]
 ROOT = common.ROOT / ".venv" / "soft-roce"
 LIBRARIES = f"{ROOT}/usr/lib/x86_64-linux-gnu"
