@@ -71,6 +71,7 @@ class Kubernetes:
             if kind not in (None, SystemExit):
                 print(self.kubectl("get", "pods", "--output=wide"))
                 print(self.kubectl("logs", "--selector=app.kubernetes.io/name=ultrakv", "--prefix", "--ignore-errors", check=False))
+                print(self.kubectl("exec", "ultrakv-0", "--", "ultrakv", "cluster", "status", check=False))
         finally:
             self.close()
 
