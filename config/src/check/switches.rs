@@ -194,6 +194,13 @@ const SWITCHES: &[Switch] = &[
         hint: "remove this setting",
     },
     Switch {
+        keys: &["model.kv_dtype"],
+        // It also chooses the codec that reaches a compression ratio.
+        is_on: |it| it.settings.model.servers.is_empty() || any_storage(it.settings, may_encode),
+        message: "applies only to `ultrakv config plan`: with model.servers the engines choose their own type",
+        hint: "remove this setting, and give `config plan` the flag --dtype",
+    },
+    Switch {
         keys: &["model.seed"],
         is_on: |it| matches!(it.settings.model.source, ModelSource::Reference { .. }),
         message: "has no effect: the weights come from model.folder",
@@ -202,9 +209,19 @@ const SWITCHES: &[Switch] = &[
     Switch {
         keys: &["process.response_ttl", "services.*.response_ttl"],
         // The business services also use it for their own results.
-        is_on: |it| it.settings.process.response_cache || it.settings.service_doors.open,
+        is_on: |it| {
+            let settings = it.settings;
+            settings.service_doors.open
+                || (settings.cache.enabled && settings.process.response_cache)
+        },
         message: "has no effect: responses are not cached",
-        hint: "set process.response_cache=true, or remove this setting",
+        hint: "check cache.enabled and process.response_cache",
+    },
+    Switch {
+        keys: &["process.response_cache"],
+        is_on: |it| it.settings.cache.enabled || !it.settings.process.response_cache,
+        message: "has no effect: inference requests bypass the cache",
+        hint: "set cache.enabled=true, or remove this setting",
     },
     Switch {
         keys: &[
@@ -236,7 +253,7 @@ const SWITCHES: &[Switch] = &[
     },
     Switch {
         keys: &["cache.shrink"],
-        is_on: |it| may_shrink(it.settings),
+        is_on: |it| any_storage(it.settings, ServiceStorage::may_shrink),
         message: "has no effect: it applies only to raw blocks under the strategy `adaptive`",
         hint: "set cache.strategy=adaptive without `compress` and `quantize`, unless you change the strategy at run time",
     },
@@ -330,9 +347,10 @@ fn may_call(settings: &Settings, target: &str) -> bool {
         || settings.insight().trace_target.as_deref() == Some(target)
 }
 
-fn may_shrink(settings: &Settings) -> bool {
+/// Whether the condition holds for the node's own storage, or for a service's.
+fn any_storage(settings: &Settings, holds: fn(&ServiceStorage) -> bool) -> bool {
     let mut services = settings.services.keys();
-    settings.node_storage().may_shrink() || services.any(|name| settings.storage(name).may_shrink())
+    holds(&settings.node_storage()) || services.any(|name| holds(&settings.storage(name)))
 }
 
 fn may_encode(storage: &ServiceStorage) -> bool {

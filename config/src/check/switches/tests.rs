@@ -53,6 +53,9 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
         cache.gpu_bytes_max=1GiB | cache.device=cpu | cache.device=auto
         cache.shrink=true | cache.compress=true | cache.compress=false
         cache.prefetch_blocks=4 | cache.prefetch=false | cache.prefetch=true
+        model.kv_dtype=bfloat16 | outbound.targets.a.url=http://127.0.0.1:1 model.servers=a model.name=m | cache.compress=true
+        process.response_cache=true | cache.enabled=false | cache.enabled=true
+        process.response_ttl=1m | cache.enabled=false | cache.enabled=true
         process.response_ttl=1m | process.response_cache=false | process.response_cache=true";
     for row in rows.lines() {
         let [setting, off, on] = Vec::from_iter(row.split('|').map(str::trim))[..] else {
