@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::Serialize;
 use thiserror::Error;
-use ultrakv_base::to_u64;
+use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::{PolicyKind, Setup};
 
 use crate::cache::{Cache, Cost, SavingStats};
@@ -300,8 +300,8 @@ fn cell(policy: &str, share: f64, capacity: usize, saved: &SavingStats, block_by
     reason = "counts of a trace are far below 2^53"
 )]
 pub(crate) fn ratio<N: TryInto<u64>>(a: N, b: N) -> f64 {
-    let a = a.try_into().unwrap_or(0);
-    let b = b.try_into().unwrap_or(0);
+    let a = a.try_into().debug_unwrap_or(0);
+    let b = b.try_into().debug_unwrap_or(0);
     if b == 0 { 0.0 } else { a as f64 / b as f64 }
 }
 

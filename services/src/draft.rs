@@ -1,5 +1,7 @@
 //! Finds the document in a model's output.
 
+use ultrakv_base::DebugUnwrap as _;
+
 mod language;
 mod title;
 
@@ -164,7 +166,7 @@ impl Cleaner {
         for line in self
             .output
             .get(self.pending..)
-            .unwrap_or_default()
+            .debug_unwrap_or_default()
             .split_inclusive('\n')
         {
             if self.passed.ends_with('\n') && may_think(line) {
@@ -173,7 +175,7 @@ impl Cleaner {
             self.passed.push_str(line);
             self.pending += line.len();
         }
-        self.passed.get(before..).unwrap_or_default()
+        self.passed.get(before..).debug_unwrap_or_default()
     }
 
     /// The output so far.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use ultrakv_actors::{BlockPut, BootId, DomainTag};
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, HEADER_BYTES, Pin};
 use ultrakv_wire::NodeId;
 
@@ -234,7 +235,7 @@ impl Code {
         let index = Self::ALL.iter().position(|code| *code == self);
         index
             .and_then(|index| u8::try_from(index).ok())
-            .unwrap_or(0)
+            .debug_unwrap_or(u8::MAX)
     }
 
     pub(super) fn pack(codes: &[Self]) -> Packed {

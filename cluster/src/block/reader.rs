@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockLease, Domain, RequestError};
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockAddress, Codec};
 
 pub(super) use self::window::{CountedBy, Selection, Window};
@@ -115,12 +116,11 @@ impl<'a> ReadRequest<'a> {
         windows
     }
 
-    /// The chain up to the last of these items.
+    /// The chain up to the last of these items; all of it if there are none.
     fn chain_to(&self, items: &[ReadItem]) -> &'a [BlockAddress] {
         let length = items.iter().map(|item| item.chain_length).max();
-        length
-            .and_then(|length| self.chain.get(..length))
-            .unwrap_or(self.chain)
+        let length = length.unwrap_or(self.chain.len());
+        self.chain.get(..length).debug_unwrap_or(self.chain)
     }
 }
 

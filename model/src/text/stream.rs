@@ -1,5 +1,7 @@
 //! Incremental detokenization. It emits only whole characters, and never text that a stop sequence cut off.
 
+use ultrakv_base::DebugUnwrap as _;
+
 use super::stop::StopFilter;
 use super::tokenizer::{Text, TokenizeError};
 
@@ -30,7 +32,7 @@ impl TextStream {
     pub(crate) fn new(prompt: &[u32], stops: Vec<String>) -> Self {
         let tokens = prompt
             .get(prompt.len().saturating_sub(CONTEXT_TOKENS)..)
-            .unwrap_or_default()
+            .debug_unwrap_or_default()
             .to_vec();
         Self {
             emitted: tokens.len(),
@@ -82,11 +84,11 @@ impl TextStream {
     ///
     /// Decodes a short window instead of the last token, because tokens decode differently alone.
     fn new_text(&self, text: &Text) -> Result<Option<String>, TokenizeError> {
-        let window = self.tokens.get(self.window..).unwrap_or_default();
+        let window = self.tokens.get(self.window..).debug_unwrap_or_default();
         let known = self
             .tokens
             .get(self.window..self.emitted)
-            .unwrap_or_default();
+            .debug_unwrap_or_default();
         let before = text.decode(known)?;
         let after = text.decode(window)?;
         Ok(after

@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_wire::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -67,10 +68,11 @@ impl Tally {
     }
 
     pub(super) fn get(&self, at: usize) -> i64 {
-        self.0.get(at).copied().unwrap_or_default()
+        self.0.get(at).copied().debug_unwrap_or(0)
     }
 
     pub(super) fn add(&mut self, at: usize, more: i64) {
+        debug_assert!(at < self.0.len(), "every node has a counter");
         if let Some(number) = self.0.get_mut(at) {
             *number += more;
         }

@@ -178,7 +178,7 @@ fn evenly(rest: u128, claims: &[Claim], fixed: Vec<Option<u32>>) -> Vec<u32> {
     let mut parts = apportion(rest, &free).into_iter();
     let filled = fixed
         .into_iter()
-        .map(|part| part.or_else(|| parts.next()).unwrap_or_default());
+        .map(|part| part.or_else(|| parts.next()).debug_unwrap_or(0));
     filled.collect()
 }
 

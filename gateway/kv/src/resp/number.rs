@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_wire::resp::integer;
 
 use super::{Outcome, Reply};
@@ -49,8 +50,8 @@ pub(super) fn format_float(value: f64) -> String {
         return scientific.to_ascii_lowercase();
     };
     let digits = mantissa.bytes().filter(u8::is_ascii_digit).count();
-    let exponent: i32 = exponent.parse().unwrap_or(0);
-    let last_digit_exponent = exponent + 1 - i32::try_from(digits).unwrap_or(0);
+    let exponent: i32 = exponent.parse().debug_unwrap_or(0);
+    let last_digit_exponent = exponent + 1 - i32::try_from(digits).debug_unwrap_or(0);
     if (-6..=7).contains(&last_digit_exponent) || (last_digit_exponent < 0 && exponent.abs() < 4) {
         return value.to_string();
     }

@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::de::{self, DeserializeOwned, Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
+use ultrakv_base::DebugUnwrap as _;
 
 /// The most fields of one object.
 const FIELDS_MAX: usize = 1_024;
@@ -93,7 +94,7 @@ impl Object {
         {
             return self.text.clone();
         }
-        let part = |range: Range<usize>| self.text.get(range).unwrap_or_default();
+        let part = |range: Range<usize>| self.text.get(range).debug_unwrap_or_default();
         let mut end = memchr::memchr(b'{', &self.text).map_or(0, |at| at + 1);
         let added = edits
             .iter()
@@ -109,7 +110,7 @@ impl Object {
             };
             if std::mem::take(&mut is_first) && index > 0 {
                 // The fields before it were removed, so its comma goes too.
-                before = before.trim_ascii_start().get(1..).unwrap_or_default();
+                before = before.trim_ascii_start().get(1..).debug_unwrap_or_default();
             }
             text.extend_from_slice(before);
             text.extend_from_slice(value);

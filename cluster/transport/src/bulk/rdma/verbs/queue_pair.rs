@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use ultrakv_base::DebugUnwrap as _;
 
 use super::abi::{self, CompChannel, Gid, Qp, QpAttr, QpInitAttr, SendWr, Sge, Wc};
 use super::{Adapter, Owned, Port, check, text};
@@ -104,7 +105,7 @@ impl Reliable {
     fn take_completions(&mut self) -> io::Result<()> {
         let poll = self.adapter.context.fields().poll_cq;
         let mut found = [Wc::default(); READS_MAX];
-        let capacity = c_int::try_from(READS_MAX).unwrap_or(0);
+        let capacity = c_int::try_from(READS_MAX).debug_unwrap_or(0);
         // SAFETY: the completion queue is valid, and `found` has this capacity.
         let count = unsafe { poll(self.completions.pointer, capacity, found.as_mut_ptr()) };
         let count = usize::try_from(count)
