@@ -142,7 +142,8 @@ impl<M: Clone> Network<M> {
         // All random values are always drawn, so that the sequence depends only on how often `send` was called.
         let lost = self.rng.bernoulli_ppm(self.shape.loss_ppm);
         let twice = self.rng.bernoulli_ppm(self.shape.duplicate_ppm);
-        let (first, second) = (self.delay_us(), self.delay_us());
+        let first = self.delay_us();
+        let second = self.delay_us();
         if self.cuts.contains(&(from, to)) {
             self.counts.cut += 1;
             return;

@@ -2,6 +2,7 @@
 
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
 
 /// One million: probabilities are integers in parts per million, so that rounding never differs between machines.
 pub const PPM: u32 = 1_000_000;
@@ -32,7 +33,7 @@ impl Rng {
     pub fn below(&mut self, bound: u64) -> u64 {
         // The high half of the product: an even spread without a division by zero; the bias is below 2^-40 for our bounds.
         let product = u128::from(self.next_u64()) * u128::from(bound);
-        u64::try_from(product >> 64).unwrap_or(0)
+        u64::try_from(product >> 64).debug_unwrap_or(0)
     }
 
     /// A number from `least` to `most`, both included; `least` if they are the wrong way round.
@@ -56,9 +57,8 @@ impl Rng {
 
     /// Picks one of `choices` at random.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> Option<&'a T> {
-        let bound = u64::try_from(choices.len()).unwrap_or(u64::MAX);
-        let at = usize::try_from(self.below(bound)).unwrap_or(usize::MAX);
-        choices.get(at)
+        let at = self.below(to_u64(choices.len()));
+        choices.get(to_usize(at))
     }
 }
 

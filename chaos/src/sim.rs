@@ -40,6 +40,7 @@ use oracle::InvariantFailure;
 use process::Setup;
 use scheduler::{FaultRates, FaultScheduler};
 use trace::Trace;
+use ultrakv_base::DebugUnwrap as _;
 use world::World;
 
 #[doc(hidden)]
@@ -154,7 +155,7 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
     let mut rng = Rng::new(seed);
     let drawn = if rng.bernoulli_ppm(600_000) { 3 } else { 5 };
     let voters = plan.voters.unwrap_or(drawn);
-    let learners = u8::try_from(rng.below(3)).unwrap_or(0);
+    let learners = u8::try_from(rng.below(3)).debug_unwrap_or(0);
     let founders = voters.saturating_add(learners);
     let node_count = founders.saturating_add(SPARES);
     let membership = Membership {
@@ -208,8 +209,8 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
 fn client_profile(rng: &mut Rng, bug: Option<Bug>) -> ClientProfile {
     let profile = ClientProfile {
         pause_us_max: rng.between(40_000, 160_000),
-        read_ppm: u32::try_from(rng.between(300_000, 700_000)).unwrap_or(0),
-        sticky_ppm: u32::try_from(rng.between(0, 900_000)).unwrap_or(0),
+        read_ppm: u32::try_from(rng.between(300_000, 700_000)).debug_unwrap_or(0),
+        sticky_ppm: u32::try_from(rng.between(0, 900_000)).debug_unwrap_or(0),
         commits: false,
     };
     // A voter whose log is behind cannot be elected, so this bug needs a run with few writes.

@@ -52,7 +52,9 @@ class PrivateNode:
         if binary is None:
             raise EngineError("node_not_started", "this installation has no `ultrakv` binary", "install the package with the node")
         folder = pathlib.Path(tempfile.mkdtemp(prefix="ultrakv-"))
-        settings, announce, log = folder / "settings.yaml", folder / "announce.json", folder / "log"
+        settings = folder / "settings.yaml"
+        announce = folder / "announce.json"
+        log = folder / "log"
         config.save(settings)
         command = [binary, "start", "--stop-with-stdin", "--config", str(settings), "--announce", str(announce)]
         command += ["--http", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--log-format", "text", "--log-level", "error"]
@@ -72,7 +74,8 @@ class PrivateNode:
         """Whether the node listens and has loaded its disk tier. Until then, it would neither find blocks there nor save any."""
         try:
             addresses = json.loads(announce.read_text())
-            self.url, self.admin_url = f"http://{addresses['http']}", f"http://{addresses['admin']}"
+            self.url = f"http://{addresses['http']}"
+            self.admin_url = f"http://{addresses['admin']}"
             with contextlib.closing(http.client.HTTPConnection(addresses["admin"], timeout=timeout)) as connection:
                 connection.request("GET", "/status")
                 disk = json.load(connection.getresponse()).get("disk") or {}

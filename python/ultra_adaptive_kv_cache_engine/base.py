@@ -119,7 +119,8 @@ class BaseKVCache(UltraAdaptiveKVCacheEngine):
                 raise TypeError(f"_evict must return blocks from candidates(), not {type(block).__name__}")
             if block.key not in victims:
                 victims[block.key] = block
-                tokens, size = tokens - block.tokens, size - block.bytes
+                tokens -= block.tokens
+                size -= block.bytes
             if max(tokens, size) <= 0 or len(victims) == _BATCH_MAX:
                 break
         return victims

@@ -160,7 +160,9 @@ fn main() -> ExitCode {
 
 fn tools(prefix: &str, seed: u64) -> bool {
     let missing = missing();
-    let (mut proven, mut failed, mut skipped) = (0, 0, 0);
+    let mut proven = 0;
+    let mut failed = 0;
+    let mut skipped = 0;
     for tool in TOOLS.iter().filter(|tool| tool.name.starts_with(prefix)) {
         let outcome = if let Some(reason) = missing.as_ref().filter(|_| tool.privileged) {
             Err(anyhow::anyhow!("not tried: {reason}"))

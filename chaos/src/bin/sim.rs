@@ -213,7 +213,8 @@ fn run_batch(
     output: Output,
 ) -> anyhow::Result<ExitCode> {
     let clock = Clock::machine();
-    let (next, batch) = (AtomicU64::new(from), Mutex::new(Batch::default()));
+    let next = AtomicU64::new(from);
+    let batch = Mutex::new(Batch::default());
     // A seed determines its run, regardless of the thread and of concurrent runs.
     let work = || {
         while minutes.is_none_or(|minutes| seconds(&clock) < minutes * 60.0) {

@@ -45,7 +45,8 @@ impl<C: Clone> Consensus<C> {
             return;
         }
         let acked_us = self.quorum_acked_us(now_us);
-        let (applied, limit_us) = (self.applied, self.timing().election_us_max);
+        let applied = self.applied;
+        let limit_us = self.timing().election_us_max;
         self.leading.confirms.retain(|confirm| {
             let proved = acked_us >= confirm.t0_us && applied >= confirm.read_index;
             let late = now_us.saturating_sub(confirm.t0_us) > limit_us;

@@ -92,7 +92,8 @@ impl Cluster {
     }
 
     fn step(&mut self, node: NodeIndex, input: Input<u64>) {
-        let (mut out, now_us) = (Vec::new(), self.net.now().0);
+        let mut out = Vec::new();
+        let now_us = self.net.now().0;
         let member = &mut self.members[usize::from(node)];
         member.handle(input, now_us, &mut self.rng, &mut out);
         assert!(!member.is_contradicted(), "committed entries taken back");
@@ -260,7 +261,8 @@ fn overlaps_after_restart(promise_after_restart: bool, seed: u64) -> u64 {
     cluster.fed = false;
     cluster.run_for(3_000_000);
     let leader = cluster.leader().unwrap();
-    let (voter, rival) = ((leader + 1) % 3, (leader + 2) % 3);
+    let voter = (leader + 1) % 3;
+    let rival = (leader + 2) % 3;
     cut_both(&mut cluster, rival, leader);
     cut_both(&mut cluster, rival, voter);
     cluster.run_for(2_000_000);

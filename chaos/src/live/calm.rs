@@ -57,7 +57,8 @@ impl CalmReport {
                 self.idle_percent
             ));
         }
-        let (polls, timeouts) = (self.looks, self.unanswered);
+        let polls = self.looks;
+        let timeouts = self.unanswered;
         if polls == 0 || timeouts * 2 > polls {
             return Some(format!("{timeouts} of {polls} polls were not answered"));
         }
@@ -137,7 +138,8 @@ fn watch(testbed: &Testbed, nodes: usize, seconds: u64, seed: u64) -> Result<Cal
     let cluster = &testbed.cluster;
     let cores = thread::available_parallelism()?.get();
     let clock = Clock::machine();
-    let (record, stop) = (Recorder::new(&clock), AtomicBool::new(false));
+    let record = Recorder::new(&clock);
+    let stop = AtomicBool::new(false);
     let mut clients = Vec::new();
     for at in cluster.running() {
         clients.push(testbed.traffic(at, seed, Duration::from_secs(10))?);

@@ -278,7 +278,8 @@ fn apply_netem(host: &Host, disorder: Disorder) -> Result<()> {
     let percent = |ppm: u32| format!("{}.{:04}%", ppm / 10_000, ppm % 10_000);
     // The kernel applies jitter on both sides of the delay.
     let half = disorder.jitter_us / 2;
-    let (delay, jitter) = (micros(disorder.delay_us + half), micros(half));
+    let delay = micros(disorder.delay_us + half);
+    let jitter = micros(half);
     let [twice, damaged, lost] = [
         disorder.duplicate_ppm,
         disorder.corrupt_ppm,

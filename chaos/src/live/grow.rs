@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_actors::Clock;
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_tests::cluster::{Job, Options, SETTLES_WITHIN, SLOT_COUNT, TestCluster};
 
 use super::calm::Ticks;
@@ -77,11 +78,10 @@ pub struct GrowReport {
 /// Returns the slot quotas of `nodes` equal nodes; the first ones get one more for the remainder.
 #[must_use]
 pub fn quotas(nodes: usize) -> Vec<u64> {
-    let (slots, count) = (
-        u64::from(SLOT_COUNT),
-        u64::try_from(nodes).unwrap_or(u64::MAX).max(1),
-    );
-    let (each, more) = (slots / count, slots % count);
+    let slots = u64::from(SLOT_COUNT);
+    let count = u64::try_from(nodes).unwrap_or(u64::MAX).max(1);
+    let each = slots / count;
+    let more = slots % count;
     (0..count).map(|at| each + u64::from(at < more)).collect()
 }
 
@@ -144,8 +144,10 @@ pub fn run(nodes: usize, phase_seconds: u64, seed: u64) -> Result<GrowReport> {
 
 fn grow(testbed: &mut Testbed, nodes: usize, phase_seconds: u64, seed: u64) -> Result<GrowReport> {
     let clock = Clock::machine();
-    let (record, timeline) = (Recorder::new(&clock), Timeline::new(&clock));
-    let (timed, stop) = (Mutex::new(Vec::new()), AtomicBool::new(false));
+    let record = Recorder::new(&clock);
+    let timeline = Timeline::new(&clock);
+    let timed = Mutex::new(Vec::new());
+    let stop = AtomicBool::new(false);
     let mut clients = Vec::new();
     for at in testbed.cluster.running() {
         clients.push(testbed.traffic(at, seed, WITHIN)?);
@@ -188,7 +190,8 @@ fn grow(testbed: &mut Testbed, nodes: usize, phase_seconds: u64, seed: u64) -> R
     let after_view = settled(&testbed.cluster, at)?;
     let cluster = &testbed.cluster;
     let layout = cluster.layout(0)?;
-    let (owned_now, all) = (after_view.owned(), quotas(nodes + 1));
+    let owned_now = after_view.owned();
+    let all = quotas(nodes + 1);
     let mut counts: Vec<u64> = owned_now.into_values().collect();
     counts.sort_unstable_by(|one, two| two.cmp(one));
     let [began, joins, ready, settled, ended] = moments;
@@ -285,7 +288,7 @@ impl Client<'_> {
             let Some(client) = rng.pick(self.clients) else {
                 return;
             };
-            let key = u32::try_from(rng.below(u64::from(KEYS))).unwrap_or(0);
+            let key = u32::try_from(rng.below(u64::from(KEYS))).debug_unwrap_or(0);
             let op = if rng.below(5) == 0 {
                 Op::Write(self.record.fresh_value())
             } else {

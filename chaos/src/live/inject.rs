@@ -63,7 +63,8 @@ impl TargetedFault {
     /// # Errors
     /// If the cluster does not report its leader and slot owners.
     pub fn take(cluster: &TestCluster, kind: FaultKind, rng: &mut Rng) -> Result<Self> {
-        let (before, leader) = (cluster.any_view()?, cluster.leader()?);
+        let before = cluster.any_view()?;
+        let leader = cluster.leader()?;
         let running = cluster.running();
         let owned = before.owned();
         let owns = |at: &usize| cluster.id(*at).is_ok_and(|id| owned.contains_key(id));

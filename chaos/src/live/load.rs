@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
+use ultrakv_base::DebugUnwrap as _;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::http::{CallError, HttpClient, HttpResponse};
@@ -198,7 +199,7 @@ fn one_client(
         let Some(target) = rng.pick(targets).copied() else {
             return;
         };
-        let key = u32::try_from(rng.below(u64::from(load.keys))).unwrap_or(0);
+        let key = u32::try_from(rng.below(u64::from(load.keys))).debug_unwrap_or(0);
         let key = load.first_key.saturating_add(key);
         let op = match rng.below(10) {
             0..5 => Op::Read,
@@ -254,7 +255,8 @@ pub fn read_block(
     }
     let pairs = bytes.iter().zip(&expected);
     let right = pairs.take_while(|(is, should)| is == should).count();
-    let (is, should) = (bytes.len(), expected.len());
+    let is = bytes.len();
+    let should = expected.len();
     Err(WrongBytes {
         name: name.to_owned(),
         what: format!("{is} of {should} bytes, wrong from byte {right}"),

@@ -196,7 +196,8 @@ impl Network {
     }
 
     fn add(&mut self, host: Host) -> Result<()> {
-        let (switch, name) = (self.switch.clone(), host.namespace.clone());
+        let switch = self.switch.clone();
+        let name = host.namespace.clone();
         let port = format!("port{}", self.hosts.len());
         let address = format!("{}/24", host.address);
         run("ip", &["netns", "add", &name])?;
@@ -300,7 +301,8 @@ mod tests {
             return ultrakv_tests::skip(&reason);
         }
         let network = Network::new(2).unwrap();
-        let (one, two) = (network.host(0).unwrap(), network.host(1).unwrap());
+        let one = network.host(0).unwrap();
+        let two = network.host(1).unwrap();
         assert!(network.host(2).is_err());
         for address in [two.address, network.own_address()] {
             let route = one

@@ -269,7 +269,9 @@ impl ProbeSamples {
                 .filter(|seen| seen.is(*node, *request) && seen.fulfilled)
                 .filter(|seen| seen.began >= from && seen.ended <= until)
                 .map(|seen| seen.ended);
-            let (mut last, mut first, mut longest) = (from, None, 0);
+            let mut last = from;
+            let mut first = None;
+            let mut longest = 0;
             for end in ends {
                 longest = longest.max(end.saturating_sub(last));
                 last = last.max(end);
@@ -307,7 +309,8 @@ impl ProbeSamples {
         let mut longest = None;
         for (node, request) in requests {
             let attempts = seen.iter().filter(|seen| seen.is(*node, *request));
-            let (mut waits_since, mut longest_of_request) = (None, None);
+            let mut waits_since = None;
+            let mut longest_of_request = None;
             for seen in attempts.filter(|seen| seen.ended >= from) {
                 if waits_since.is_none() && seen.began > until {
                     break;

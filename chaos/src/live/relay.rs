@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use ultrakv_base::to_u64;
 
 use crate::rng::Rng;
 
@@ -130,7 +131,7 @@ impl Shared {
         let lost = rng.bernoulli_ppm(disorder.loss_ppm);
         let twice = rng.bernoulli_ppm(disorder.duplicate_ppm);
         let corrupt = rng.bernoulli_ppm(disorder.corrupt_ppm);
-        let bits = u64::try_from(bytes.len()).unwrap_or(0) * 8;
+        let bits = to_u64(bytes.len()) * 8;
         let bit = rng.below(bits);
         if corrupt
             && !lost
@@ -340,7 +341,8 @@ async fn pump(
     shared: Arc<Shared>,
 ) {
     let mut waiting: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
-    let (mut arrived, mut newest_sent) = (0_u64, 0_u64);
+    let mut arrived = 0_u64;
+    let mut newest_sent = 0_u64;
     loop {
         let due = waiting.first_key_value().map(|((due, _), _)| *due);
         let has_capacity = waiting.len() < QUEUE_DATAGRAMS_MAX;

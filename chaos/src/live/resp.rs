@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use redis::{Connection, Pipeline, RedisResult, Value};
+use ultrakv_base::DebugUnwrap as _;
 
 use super::load::{HttpTraffic, Load, entry_name};
 use super::record::{Recorder, WrongBytes};
@@ -73,7 +74,7 @@ impl RespLoad {
             return;
         };
         let ops = [(); WINDOW_COMMANDS].map(|()| {
-            let key = u32::try_from(rng.below(u64::from(self.load.keys))).unwrap_or(0);
+            let key = u32::try_from(rng.below(u64::from(self.load.keys))).debug_unwrap_or(0);
             let op = match rng.below(2) {
                 0 => Op::Read,
                 _ => Op::Write(record.fresh_value()),
@@ -100,10 +101,8 @@ impl RespLoad {
 }
 
 fn connect(node: &HttpTraffic) -> RedisResult<Connection> {
-    let (address, within) = (
-        SocketAddr::new(node.http().address.ip(), PORT),
-        node.http().within,
-    );
+    let address = SocketAddr::new(node.http().address.ip(), PORT);
+    let within = node.http().within;
     let token = node.http().token.as_deref().unwrap_or_default();
     let client = redis::Client::open(format!("redis://:{token}@{address}"))?;
     let connection = client.get_connection_with_timeout(within)?;
@@ -139,7 +138,8 @@ fn window(
     ops: &[(u32, Op)],
     record: &Recorder,
 ) -> bool {
-    let (mut pipeline, mut calls) = (redis::pipe(), Vec::new());
+    let mut pipeline = redis::pipe();
+    let mut calls = Vec::new();
     for &(key, op) in ops {
         let Some(id) = record.invoke(client, key, op) else {
             return false;
@@ -265,7 +265,8 @@ mod tests {
 
     #[test]
     fn lost_doubled_and_partial_increments_are_found() {
-        let (unknown, refused) = ("-ERR outcome_unknown: x", "-ERR entry_unavailable: x");
+        let unknown = "-ERR outcome_unknown: x";
+        let refused = "-ERR entry_unavailable: x";
         assert_eq!(check(&[":1", unknown, ":3", unknown, ":4"]), Ok(()));
         assert_eq!(check(&[refused, "*2\r\n:1\r\n:1"]), Ok(()));
         let rows: [(&[&str], &str); 4] = [

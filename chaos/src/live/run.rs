@@ -299,7 +299,8 @@ fn run_round(
     };
     reread(testbed, setup.seed, &history)?;
     let nodes = testbed.cluster.running();
-    let (plan, samples) = (&state.plan, &state.samples);
+    let plan = &state.plan;
+    let samples = &state.samples;
     let round = Round {
         number,
         blow: fault.name(),
@@ -358,7 +359,8 @@ impl RoundState {
             timer.awaited = self.plan.entries(&targeted.calm);
         }
         let nodes = testbed.cluster.running();
-        let (entries, blocks) = (self.plan.entries(&nodes), self.plan.blocks(&nodes));
+        let entries = self.plan.entries(&nodes);
+        let blocks = self.plan.blocks(&nodes);
         let evidence = thread::scope(|scope| {
             let _ends = EndWhenDropped(&self.stop);
             scope.spawn(|| {
@@ -492,11 +494,9 @@ mod tests {
 
         timer.awaited = vec![(0, ProbeRequest::Write(1))];
         timer.hold_ms = 0;
-        let (timeline, record, stop) = (
-            timer.timeline,
-            Recorder::new(&Clock::machine()),
-            AtomicBool::new(false),
-        );
+        let timeline = timer.timeline;
+        let record = Recorder::new(&Clock::machine());
+        let stop = AtomicBool::new(false);
         let later = Duration::from_millis(40);
         struct Slow(Duration);
         impl Traffic for Slow {

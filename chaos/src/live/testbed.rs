@@ -85,7 +85,9 @@ impl Testbed {
             .hosts
             .then(|| Network::new(u8::try_from(endpoints)?))
             .transpose()?;
-        let (mut relays, mut disks, mut options) = (Vec::new(), Vec::new(), options);
+        let mut relays = Vec::new();
+        let mut disks = Vec::new();
+        let mut options = options;
         for at in 0..endpoints {
             let mut endpoint = match &network {
                 Some(network) => network.host(at)?.endpoint(),

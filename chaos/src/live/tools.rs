@@ -89,7 +89,8 @@ fn bridge() -> Shape {
 
 /// Sends datagrams from one host to another, and returns how many arrived.
 fn count_arrivals(network: &Network, from: usize, to: usize, count: u32) -> Result<u32> {
-    let (from, to) = (network.host(from)?, network.host(to)?);
+    let from = network.host(from)?;
+    let to = network.host(to)?;
     let receiver = to.inside(|| UdpSocket::bind((to.address, 0)))??;
     let sender = from.inside(|| UdpSocket::bind((from.address, 0)))??;
     receiver.set_read_timeout(Some(SILENT_FOR))?;
@@ -159,7 +160,8 @@ fn rate() -> Result<String> {
     const BYTES: usize = 512 * 1024;
     let network = Network::new(2)?;
     let fault = Fault::inject(&network, Shape::Rate { kibit: 16_384 })?;
-    let (one, two) = (network.host(0)?, network.host(1)?);
+    let one = network.host(0)?;
+    let two = network.host(1)?;
     let receiver = two.inside(|| TcpListener::bind((two.address, 0)))??;
     let to = receiver.local_addr()?;
     let received_bytes = std::thread::scope(|scope| {
@@ -192,7 +194,8 @@ fn netem() -> Result<String> {
         loss_ppm: 0,
     };
     let fault = Fault::inject(&network, Shape::Netem(disorder))?;
-    let (one, two) = (network.host(0)?, network.host(1)?);
+    let one = network.host(0)?;
+    let two = network.host(1)?;
     let receiver = two.inside(|| UdpSocket::bind((two.address, 0)))??;
     let sender = one.inside(|| UdpSocket::bind((one.address, 0)))??;
     receiver.set_read_timeout(Some(SILENT_FOR))?;
@@ -243,7 +246,8 @@ fn relay_udp(seed: u64) -> Result<String> {
         sender.send_to(&number.to_be_bytes(), relay.address())?;
     }
     let mut buffer = [0; 64];
-    let (mut received, mut timeouts) = (0_u64, 0);
+    let mut received = 0_u64;
+    let mut timeouts = 0;
     loop {
         let counts = relay.counts();
         let accounted = counts.lost + counts.overflowed + counts.passed;

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cluster::entry::Ownership;
 use ultrakv_cluster::metadata::{Command, MemberState};
 use ultrakv_cluster::{Incarnation, NodeId};
@@ -96,8 +97,8 @@ impl World {
         let rng = self.scheduler.rng();
         // Shuffles by swapping each node with a random one.
         for at in 0..indexes.len() {
-            let with = usize::try_from(rng.below(u64::try_from(indexes.len()).unwrap_or(0)));
-            indexes.swap(at, with.unwrap_or(0));
+            let with = rng.below(to_u64(indexes.len()));
+            indexes.swap(at, to_usize(with));
         }
         let half = indexes.len() / 2;
         let (left, right) = indexes.split_at(half);
@@ -150,7 +151,8 @@ impl World {
         let now = self.net.now();
         let ppm = self.scheduler.rates().bridge_restart_ppm;
         let rng = self.scheduler.rng();
-        let (after_us, for_us) = (rng.between(700_000, 1_500_000), rng.between(5_000, 60_000));
+        let after_us = rng.between(700_000, 1_500_000);
+        let for_us = rng.between(5_000, 60_000);
         if rng.bernoulli_ppm(ppm) {
             let at = now.plus(after_us);
             let crash = SimAction::Crash {
@@ -315,7 +317,7 @@ impl World {
             {
                 *last = *new;
             }
-            let shift = usize::try_from(rng.below(3)).unwrap_or(0);
+            let shift = to_usize(rng.below(3));
             if !targets.is_empty() {
                 let shift = shift % targets.len();
                 targets.rotate_left(shift);

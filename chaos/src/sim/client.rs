@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::Epoch;
 use ultrakv_cluster::entry::{
@@ -164,9 +165,9 @@ impl Client {
     }
 
     fn send_batch(&mut self, context: &mut ClientContext<'_>) {
-        let slot = u16::try_from(self.rng.below(u64::from(self.slots))).unwrap_or(0);
+        let slot = u16::try_from(self.rng.below(u64::from(self.slots))).debug_unwrap_or(0);
         for _ in 0..self.rng.between(1, 3) {
-            let offset = u32::try_from(self.rng.below(u64::from(SLOT_KEYS))).unwrap_or(0);
+            let offset = u32::try_from(self.rng.below(u64::from(SLOT_KEYS))).debug_unwrap_or(0);
             let key = u32::from(slot) * SLOT_KEYS + offset;
             let (op, history_op) = self.choose(key, context);
             if history_op.is_none() {

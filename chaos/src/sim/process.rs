@@ -303,7 +303,8 @@ impl Process {
             granting.grantor.unconfirmed(round);
             return;
         }
-        let (table, ignores_index) = (&self.table, self.setup.has(Bug::GrantUnheard));
+        let table = &self.table;
+        let ignores_index = self.setup.has(Bug::GrantUnheard);
         let alive_since = |incarnation| {
             let since_index = table.alive_since(incarnation);
             since_index.map(|index| if ignores_index { 0 } else { index })
@@ -379,7 +380,8 @@ impl Process {
         if !self.is_known() {
             return;
         }
-        let (shard, bug) = (self.shard, self.setup.bug);
+        let shard = self.shard;
+        let bug = self.setup.bug;
         for slot in 0..self.setup.slots {
             let Some(ownership) = self.table.ownership(slot) else {
                 continue;
@@ -501,7 +503,8 @@ impl Process {
     pub(super) fn move_if_empty(&mut self, slot: u16, context: &mut StepContext) {
         let mut effects = Vec::new();
         if let Some(HostedReplica { replica, store, .. }) = self.replicas.get_mut(&slot) {
-            let (sleep, now) = (&context.sleep, now_ms(context.now_us));
+            let sleep = &context.sleep;
+            let now = now_ms(context.now_us);
             replica.move_if_empty(&mut SuspendingStore { store, sleep }, now, &mut effects);
         }
         for effect in effects {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use ultrakv_base::DebugUnwrap as _;
+
 use crate::network::{LinkShape, NodeIndex, Us};
 use crate::rng::Rng;
 
@@ -162,7 +164,7 @@ impl FaultScheduler {
     fn shape(&mut self) -> LinkShape {
         let draw_ppm = |rng: &mut Rng, most| {
             if rng.bernoulli_ppm(500_000) {
-                u32::try_from(rng.below(most)).unwrap_or(0)
+                u32::try_from(rng.below(most)).debug_unwrap_or(0)
             } else {
                 0
             }

@@ -194,8 +194,10 @@ impl World {
     /// Starts a node's process from the state on its disk.
     pub(super) fn start(&mut self, node_index: NodeIndex) {
         let boots = (self.draw_boot(), self.draw_boot());
-        let (rng, delay_us) = (self.rng.fork(), self.rng.below(TICK_US));
-        let (setup, timing) = (self.setup, self.timing);
+        let rng = self.rng.fork();
+        let delay_us = self.rng.below(TICK_US);
+        let setup = self.setup;
+        let timing = self.timing;
         let membership = self.membership.clone();
         let Some(host) = self.host_mut(node_index) else {
             return;

@@ -95,7 +95,8 @@ impl Memory {
         let own = self.allocations.get(&base).filter(|each| !each.is_imported);
         let file = &own.ok_or(Status::INVALID_VALUE)?.file;
         let inode = file.metadata().map_err(|_| Status::UNKNOWN)?.ino();
-        let (process, descriptor) = (std::process::id(), file.as_raw_fd().unsigned_abs());
+        let process = std::process::id();
+        let descriptor = file.as_raw_fd().unsigned_abs();
         let words = [
             process.into(),
             descriptor.into(),

@@ -154,7 +154,8 @@ impl<'a> Parser<'a> {
             None => None,
         };
         let name = tokens.next()?;
-        let (mut address, mut target) = (None, None);
+        let mut address = None;
+        let mut target = None;
         let mut operands = [0; 4];
         let mut slots = operands.iter_mut();
         for token in tokens {

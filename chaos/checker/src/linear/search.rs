@@ -176,7 +176,8 @@ fn branch(
     let needing = progress.value.and_then(|value| needs.get(&value));
     let needing = needing.into_iter().flatten().copied();
     let needing: Vec<usize> = needing.filter(|at| !progress.has(*at)).collect();
-    let (mut removal, mut invisible) = (false, false);
+    let mut removal = false;
+    let mut invisible = false;
     let first_unobserved = first_unseen(calls, observed, progress);
     for (at, call) in candidates(calls, progress) {
         // Calls that still need the value must come before it is replaced; the last of them may be the one that replaces it.

@@ -246,7 +246,9 @@ fn simulated(seed: u64, calls: usize, clients: u32) -> History {
     }
     let mut rng = Rng::with_seed(seed);
     let mut history = History::new();
-    let (mut value, mut open, mut unique) = (None, Vec::<Open>::new(), 0);
+    let mut value = None;
+    let mut open = Vec::<Open>::new();
+    let mut unique = 0;
     for moment in 0.. {
         let now = Us(moment);
         let busy: Vec<u32> = open.iter().filter_map(|call| call.client).collect();
@@ -299,7 +301,8 @@ fn apply(value: &mut Option<u64>, op: Op) -> Outcome {
 
 #[test]
 fn accepts_what_a_true_register_did() {
-    let (mut unknown, mut conflicts) = (0, 0);
+    let mut unknown = 0;
+    let mut conflicts = 0;
     for seed in 0..60 {
         let history = simulated(seed, 300, 8);
         unknown += history.count(|call| call.outcome == Unknown && call.op != READ);

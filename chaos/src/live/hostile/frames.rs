@@ -156,7 +156,8 @@ mod tests {
 
     #[test]
     fn each_frame_is_refused_for_its_own_fault_and_for_no_other() {
-        let (node, victim) = (NodeId::from_u128(7), NodeId::from_u128(8));
+        let node = NodeId::from_u128(7);
+        let victim = NodeId::from_u128(8);
         assert_eq!(decode(&hello(node).unwrap()), Ok(Kind::Hello));
         for kind in FrameDefect::ALL {
             let bytes = bad(kind, node, victim).unwrap();
