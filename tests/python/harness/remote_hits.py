@@ -34,7 +34,7 @@ def block(prompt, index, size):
 
 
 @contextlib.contextmanager
-def start(binary, settings, prompts, blocks, block_bytes, seconds=30, settle=True):
+def start(binary, settings, prompts, blocks, block_bytes, seconds=30, *, settle=True, is_block_member=False):
     """The holder has no Unix socket, as if it were on another machine. The reader keeps no copies, so every load is remote."""
     keys = testbed.chain(blocks)
 
@@ -45,7 +45,8 @@ def start(binary, settings, prompts, blocks, block_bytes, seconds=30, settle=Tru
                 assert client.namespace(f"prompt-{prompt}").store(keys, payloads) == blocks
 
     settings = settings | {"cluster": settings["cluster"] | {"copy_on_second_hit": False}}
-    cluster = testbed.start_cluster(binary, 2, settings, overrides={0: {"binary": {"local": False}}}, founded=store)
+    overrides = {0: {"binary": {"local": False}}, 1: {"cluster": {"blocks_only": is_block_member}}}
+    cluster = testbed.start_cluster(binary, 2, settings, overrides=overrides, founded=store)
     with contextlib.ExitStack() as stack:
         stack.push(cluster)
         if settle:
