@@ -110,7 +110,11 @@ def paused(node):
 
 
 def maps_client_memory(node):
-    return "memfd:ultrakv-buffer" in pathlib.Path(f"/proc/{node.process.pid}/maps").read_text()
+    return process_maps_client_memory(node.process.pid)
+
+
+def process_maps_client_memory(pid):
+    return "memfd:ultrakv-buffer" in pathlib.Path(f"/proc/{pid}/maps").read_text()
 
 
 def cpu_seconds(pid):
