@@ -196,7 +196,7 @@ const SWITCHES: &[Switch] = &[
     Switch {
         keys: &["model.kv_dtype"],
         // It also chooses the codec that reaches a compression ratio.
-        is_on: |it| it.settings.model.servers.is_empty() || any_storage(it.settings, may_encode),
+        is_on: |it| it.settings.model.servers.is_empty() || any_storage(it.settings, aims_at_ratio),
         message: "applies only to `ultrakv config plan`: with model.servers the engines choose their own type",
         hint: "remove this setting, and give `config plan` the flag --dtype",
     },
@@ -238,6 +238,12 @@ const SWITCHES: &[Switch] = &[
         is_on: |it| it.settings.cache.may_use_gpus() || !it.settings.cache.names_gpus(),
         message: "has no effect: the GPUs are off",
         hint: "check cache.enabled and cache.use_cuda",
+    },
+    Switch {
+        keys: &["cache.prefetch", "cache.prefetch_blocks"],
+        is_on: |it| it.settings.cache.enabled || !it.settings.cache.prefetch,
+        message: "has no effect: prefetching is off while cache.enabled is false",
+        hint: "set cache.enabled=true, or remove this setting",
     },
     Switch {
         keys: &["cache.prefetch_blocks"],
@@ -355,4 +361,8 @@ fn any_storage(settings: &Settings, holds: fn(&ServiceStorage) -> bool) -> bool 
 
 fn may_encode(storage: &ServiceStorage) -> bool {
     storage.uses_error_bound() || storage.is_encoded()
+}
+
+fn aims_at_ratio(storage: &ServiceStorage) -> bool {
+    may_encode(storage) && storage.options.ratio().is_some()
 }

@@ -166,7 +166,7 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.election_ms_max",
         RAFT_TIME_MS,
         cluster.election_ms_max,
-        "Longest election timeout; equal on all nodes. Failover takes two to three times this."
+        "Longest election timeout; equal on all nodes. Failover usually takes one to three times this."
     ),
     setting!(
         "cluster.repair_delay",

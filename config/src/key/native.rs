@@ -141,7 +141,7 @@ pub(super) const KEYS: &[Key] = &[
         "cache.enabled",
         Kind::Flag,
         cache.enabled,
-        "If false, inference requests bypass the cache, and no GPU is used. Engines and Redis clients still store and load."
+        "If false, inference requests bypass the cache, no GPU is used and nothing is prefetched. Engines and Redis clients still store and load."
     ),
     setting!(
         "cache.strategy",

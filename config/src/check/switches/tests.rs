@@ -53,7 +53,9 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
         cache.gpu_bytes_max=1GiB | cache.device=cpu | cache.device=auto
         cache.shrink=true | cache.compress=true | cache.compress=false
         cache.prefetch_blocks=4 | cache.prefetch=false | cache.prefetch=true
-        model.kv_dtype=bfloat16 | outbound.targets.a.url=http://127.0.0.1:1 model.servers=a model.name=m | cache.compress=true
+        cache.prefetch_blocks=4 | cache.enabled=false | cache.enabled=true
+        cache.prefetch=true | cache.enabled=false | cache.enabled=true
+        model.kv_dtype=bfloat16 | outbound.targets.a.url=http://127.0.0.1:1 model.servers=a model.name=m cache.compress=true | cache.compression_ratio=0.8
         process.response_cache=true | cache.enabled=false | cache.enabled=true
         process.response_ttl=1m | cache.enabled=false | cache.enabled=true
         process.response_ttl=1m | process.response_cache=false | process.response_cache=true";
