@@ -117,9 +117,9 @@ class Engine:
             self.__exit__()
             raise
 
-    def run(self, function):
+    def run(self, function, seconds=600):
         """Calls `function(llm)` there."""
-        return self.pool.submit(call, cloudpickle.dumps(function)).result(600)
+        return self.pool.submit(call, cloudpickle.dumps(function)).result(seconds)
 
     def generate(self, prompts, **options):
         return self.run(lambda llm: generate(llm, prompts, **options))

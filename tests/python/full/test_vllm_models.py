@@ -9,6 +9,8 @@ from small_models import write_eagle
 PROMPT = prompt(1, 577)
 FAMILIES = ["llama", "mistral", "gemma3_text", "gemma4_text", "gpt_oss", "qwen3_5_text", "qwen3_next", "granitemoehybrid", "lfm2"]
 SETUPS = {"plain": {}, "parallel and asynchronous": {"tensor_parallel_size": 2, "async_scheduling": True}}
+# Where Triton's interpreter copies the Mamba states (see vllm_on_cpu.py), each token takes half a second.
+CONVERSATIONS_SECONDS_MAX = 1800
 
 
 def options_of(family):
@@ -97,10 +99,10 @@ def test_conversations_that_are_preempted_keep_their_tokens(own_node, tmp_path, 
 
     model, options = write_model(family, tmp_path), {"max_model_len": 448, "max_num_batched_tokens": 64, "disable_log_stats": False}
     with Engine(model, **options) as alone:
-        expected, *_ = alone.run(converse)
+        expected, *_ = alone.run(converse, CONVERSATIONS_SECONDS_MAX)
     connector = vllm_servers.connector(testbed.url(own_node), lookup_timeout=30)
     with Engine(model, connector, num_gpu_blocks_override=pages, async_scheduling=True, **options) as engine:
-        texts, cached, preemptions = engine.run(converse)
+        texts, cached, preemptions = engine.run(converse, CONVERSATIONS_SECONDS_MAX)
     assert texts == expected
     assert cached >= 192 and preemptions > 0
 
