@@ -197,8 +197,8 @@ const SWITCHES: &[Switch] = &[
         keys: &["model.kv_dtype"],
         // It also chooses the codec that reaches a compression ratio.
         is_on: |it| it.settings.model.servers.is_empty() || any_storage(it.settings, aims_at_ratio),
-        message: "applies only to `ultrakv config plan`: with model.servers the engines choose their own type",
-        hint: "remove this setting, and give `config plan` the flag --dtype",
+        message: "applies only to `ultrakv config plan` and compression ratios: with model.servers the engines choose their own type",
+        hint: "remove this setting, unless you set a compression ratio at run time; `config plan` has the flag --dtype",
     },
     Switch {
         keys: &["model.seed"],
