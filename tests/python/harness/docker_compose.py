@@ -39,6 +39,8 @@ class Checkout:
         project = f"ultrakv-test-{os.getpid()}-recipe"
         self.env = os.environ | dict.fromkeys(PORTS, "0") | {"COMPOSE_PROJECT_NAME": project, "ULTRAKV_IMAGE": f"{project}:prebuilt"}
         self.env |= {"ULTRAKV_BUILD_TARGET": "prebuilt", "BASE_IMAGE": base, "NGINX_IMAGE": tools, "PROMETHEUS_IMAGE": tools}
+        # Cargo keeps each wrapper's output apart. With the gate's wrapper, a build here would replace the gate's linted crates.
+        self.env.pop("RUSTC_WORKSPACE_WRAPPER", None)
 
     def __enter__(self):
         return self
