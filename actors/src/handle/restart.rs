@@ -31,6 +31,14 @@ impl CacheHandle {
         self.inner.folder.as_ref()
     }
 
+    /// Whether the disk tier or the memory folder is still to be loaded. Until then, the node does not know what it holds or retains.
+    #[must_use]
+    pub fn is_loading(&self) -> bool {
+        let awaits_disk = self.disk().is_some_and(|it| !it.is_loaded());
+        let awaits_memory = self.memory_folder().is_some_and(|it| !it.is_restored());
+        awaits_disk || awaits_memory
+    }
+
     /// Waits until no blocks of the last run are left to restore. A deletion must do that first.
     ///
     /// # Errors

@@ -264,8 +264,15 @@ impl Inner {
         let header: ActionRequest = request.header().map_err(unreadable)?;
         let addresses = unpack_addresses(&header.addresses).map_err(|_| malformed_list())?;
         let deadline = self.deadline(header.within_ms);
+        // Checked before the arena is looked up, or a load that ends in between would be missed.
+        let is_loading = self.cache.is_loading();
         let Some(arena) = self.arenas.arena(header.domain) else {
-            return codes_response(&vec![Code::Absent; addresses.len()]);
+            let code = match header.act {
+                // The blocks may be in the files, and would return after a deletion that was acknowledged.
+                BlockAction::Remove if is_loading => Code::Unsure,
+                _ => Code::Absent,
+            };
+            return codes_response(&vec![code; addresses.len()]);
         };
         let domain = domain_of(header.domain, arena);
         if let BlockAction::Probe {

@@ -9,6 +9,7 @@ mod moves;
 mod prefetch;
 mod reads;
 mod reports;
+mod restarts;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};

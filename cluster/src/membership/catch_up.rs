@@ -59,9 +59,7 @@ impl Reconciler {
                 .services
                 .keys()
                 .all(|name| view.services().find(name).is_some());
-        let is_due = view.missed_deletions(shared.me).is_some()
-            || shared.awaits_memory()
-            || shared.cache.disk().is_some_and(|disk| !disk.is_loaded());
+        let is_due = view.missed_deletions(shared.me).is_some() || shared.cache.is_loading();
         if is_current
             && is_due
             && let Ok(mut progress) = Arc::clone(&self.catch_up.0).try_lock_owned()
