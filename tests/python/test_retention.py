@@ -203,3 +203,18 @@ def test_prompt_options_of_version_2_are_understood(own_node, connect, monkeypat
     assert wait_until(lambda: prompts.missed(own_node).total(), "the miss") == 2 * 16 + 5
     monkeypatch.setattr(Connection, "_prompt_options", lambda *_: b"," + golden[1])
     assert cache.keep_prefix(chain(3), 60).blocks == 3
+
+
+def test_a_member_that_has_not_loaded_its_disk_is_reported_as_silent(binary):
+    with testbed.start_cluster(binary, 2, persistence.settings(16 * MIB, 32 * MIB)) as cluster:
+        ids = {json.loads(node.get("/v1/kv/nodes")[1])["node"] for node in cluster.nodes}
+        founder, alone = cluster.nodes
+        testbed.kill(founder)
+        testbed.kill(alone)
+        # Without a quorum it cannot learn what it has missed, so its disk stays unloaded.
+        alone.command[alone.command.index("--admin") + 1] = alone.admin
+        alone.launch()
+        wait_until(lambda: command(binary, alone, "prompts", "list").returncode == 0, "the admin listener")
+        assert persistence.report(alone)["status"] == "loading"
+        for words in (["list"], ["pin", "1"], ["release", "1"]):
+            assert set(json.loads(command(binary, alone, "prompts", *words, "-o", "json").stdout)["silent"]) == ids

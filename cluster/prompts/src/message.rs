@@ -121,6 +121,12 @@ impl Prompts {
     /// Serves a request to its end, even if the caller stops waiting.
     async fn serve(self: Arc<Self>, request: Request) -> Option<Response> {
         let served = match request {
+            // The saved table would undo a change, so the caller must learn that this member had no part in it.
+            Request::Release(..) | Request::Pin(_) | Request::List
+                if self.node.cache.is_loading() =>
+            {
+                return None;
+            }
             Request::Observe(batch) if batch.hashes() <= INLINE_HASHES_MAX => {
                 return Some(self.observe(&batch));
             }
