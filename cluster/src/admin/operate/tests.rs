@@ -23,6 +23,8 @@ async fn start_single_node() -> (Node, ClusterHandle, Deadline) {
         reports: None,
     };
     let cluster = ClusterHandle::start(plan, &node).await.unwrap();
+    // On a busy machine, the start can return before the node owns all slots.
+    cluster.wait_until_settled(Duration::from_secs(120)).await;
     let deadline = cluster.clock().deadline(Duration::from_secs(60));
     (node, cluster, deadline)
 }
