@@ -23,6 +23,7 @@ mod auto_traits;
 pub mod buffer_limit;
 pub mod clock;
 mod coder;
+mod deletion_times;
 pub mod device;
 mod domain;
 mod error;

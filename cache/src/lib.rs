@@ -137,6 +137,8 @@ pub use shard::{
     BLOCKS_MAX, BlockStatus, Demoted, Demotion, EntryTable, Paging, RankedBlock, SavedBlock, Shard,
     ShardConfig, ShardStats,
 };
+#[doc(hidden)]
+pub use shard::{Hold, Holder};
 pub use simulation::{NotStored, Simulation};
 pub use time::Now;
 pub use tips::{Tip, Tips};

@@ -126,6 +126,23 @@ impl IncomingBlock<'_> {
     }
 }
 
+/// Consecutive blocks of a chain that an engine has, and the shard lacks.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct AbsentBlocks<'a> {
+    /// The blocks' keys.
+    pub keys: &'a [BlockKey],
+    /// The present block before them.
+    pub parent: Option<BlockId>,
+    /// The depth of the first.
+    pub depth: usize,
+    /// How many of them the current request has used.
+    pub used: usize,
+    /// Whether the engine is about to store them, which is no use.
+    pub is_released: bool,
+}
+
 /// An eviction policy over blocks.
 ///
 /// Each block is admitted once, then touched, suspended and resumed any number of times, and finally forgotten or evicted once. The
@@ -151,6 +168,16 @@ pub trait Policy: fmt::Debug + Send {
 
     /// Drops a block that was evicted to free space. Its history passes to `parent`, and the remaining blocks may age.
     fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>);
+
+    /// Drops a block that was evicted because an engine holds it. The default forgets it, so that its return does not look like a use.
+    #[doc(hidden)]
+    fn evict_held(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.forget(forest, id, parent);
+    }
+
+    /// Updates the history of blocks that only an engine has. The default keeps none.
+    #[doc(hidden)]
+    fn remember(&mut self, _absent: &AbsentBlocks<'_>) {}
 
     /// Returns the next block to evict, among leaves that are not suspended. `incoming` is the block that needs the space, if any.
     /// A repeated call with no event in between returns the same block or an equally good one.

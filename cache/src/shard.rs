@@ -36,6 +36,7 @@ mod adopt;
 mod capacity;
 mod demote;
 mod entries;
+mod holds;
 mod limits;
 mod listing;
 mod lookup;
@@ -52,6 +53,8 @@ mod upkeep;
 
 pub use demote::{Demoted, Demotion};
 pub use entries::EntryTable;
+#[doc(hidden)]
+pub use holds::{Hold, Holder};
 pub use paging::Paging;
 pub use ranking::RankedBlock;
 pub use restart::SavedBlock;
@@ -182,6 +185,7 @@ pub struct Shard {
     /// Pages of blocks that were removed while leased; freed by the last release.
     remains: BTreeMap<AllocationId, Remains>,
     demoting: demote::Demoting,
+    marks: holds::Marks,
     reservations: Reservations,
     entries: Entries,
     shared: SharedBudget,
@@ -252,6 +256,7 @@ impl Shard {
             leases: Leases::default(),
             remains: BTreeMap::new(),
             demoting: demote::Demoting::default(),
+            marks: holds::Marks::default(),
             reservations: Reservations::default(),
             entries: Entries::default(),
             shared: SharedBudget::default(),

@@ -90,6 +90,7 @@ class Cluster:
         self._seeds = [Node(*seed) for seed in seeds]
         self._peers: dict[str, Node] = {}
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+        self._connections_lock = threading.Lock()
         # The member that responded on a socket path that another advertised: each machine's node can have the same path.
         self._neighbour: str | None = None
         self._fallback = _local.Fallback()
@@ -116,10 +117,24 @@ class Cluster:
             with node.lock:
                 node.close_idle()
 
+    def close_holding(self) -> None:
+        """Closes the connections that have marks. One that is in use closes when its request ends."""
+        # A WeakSet cannot be read while another thread adds to it.
+        with self._connections_lock:
+            connections = list(self._connections)
+        for connection in connections:
+            connection.must_close = connection.has_marks
+        for node in self._nodes():
+            with node.lock:
+                for connection in [idle for idle in node.idle if idle.must_close]:
+                    node.idle.remove(connection)
+                    connection.close()
+
     def reset_after_fork(self) -> None:
         """Drops the parent's connections, locks and probes."""
         self._closed = threading.Event()
         self._recovered = threading.Event()
+        self._connections_lock = threading.Lock()
         self._fallback.reset_search()
         # Also those in use: a node must see them end when the parent dies.
         for connection in self._connections:
@@ -258,7 +273,8 @@ class Cluster:
                 node.close_idle()
         self._learn(tcp.members)
         node.is_local = local is not None
-        self._connections.add(local or tcp)
+        with self._connections_lock:
+            self._connections.add(local or tcp)
         if local is None and self._transport != "local":
             return tcp
         tcp.close()
@@ -305,7 +321,7 @@ class Cluster:
             raise
         with node.lock:
             node.failure = None
-            is_wanted = connection.node == node.id and not self._closed.is_set()
+            is_wanted = connection.node == node.id and not self._closed.is_set() and not connection.must_close
             # A TCP connection that was in use while the Unix socket was found must not outlast that.
             is_wanted = is_wanted and connection.is_local == node.is_local
             if is_wanted and len(node.idle) < _IDLE_CONNECTIONS_MAX:

@@ -140,6 +140,9 @@ class Connection:
     def __init__(self, sock: socket.socket, hello: bytes, deadline: float) -> None:
         self.hello = hello
         self._regions: set[int] = set()
+        # Whether a node has marks that end with this connection, and whether they should end now.
+        self.has_marks = False
+        self.must_close = False
         self.is_local = sock.family == socket.AF_UNIX
         try:
             self.stream = (TlsStream if isinstance(sock, ssl.SSLSocket) else Stream)(sock)
@@ -238,6 +241,9 @@ class Connection:
 
     def _prompt_options(self, chain: Chain) -> bytes:
         """Those that the node knows; it would refuse the others."""
+        # Without these a request would mean something else.
+        if self._prompts_version < 3 and ("hold" in chain.prompt or "late" in chain.prompt):
+            raise RequestError("hold_unsupported", "the node does not take late saves", "upgrade it")
         if not self._prompts_version or not (chain.user or chain.prompt):
             return b""
         prompt = chain.prompt
@@ -304,6 +310,10 @@ class Connection:
 
     def expect(self, chain: Chain) -> None:
         self._call(EXPECT, self._encode(chain, chain.count))
+
+    def hold(self, chain: Chain) -> Any:
+        self.has_marks = True
+        return json.loads(self._call(EXPECT, self._encode(chain, chain.count)))
 
     def keep(self, chain: Chain, query: Mapping[str, Any]) -> Any:
         if self._prompts_version < (2 if chain.prompt.get("reserve") else 1):

@@ -100,8 +100,12 @@ class Router:
             return self._locate(chain, start, deadline)
 
     def _has_no_choice(self, chain: Chain) -> bool:
-        """Whether a call can do without LOCATE. One each second is enough to notice other nodes."""
-        return not chain.is_reused and self._cluster.is_single_node and monotonic() < self._located_at + 1
+        """Whether a transfer can do without LOCATE."""
+        return not chain.is_reused and self._knows_only_node()
+
+    def _knows_only_node(self) -> bool:
+        """One LOCATE each second is enough to notice other nodes."""
+        return self._cluster.is_single_node and monotonic() < self._located_at + 1
 
     def _transfer(self, request: Callable[[Connection, Chain, Batch], None], chain: Chain, batches: list[Batch], deadline: float) -> None:
         """Runs the batches in parallel, and waits for all of them. If a batch's node fails, another one gets the rest."""
@@ -152,6 +156,14 @@ class Router:
                 flags = (bytes(start) + location.attached[at * count : (at + 1) * count]).ljust(blocks, b"\0")
                 attached[name] = bytes(map(operator.or_, attached[name], flags))
         return Match(blocks, attached)
+
+    def hold(self, located: Chain, chain: Chain, deadline: float) -> Any:
+        """Goes to the node that has the end of the chain, or should get it."""
+        node = None
+        if not self._knows_only_node():
+            located.needs_handle = False
+            node = self._cluster.node(self._locate(located, 0, deadline).members[-1], deadline)
+        return self._cluster.run(node, lambda connection: connection.hold(chain), deadline)
 
     def lookup(self, chain: Chain, count_as: str | None, deadline: float) -> int:
         try:

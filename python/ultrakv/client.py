@@ -23,7 +23,7 @@ from ._connection import LOAD, STORE, VERSION_MAX, Hello
 from ._router import Router
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor
-from .keys import Chain, Match, Part, RecentChains
+from .keys import Chain, Keys, Match, Part, RecentChains
 from .layout import Layout
 
 Segments = Sequence[tuple[int, int]]
@@ -73,6 +73,16 @@ class Kept(NamedTuple):
     blocks: int
     # The code of what kept the other blocks out, if there are any.
     limit: str | None
+
+
+class Held(NamedTuple):
+    """The result of `Namespace.hold`."""
+
+    # The chain's node has the blocks before `cached`, and takes a late save of those up to `wanted`.
+    cached: int
+    wanted: int
+    # Whether it is evicting held blocks.
+    is_full: bool
 
 
 class Client:
@@ -180,6 +190,10 @@ class Client:
         local = self._cluster.local_node(deadline)
         return self._cluster.run(local, lambda c: NearestNode(c.node, c.is_local, c.parts_max), deadline)
 
+    def end_holds(self) -> None:
+        """Ends the marks of all `Namespace.hold` calls so far, as closing the client does."""
+        self._cluster.close_holding()
+
     def buffer(self, nbytes: int) -> memoryview:
         """Zeroed memory that nodes on this machine read and fill directly.
 
@@ -264,6 +278,7 @@ class Namespace:
         is_too_slow: bool = False,
         local_blocks: int = 0,
         tail_tokens: int = 0,
+        is_late: bool = False,
     ) -> Namespace:
         """A view of the same blocks, for the calls of one request.
 
@@ -273,14 +288,16 @@ class Namespace:
             began: The request's `time.time()`. Its stores are declined if its user was erased since.
             ticket: The ``ultrakv_ticket`` that the gateway sent with the request.
             is_too_slow: The engine will not load, so a counted lookup's hit is a miss.
-            local_blocks: The leading blocks that the engine's own cache has, which are no miss.
+            local_blocks: The leading blocks that the engine's own cache has, which are no miss. A lookup counts them as used.
             tail_tokens: The prompt's tokens after its last block, which are added to a miss.
+            is_late: The request has ended. Its stores are declined if the blocks were deleted in any way since `began`.
         """
         prompt = {
             "traceparent": traceparent,
             "admit": will_keep,
             "ticket": ticket,
             "too_slow": is_too_slow,
+            "late": is_late,
             "began_unix_ms": int((began or 0) * 1000),
             "engine": {"local_blocks": local_blocks, "tail_tokens": tail_tokens} if local_blocks or tail_tokens else None,
         }
@@ -459,6 +476,22 @@ class Namespace:
             node = client._cluster.node(holder, deadline)
             with contextlib.suppress(UnavailableError):
                 client._cluster.run(node, lambda c: c.expect(hinted), deadline)
+
+    def hold(self, keys: Sequence[bytes], blocks: int, *, engine: tuple[int, int] | None = None, timeout: float | None = None) -> Held:
+        """Says that the engine's own cache holds the first `blocks` of a chain, and is about to drop the others.
+
+        A full node evicts held blocks first, so save what it lacks before you drop them, with `is_late`. The view needs `began`.
+        `engine` is a number for the engine and the bytes of its cache, for the capacity curve. Raises `UnavailableError`.
+        """
+        if not 0 <= blocks <= _length(keys) or not keys:
+            raise RequestError("option_invalid", "blocks must be 0 to the number of keys, which is at least 1")
+        deadline = self._client._deadline(timeout)
+        keys = keys if isinstance(keys, Keys) else Keys(keys)
+        # The lookup that finds the chain's node is no use.
+        located = self.for_request()._chain(keys)
+        chain = self._chain(keys, hold={"blocks": blocks, "engine": engine})
+        response = self._client._router.hold(located, chain, deadline)
+        return Held(response["cached"], response["wanted"], response["full"])
 
     def keep(
         self,

@@ -55,6 +55,10 @@ impl CacheHandle {
     /// As [`CacheHandle::erase_where`].
     pub async fn forget_arena(&self, arena: ArenaId) -> Result<usize, RequestError> {
         let deadline = || self.block_shard().clock.deadline(STEP_TIMEOUT);
+        self.inner
+            .deletion_times
+            .lock()
+            .clear(arena, self.unix_ms());
         self.memory_restored(deadline()).await?;
         let mut count = 0;
         let mut next = Some((0, 0));

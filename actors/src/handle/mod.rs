@@ -12,6 +12,7 @@ mod extensions;
 mod flush;
 mod gate;
 mod gpu;
+mod holds;
 mod policy;
 mod put;
 mod quotas;
@@ -39,6 +40,7 @@ pub use writer::{BlockWriter, LentPages};
 
 use crate::clock::Deadline;
 use crate::coder::Coder;
+use crate::deletion_times::DeletionTimes;
 use crate::extension::ExtensionFactory;
 use crate::gpu::GpuTier;
 use crate::placement::Placement;
@@ -87,6 +89,7 @@ struct Inner {
     seconds: Seconds,
     /// The ends of the chains that are being written block by block, to find each next block's stored ancestor.
     tips: Mutex<Tips<()>>,
+    deletion_times: Mutex<DeletionTimes>,
 }
 
 /// Request latency histograms, by operation.
@@ -120,6 +123,7 @@ impl CacheHandle {
                 gpus: parts.gpus,
                 seconds,
                 tips: Mutex::default(),
+                deletion_times: Mutex::default(),
             }),
         }
     }
@@ -166,7 +170,9 @@ impl CacheHandle {
     /// Opens an arena for a domain's blocks. It takes up nothing until it is used.
     #[must_use]
     pub fn open_arena(&self) -> ArenaId {
-        self.inner.arenas.open()
+        let arena = self.inner.arenas.open();
+        self.inner.deletion_times.lock().open(arena, self.unix_ms());
+        arena
     }
 
     /// Closes an arena permanently and frees its blocks; pages that are being read are freed when their readers finish. It is
@@ -180,6 +186,7 @@ impl CacheHandle {
         deadline: Deadline,
     ) -> Result<ArenaPurge, RequestError> {
         self.inner.arenas.close(arena);
+        self.inner.deletion_times.lock().close(arena);
         self.inner.prefetch.purged(arena);
         let on_gpus = self.inner.gpus.purge(arena);
         let purges = self.inner.shards.iter().map(|shard| async move {

@@ -111,6 +111,14 @@ fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             state.refresh_quotas();
             state.shard.use_blocks(&keys, state.link.port.clock.now())
         }),
+        ShardMsg::Touch(request) => respond(state, request, |state, keys| {
+            state.refresh_quotas();
+            state.shard.touch_blocks(&keys, state.link.port.clock.now())
+        }),
+        ShardMsg::Hold(request) => respond(state, request, |state, hold| {
+            state.refresh_quotas();
+            state.shard.hold_chain(&hold, state.link.port.clock.now())
+        }),
         ShardMsg::Describe(request) => respond(state, request, |state, key| {
             Some((state.shard.describe(&key)?, state.shard.children(&key)))
         }),

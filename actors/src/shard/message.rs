@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use ultrakv_cache::{
-    ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Listed,
-    Paging, Pin, PinOutcome, PutRefusal, RankedBlock, Recast, ReservationId, ReserveBlock,
+    ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Hold,
+    Listed, Paging, Pin, PinOutcome, PutRefusal, RankedBlock, Recast, ReservationId, ReserveBlock,
     SavedBlock, Shrink,
 };
 
@@ -35,6 +35,10 @@ pub(crate) enum ShardMsg {
     Contains(ShardRequest<Vec<BlockKey>, Vec<bool>>),
     /// Counts one use of these blocks, and returns which are present.
     Use(ShardRequest<Vec<BlockKey>, Vec<bool>>),
+    /// As `Use`, for a hit in an engine's own cache.
+    Touch(ShardRequest<Vec<BlockKey>, Vec<bool>>),
+    /// Records how much of a chain an engine holds, and returns its length up to its last present block.
+    Hold(ShardRequest<Hold, usize>),
     /// Returns a block's position in its chain and its number of children, if it is present.
     Describe(ShardRequest<BlockKey, Option<(Listed, u32)>>),
     /// Returns the capacity for this arena's blocks.
@@ -127,6 +131,8 @@ impl ShardMsg {
             Self::Match(_)
                 | Self::Contains(_)
                 | Self::Use(_)
+                | Self::Touch(_)
+                | Self::Hold(_)
                 | Self::Describe(_)
                 | Self::Capacity(_)
                 | Self::Get(_)

@@ -48,12 +48,13 @@ use crate::policy::explain::{self, PREVIEW_SCAN_MAX};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::rng::SplitMix64;
 use crate::policy::{
-    BlockInfo, BlockUses, ClassStats, Explanation, IncomingBlock, Policy, PolicyDescriptor,
-    PolicyStats, Rank, Setup, as_f64, path,
+    AbsentBlocks, BlockInfo, BlockUses, ClassStats, Explanation, IncomingBlock, Policy,
+    PolicyDescriptor, PolicyStats, Rank, Setup, as_f64, path,
 };
 use crate::slab::Slab;
 use crate::time::Now;
 
+mod absent;
 mod curve;
 mod estimate;
 mod hints;
@@ -211,22 +212,24 @@ impl Adaptive {
         let Some(BlockId(parent)) = parent else {
             return 1;
         };
-        let parent = self.records[parent].history();
-        // A parent that this same request stored belongs to the same turn.
+        self.turn_of_child(self.records[parent].history())
+    }
+
+    /// A parent that this same request stored belongs to the same turn.
+    fn turn_of_child(&self, parent: History) -> u32 {
         parent.turn() + u32::from(parent.hits() > 0 || parent.used != self.request)
     }
 
     /// Returns an admitted block's history: that of its ghost if there is one, else a new one.
     fn history_on_admit(&mut self, hash: u64, parent: Option<BlockId>, depth: u32) -> History {
-        let turn = self.turn_after(parent);
-        match self.ghosts.remove(hash) {
-            Some(mut history) => {
-                self.curves.record_use(history.class(), self.age(&history));
-                history.hit(self.request);
-                history
-            }
-            None => History::new(self.request, depth, turn),
+        let Some(mut history) = self.ghosts.remove(hash) else {
+            return History::new(self.request, depth, self.turn_after(parent));
+        };
+        if !history.is_released() {
+            self.curves.record_use(history.class(), self.age(&history));
+            history.hit(self.request);
         }
+        history
     }
 
     fn add_ghost(&mut self, hash: u64, history: History) {
@@ -441,6 +444,8 @@ impl Policy for Adaptive {
             self.spread_left.saturating_sub(1)
         };
         let mut history = self.history_on_admit(hash_of(forest.key(id)), parent, info.depth);
+        let is_late_save = history.is_released();
+        history.set_released(false);
         if history.is_spread() && history.children() == 0 && begins_run(depth + 1) {
             history.gain_child();
         }
@@ -454,8 +459,9 @@ impl Policy for Adaptive {
         if let Some(BlockId(parent)) = parent {
             self.set_state(parent, LEAF, false);
             let above = self.records[parent].history_mut();
-            // The end of a spread run has its child counted already.
-            if !(above.is_spread() && begins_run(depth)) {
+            // The end of a spread run has its child counted already, as has the parent of a block that is saved late.
+            let is_counted = is_late_save || above.is_spread() && begins_run(depth);
+            if !is_counted {
                 above.gain_child();
             }
         }
@@ -509,6 +515,14 @@ impl Policy for Adaptive {
         self.remove_block(forest, id, parent, true);
     }
 
+    fn evict_held(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.evict(forest, id, parent);
+    }
+
+    fn remember(&mut self, absent: &AbsentBlocks<'_>) {
+        self.update_ghosts(absent);
+    }
+
     /// Returns the lowest-scoring leaf. Prefetches the data of the incoming block and of the victim as soon as each is known.
     fn victim(&mut self, forest: &Forest, incoming: Option<&IncomingBlock<'_>>) -> Option<BlockId> {
         if let Some(incoming) = incoming {
@@ -530,6 +544,8 @@ impl Policy for Adaptive {
         let hash = hash_of(incoming.key);
         let turn = self.turn_after(incoming.parent);
         let mut history = match self.ghosts.get(hash).copied() {
+            // A later block of the chain may be worth more than this one, and the engine has no second try.
+            Some(history) if history.is_released() => return !incoming.is_orphan,
             Some(mut history) => {
                 history.hit(self.request);
                 history

@@ -120,8 +120,11 @@ impl Shard {
             let victim = self
                 .victim(None, self.newest)
                 .or_else(|| self.victim(None, None));
-            // Shrinking frees no tokens.
-            if let Some(victim) = victim.filter(|_| tokens >= goal.tokens) {
+            // Shrinking frees no tokens, and evicting a held block loses nothing.
+            if let Some(victim) = victim
+                && tokens >= goal.tokens
+                && !self.marks.is_held(victim)
+            {
                 shrinkable = self.lend_to_shrink(victim, shrink.blocks_max);
                 if !shrinkable.is_empty() {
                     break;
@@ -161,8 +164,12 @@ impl Shard {
             let slot = record.slot;
             self.changes.push(Effect::Vanished { key, slot });
         }
+        let is_held = self.marks.is_held(id);
+        self.marks.remove_block(id, parent);
         self.notify_policies(id, |policy, forest| {
-            if is_evicted {
+            if is_evicted && is_held {
+                policy.evict_held(forest, id, parent);
+            } else if is_evicted {
                 policy.evict(forest, id, parent);
             } else {
                 policy.forget(forest, id, parent);

@@ -97,6 +97,15 @@ impl Shard {
 
     /// Counts a use of these blocks as [`crate::Event::Get`] does, but leases nothing. Returns which of them are present.
     pub fn use_blocks(&mut self, keys: &[BlockKey], now: Now) -> Vec<bool> {
+        let is_present = self.touch_blocks(keys, now);
+        self.counters.lookups += to_u64(keys.len());
+        self.counters.hits += to_u64(is_present.iter().filter(|is| **is).count());
+        is_present
+    }
+
+    /// As [`Self::use_blocks`], for a use that an engine's own cache has served, and that the shard's counters leave out.
+    #[doc(hidden)]
+    pub fn touch_blocks(&mut self, keys: &[BlockKey], now: Now) -> Vec<bool> {
         self.now = self.now.max(now);
         let mut found = Vec::with_capacity(keys.len());
         let mut is_present = Vec::with_capacity(keys.len());
@@ -105,8 +114,6 @@ impl Shard {
             is_present.push(id.is_some());
             found.extend(id);
         }
-        self.counters.lookups += to_u64(keys.len());
-        self.counters.hits += to_u64(found.len());
         self.count_use(found);
         is_present
     }
@@ -125,6 +132,8 @@ impl Shard {
     fn count_use(&mut self, blocks: Vec<BlockId>) {
         self.begin_request(&blocks);
         for id in self.ends(blocks) {
+            // The request still has to load the chain, or to extend it. Its engine marks it again afterwards.
+            self.marks.clear(id);
             self.notify_policies(id, |policy, forest| policy.touch(forest, id));
         }
     }

@@ -143,15 +143,16 @@ impl Shard {
         orders.into_iter().map(|(_, order)| order).collect()
     }
 
-    /// Whether the incoming block's policy admits it at the cost of `victim`. If the victim belongs to another policy, every
-    /// reachable block is admitted.
+    /// Whether the incoming block's policy admits it at the cost of `victim`. If the victim is held or belongs to another
+    /// policy, every reachable block is admitted.
     pub(super) fn admits(
         &mut self,
         order: Order,
         incoming: &IncomingBlock<'_>,
         victim: BlockId,
     ) -> bool {
-        let own = Some(victim).filter(|victim| self.order_of(*victim) == order);
+        let is_rival = self.order_of(victim) == order && !self.marks.is_held(victim);
+        let own = is_rival.then_some(victim);
         let (policy, forest) = self.policy_mut(order);
         let rival = match own {
             None if incoming.is_orphan => policy.victim(forest, Some(incoming)),
@@ -166,6 +167,9 @@ impl Shard {
         incoming: Option<(Order, &IncomingBlock<'_>)>,
         excluded: Option<BlockId>,
     ) -> Option<BlockId> {
+        if let Some(held) = self.held_victim(None, excluded) {
+            return Some(held);
+        }
         let rank = excluded.map_or(Rank::Normal, |id| rank_of(self.table.records[id.0].pin()));
         let victim_of = |shard: &mut Self, order| {
             let incoming = incoming.and_then(|(own, incoming)| (own == order).then_some(incoming));

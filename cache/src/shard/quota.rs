@@ -122,6 +122,9 @@ impl Shard {
         arena: ArenaId,
         excluded: Option<BlockId>,
     ) -> Option<BlockId> {
+        if let Some(held) = self.held_victim(Some(arena), excluded) {
+            return Some(held);
+        }
         let pin = excluded.map(|id| self.table.records[id.0].pin());
         let rank = || pin.map_or(Rank::Normal, rank_of);
         let order = self.quotas.get_mut(arena)?.order.as_mut();

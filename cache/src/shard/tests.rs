@@ -18,6 +18,7 @@ mod blocks;
 mod check;
 mod demote;
 mod entries;
+mod holds;
 mod limits;
 mod order;
 mod paging;

@@ -33,6 +33,8 @@ pub(crate) struct Shape {
     pub(crate) policy: PolicyKind,
     pub(crate) memory_bytes: u64,
     pub(crate) disk_bytes: u64,
+    /// The caches of the engines that save late. They add to a memory without a disk tier.
+    pub(crate) engine_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -47,11 +49,12 @@ impl Curve {
         let part = |bytes: u64, percent: u64| bytes.saturating_mul(percent) / 100;
         let memory = PERCENTS.map(|percent| {
             let bytes = part(shape.memory_bytes, percent);
+            let both = bytes.saturating_add(shape.engine_bytes);
             (
                 "host",
                 percent,
                 bytes,
-                Prediction::new(shape.policy, bytes, block_bytes, block_tokens),
+                Prediction::new(shape.policy, both, block_bytes, block_tokens),
             )
         });
         // A disk keeps what memory evicts in order of arrival, and renews what is used.
@@ -86,6 +89,8 @@ impl Curve {
         let is_near = |one: u64, other: u64| one.abs_diff(other) <= one / 20;
         self.shape.policy == shape.policy
             && is_near(self.shape.memory_bytes, shape.memory_bytes)
+            && self.shape.engine_bytes.abs_diff(shape.engine_bytes)
+                <= shape.memory_bytes.saturating_add(shape.engine_bytes) / 20
             && is_near(self.shape.disk_bytes, shape.disk_bytes)
             && (block_bytes / 4..=block_bytes.saturating_mul(4)).contains(&self.block_bytes)
     }
@@ -135,6 +140,7 @@ impl Prompts {
             memory_bytes,
             disk_bytes: u64::try_from(disk * u128::from(memory_bytes) / u128::from(own))
                 .unwrap_or(u64::MAX),
+            engine_bytes: self.engine_sizes.lock().total(),
         }
     }
 

@@ -4,6 +4,7 @@
 //! running member has yet to apply it, the user's blocks have other keys on all nodes, so that none is read.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -90,7 +91,11 @@ fn marks_of(view: &View, missed: &MissedDeletions) -> BTreeMap<UserMark, Erasure
 
 /// The users that this node has erased lately.
 #[derive(Debug, Default)]
-pub struct Erased(Mutex<VecDeque<Recent>>);
+pub struct Erased {
+    recent: Mutex<VecDeque<Recent>>,
+    /// The time of the last erasure that was dropped from `recent`, in Unix milliseconds.
+    forgotten_unix_ms: AtomicU64,
+}
 
 impl Erased {
     /// Erases the blocks of the users whose erasure this node has missed, and returns whether there were such erasures.
@@ -125,14 +130,17 @@ impl Erased {
         if marks.is_empty() && !is_all {
             return None;
         }
-        let mut recent = self.0.lock();
+        let mut recent = self.recent.lock();
         recent.extend(missed.erasures().map(|erasure| Recent {
             erasure,
             at_unix_ms: now_unix_ms,
             blocks: 0,
         }));
         let excess = recent.len().saturating_sub(RECENT_MAX);
-        recent.drain(..excess);
+        if let Some(dropped) = recent.drain(..excess).next_back() {
+            self.forgotten_unix_ms
+                .store(dropped.at_unix_ms, Ordering::SeqCst);
+        }
         Some(if is_all {
             Deletion::All
         } else {
@@ -143,7 +151,7 @@ impl Erased {
     /// Counts the blocks that were erased after [`Self::begin`].
     pub fn count(&self, view: &View, missed: &MissedDeletions, erased: &[BlockKey]) {
         let marks = marks_of(view, missed);
-        let mut recent = self.0.lock();
+        let mut recent = self.recent.lock();
         for erasure in erased
             .iter()
             .filter_map(|key| marks.get(&UserMark::of(key)))
@@ -155,7 +163,7 @@ impl Erased {
     }
 
     pub(crate) fn take_count(&self, erasures: &[DeletedBlock]) -> usize {
-        let mut recent = self.0.lock();
+        let mut recent = self.recent.lock();
         let own = recent
             .iter_mut()
             .filter(|it| it.blocks > 0 && erasures.contains(&(&it.erasure).into()));
@@ -168,12 +176,19 @@ impl Prompts {
     #[must_use]
     pub fn is_erased_since(&self, domain: DomainTag, cache_salt: &str, began_unix_ms: u64) -> bool {
         let user = user_of(cache_salt);
-        let recent = self.node.erased.0.lock();
+        let recent = self.node.erased.recent.lock();
         let mut later = recent
             .iter()
             .rev()
             .take_while(|it| it.at_unix_ms >= began_unix_ms);
         later.any(|it| it.erasure.user_in(domain) == Some(user))
+    }
+
+    /// Whether [`Self::is_erased_since`] still has every erasure that this node applied since that time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_erasures_since(&self, unix_ms: u64) -> bool {
+        self.node.erased.forgotten_unix_ms.load(Ordering::SeqCst) < unix_ms
     }
 
     /// Erases the blocks that a service stored under a `cache_salt`, and those in any domain under the salts that stand for it on model

@@ -5,6 +5,7 @@
 
 mod coverage;
 mod curve;
+mod engines;
 mod erase;
 #[cfg(test)]
 #[path = "../../src/tests/golden.rs"]
@@ -87,6 +88,7 @@ pub struct Prompts {
     urgent: Notify,
     /// Empty until this node gets a report.
     observer: Mutex<Option<observer::Observer>>,
+    engine_sizes: Mutex<engines::EngineSizes>,
     ledger: Mutex<miss::Ledger>,
     /// The requests of this node's gateway that have a ticket, by its number.
     awaited: Mutex<BTreeMap<u64, watch::Sender<PromptOutcome>>>,
@@ -120,6 +122,7 @@ impl Prompts {
             queue: Mutex::default(),
             urgent: Notify::new(),
             observer: Mutex::default(),
+            engine_sizes: Mutex::default(),
             ledger: Mutex::default(),
             awaited: Mutex::default(),
             wants_models: AtomicBool::new(false),

@@ -58,6 +58,8 @@ pub(crate) enum Request {
     Renew(Vec<Key>),
     /// Collects what these erasures did.
     Coverage(Vec<DeletedBlock>),
+    /// An engine's number, and the bytes of its own cache. A node of an earlier release does not understand this.
+    EngineSize(u64, u64),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,6 +162,11 @@ impl Prompts {
                 return Some(Response::Changed(0));
             }
             Request::Coverage(erasures) => return Some(self.coverage_here(&erasures)),
+            Request::EngineSize(engine, bytes) => {
+                let now = self.node.clock.now();
+                self.engine_sizes.lock().record(engine, bytes, now);
+                return Some(Response::Changed(0));
+            }
             Request::Pin(id) => {
                 let chains = self.node.cache.pin_retained(id);
                 return Some(self.changed(id, Request::Pin(id), chains));

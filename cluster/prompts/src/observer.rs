@@ -312,6 +312,7 @@ mod tests {
                 policy: PolicyKind::default(),
                 memory_bytes: 1 << 20,
                 disk_bytes: 1 << 20,
+                engine_bytes: 0,
             };
             self.1 += 10;
             self.0

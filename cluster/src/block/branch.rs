@@ -125,6 +125,14 @@ impl Branch {
         }
     }
 
+    /// Announces a branch on this node that is still to be stored, so that placement prefers this node for it.
+    pub(super) async fn announce_here(router: &Arc<Inner>, domain: &Domain, first: BlockAddress) {
+        let mut branch = Self::at(router, domain, vec![router.parts.me]);
+        branch.first = Some(first);
+        branch.announce();
+        branch.publish().await;
+    }
+
     /// Keeps the selected nodes that get the head of `chain`, which ends with the branch's first block, and makes sure that lookups
     /// find them.
     async fn settle(&mut self, chain: &[BlockAddress], mut survey: Survey, deadline: Deadline) {

@@ -175,6 +175,15 @@ impl ClusterHandle {
             .await
     }
 
+    /// Has placement prefer this node for the blocks of a chain from `first` on.
+    #[doc(hidden)]
+    pub async fn expect_branch_here(&self, domain: &Domain, first: BlockAddress) {
+        let router = &self.inner.blocks.inner;
+        if !router.is_alone() {
+            Branch::announce_here(router, domain, first).await;
+        }
+    }
+
     /// Returns the nodes that hold a local block or its local ancestors, this node first. Meant for operators: it probes every node
     /// that lists one of them.
     ///

@@ -152,6 +152,8 @@ pub(super) enum BlockAction {
     Ancestors,
     /// Counts one use of the blocks. A node of an earlier release refuses this.
     Use,
+    /// Counts a hit in an engine's own cache as a use of the blocks. A node of an earlier release refuses this.
+    EngineHit,
 }
 
 /// A block and its nearest ancestors on one node, the block first; empty if the node lacks the block.

@@ -364,6 +364,7 @@ pub(super) async fn act_here(
             }
             vec![true; addresses.len()]
         }
+        BlockAction::EngineHit => cache.count_engine_hit(domain, addresses, deadline).await?,
         BlockAction::Remove => remove_here(cache, layout, domain, addresses, deadline).await?,
         BlockAction::Pin(number) => {
             let (found, owned) = find_here(cache, domain, addresses, deadline).await?;

@@ -122,6 +122,9 @@ impl ReconcilerShared {
         missed: &MissedDeletions,
         earlier: &Forgotten,
     ) -> Option<Forgotten> {
+        if missed.count().is_none() {
+            self.cache.note_missed_deletions();
+        }
         if !self.update_disk(keys_of(missed)).await {
             return None;
         }

@@ -85,6 +85,7 @@ async fn check(
         .await;
     let lease = leases.ok()?.pop()??;
     if !verify(&address.key, &lease, |_| {}).await {
+        cache.note_damaged(domain, &address);
         // If this fails, the block's next load queues it again.
         let _busy = cache.remove(domain, &[address], deadline).await;
     }

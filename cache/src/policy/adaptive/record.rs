@@ -33,9 +33,12 @@ pub(super) const SPREAD: u32 = 0;
 pub(super) struct History {
     /// Number of the request that last used the block.
     pub(super) used: u32,
-    /// `depth 16 │ hits 5 │ children 2 │ turn 3 │ state 6`; the state is that of a [`Record`], and 0 elsewhere.
+    /// `depth 16 │ hits 5 │ children 2 │ turn 3 │ state 6`; the state is that of a [`Record`], or for a ghost [`RELEASED`].
     bits: u32,
 }
+
+/// Flag of a ghost: an engine is about to save the block again, which is no use.
+const RELEASED: u32 = 1;
 
 const STATE_BITS: u32 = 6;
 const TURN_SHIFT: u32 = STATE_BITS;
@@ -129,6 +132,18 @@ impl History {
         self.used = request;
         if self.hits() < HITS_MAX {
             self.bits += 1 << HITS_SHIFT;
+        }
+    }
+
+    /// Whether this ghost's next store is a late save.
+    pub(super) const fn is_released(self) -> bool {
+        self.bits & RELEASED != 0
+    }
+
+    pub(super) const fn set_released(&mut self, is_released: bool) {
+        self.bits &= !RELEASED;
+        if is_released {
+            self.bits |= RELEASED;
         }
     }
 

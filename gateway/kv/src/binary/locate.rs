@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::BufMut as _;
 use parking_lot::Mutex;
+use ultrakv_actors::RequestError;
 use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
@@ -84,6 +85,12 @@ impl Session {
         }
         let (attached, usable) = self.describe_hit(&request, found.cached()).await?;
         request.count_lookup(cluster, unresolved, &found, usable);
+        if !request.will_load(request.start + usable) {
+            // A use that is lost only makes eviction less accurate.
+            let _busy = request
+                .count_engine_hit(cluster, request.start + found.cached())
+                .await;
+        }
         if let Some(span) = span {
             span.set("ultrakv.hit_blocks", usable);
         }
@@ -179,7 +186,9 @@ impl Session {
         let mut flags = Vec::new();
         let mut usable = cached;
         for name in &request.attachments {
-            let (addresses, found) = request.find_attachments(cluster, chain, name).await?;
+            let (addresses, found) = request
+                .find_attachments(cluster, chain, request.start, name)
+                .await?;
             let end = found
                 .iter()
                 .rposition(|is_cached| *is_cached)
@@ -200,15 +209,16 @@ impl Session {
 }
 
 impl Request {
-    /// The addresses of all parts of an attachment of the blocks from `start` on, and whether each block has them all.
+    /// The addresses of all parts of an attachment of the blocks from `first` on, and whether each block has them all.
     pub(super) async fn find_attachments(
         &self,
         cluster: &ClusterHandle,
         chain: &[BlockAddress],
+        first: usize,
         name: &str,
-    ) -> Result<(Vec<BlockAddress>, Vec<bool>), Problem> {
+    ) -> Result<(Vec<BlockAddress>, Vec<bool>), RequestError> {
         let mut addresses = Vec::new();
-        for block in self.start..chain.len() / self.parts {
+        for block in first..chain.len() / self.parts {
             let (prefix, _) = chain.split_at((block + 1) * self.parts);
             addresses.extend((0..self.parts).filter_map(|part| self.attached(prefix, name, part)));
         }

@@ -5,6 +5,7 @@
 mod fallback;
 mod gpu;
 mod handles;
+mod hold;
 mod join;
 mod load;
 mod locate;

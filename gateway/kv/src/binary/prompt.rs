@@ -10,12 +10,13 @@ use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_wire::client::{Item, Kind};
 
+use super::hold::HoldOptions;
 use super::locate::Placement;
 use super::namespace::Request;
 use super::store::Outcome;
 
-/// Version 2 adds `engine`, `prefix` and `reserve`.
-pub(super) const OPTIONS_VERSION: u32 = 2;
+/// Version 2 adds `engine`, `prefix` and `reserve`, and version 3 `hold` and `late`.
+pub(super) const OPTIONS_VERSION: u32 = 3;
 
 /// The option `prompt`.
 #[derive(Default, Deserialize)]
@@ -24,7 +25,7 @@ pub(super) struct PromptOptions {
     ticket: Option<String>,
     traceparent: Option<String>,
     /// `LOCATE`: the engine computes the prompt whatever is cached.
-    too_slow: bool,
+    pub(super) too_slow: bool,
     /// `STORE`: the policy may not decline the blocks.
     pub(super) admit: bool,
     /// `STORE`: when the request began for which the blocks were computed.
@@ -38,7 +39,11 @@ pub(super) struct PromptOptions {
     /// `EXPECT`: the bytes of a part of a block and of an attachment, if the chain is not stored yet.
     pub(super) reserve: Option<(u32, u32)>,
     /// `LOCATE`: what the engine has or computes whatever is cached.
-    engine: Option<EngineLookup>,
+    pub(super) engine: Option<EngineLookup>,
+    /// `EXPECT`: how much of the chain the engine holds.
+    pub(super) hold: Option<HoldOptions>,
+    /// `STORE`: the request has ended, so the blocks must not have been deleted since it began.
+    pub(super) late: bool,
 }
 
 impl Request {

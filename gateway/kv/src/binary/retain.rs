@@ -118,7 +118,7 @@ impl Request {
     ) -> Result<(), Problem> {
         for name in &self.attachments {
             let (addresses, found) = self
-                .find_attachments(cluster, self.addresses(), name)
+                .find_attachments(cluster, self.addresses(), self.start, name)
                 .await?;
             let backwards = addresses.chunks(self.parts).zip(found).rev();
             let cached = Vec::from_iter(
@@ -147,7 +147,9 @@ impl Request {
                 attachments
                     .extend((0..self.parts).filter_map(|part| self.attached(chain, name, part)));
             } else {
-                let (addresses, found) = self.find_attachments(cluster, chain, name).await?;
+                let (addresses, found) = self
+                    .find_attachments(cluster, chain, self.start, name)
+                    .await?;
                 attachments.extend(
                     self.last_attachments(&addresses, &found)
                         .take(KEYS_MAX / 2 / self.attachments.len()),

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_actors::Encoding;
+use ultrakv_cache::{Holder, Now};
 use ultrakv_gateway_core::auth::Verb;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Credential;
@@ -39,6 +40,10 @@ pub(super) struct Session {
     pub(super) handles: OwnHandles,
     /// The version of the protocol that `HELLO` agreed on.
     pub(super) version: u32,
+    /// Set once an engine has marked blocks as held. The marks end with it.
+    pub(super) holder: Option<Holder>,
+    /// When the size of that engine's cache was last passed on.
+    pub(super) size_reported: Option<Now>,
     gpu_region: Option<Arc<GpuRegion>>,
     /// A duplicate descriptor of the client's Unix socket, for GPU regions to detect a disconnect; only on a node with GPUs.
     local_socket: Option<Arc<OwnedFd>>,
@@ -62,6 +67,8 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         regions: Regions::default(),
         handles: OwnHandles::new(Arc::clone(&shared.handles)),
         version: VERSION,
+        holder: None,
+        size_reported: None,
         gpu_region: None,
         local_socket,
         client,
@@ -113,8 +120,7 @@ impl Session {
         let caller = shared.gate.authorize(credential, verb, kind.name())?;
         if matches!(kind, Kind::Register | Kind::Unregister) {
             self.register(kind, &body).await?;
-            let has_memory = !self.regions.is_empty() || self.gpu_region.is_some();
-            self.client.keep_open(has_memory);
+            self.keep_open_if_needed();
             return Ok(Vec::new());
         }
         let admitted = shared
@@ -141,23 +147,39 @@ impl Session {
         let outcome = match kind {
             Kind::Load => self.load(&request).await,
             Kind::Store => self.store(&request).await,
-            Kind::Expect if request.prompt.keep_ms.is_some() => {
-                Box::pin(request.retain(&shared.state.cluster, &caller.service, self.affinity()))
-                    .await
-            }
-            Kind::Expect if request.next_use_ms.is_none() => {
-                Err(malformed("EXPECT needs the option next_use_ms or keep_ms"))
-            }
-            Kind::Expect => {
-                request.hint(&shared.state).await;
-                Ok(Vec::new())
-            }
+            Kind::Expect => Box::pin(self.expect(&request, &caller.service)).await,
             _ => self.locate(request, &unresolved, span.as_mut()).await,
         };
         if let Some((span, problem)) = span.as_mut().zip(outcome.as_ref().err()) {
             span.fail(problem.code());
         }
         outcome
+    }
+
+    /// Handles `EXPECT`, which retains a chain, says how much of it an engine holds, or announces its next use.
+    async fn expect(&mut self, request: &Request, service: &str) -> Result<Vec<u8>, Problem> {
+        let state = &self.shared.state;
+        if request.prompt.keep_ms.is_some() {
+            return request
+                .retain(&state.cluster, service, self.affinity())
+                .await;
+        }
+        if let Some(options) = request.prompt.hold {
+            return self.hold(request, options).await;
+        }
+        if request.next_use_ms.is_none() {
+            return Err(malformed(
+                "EXPECT needs the option next_use_ms, keep_ms or hold",
+            ));
+        }
+        request.hint(state).await;
+        Ok(Vec::new())
+    }
+
+    /// Exempts the connection from the idle timeout while memory or marks depend on it.
+    pub(super) fn keep_open_if_needed(&self) {
+        let has_memory = !self.regions.is_empty() || self.gpu_region.is_some();
+        self.client.keep_open(has_memory || self.holder.is_some());
     }
 
     const fn transport_name(&self) -> &'static str {

@@ -107,11 +107,54 @@ impl<'a> Store<'a> {
         input: &mut impl Input,
         items: &[Item],
     ) -> Result<(), Problem> {
+        if self.request.prompt.late {
+            return Box::pin(self.store_late(input, items)).await;
+        }
+        self.store_branches(input, items).await
+    }
+
+    /// Stores the items before the first that was deleted since their request began.
+    async fn store_late(&mut self, input: &mut impl Input, items: &[Item]) -> Result<(), Problem> {
+        let request = self.request;
+        let cluster = &self.state.cluster;
+        let blocks = items.iter().filter_map(|item| request.block_of(item));
+        let addresses = Vec::from_iter(blocks.map(|(address, _)| address));
+        let allowed = request.count_allowed_late(cluster, &addresses);
+        let result = self.store_branches(input, items.split_at(allowed).0).await;
+        // A deletion may have overtaken the store. A block that was known is not this store's to remove.
+        let (offered, _) = addresses.split_at(allowed);
+        let still_allowed = request.count_allowed_late(cluster, offered);
+        let mut overtaken = Vec::new();
+        for (index, address) in offered.iter().enumerate().skip(still_allowed) {
+            if self.outcomes.get(index) != Some(&Outcome::Known) {
+                overtaken.push(*address);
+            }
+        }
+        self.outcomes.truncate(still_allowed);
+        if !overtaken.is_empty() {
+            // The request's own time may be used up.
+            let timeout = self.state.settings.limits.request_timeout;
+            let deadline = self.state.clock.deadline(timeout);
+            cluster
+                .remove(&request.domain, &overtaken, deadline)
+                .await?;
+        }
+        result
+    }
+
+    async fn store_branches(
+        &mut self,
+        input: &mut impl Input,
+        items: &[Item],
+    ) -> Result<(), Problem> {
+        let me = self.state.cluster.node_id();
         while let Some(rest @ [first, ..]) = items.get(self.outcomes.len()..)
             && !self.has_gap()
             && !self.request.is_erased(&self.state.cluster)
         {
             match self.open_branch(first).await {
+                // Only this node's record of deletions was checked, and it may be behind the other's.
+                Ok(writer) if self.request.prompt.late && writer.node() != Some(me) => break,
                 Ok(writer) => self.store_branch(input, writer, rest).await?,
                 Err(error) => return ignore_if_declined(error.into()),
             }

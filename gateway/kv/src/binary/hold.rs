@@ -1,0 +1,142 @@
+//! What an engine reports about its own cache: a hit there, which is a use, and with `EXPECT` the chains that it holds and releases.
+
+use serde::Deserialize;
+use serde_json::json;
+use ultrakv_actors::RequestError;
+use ultrakv_cache::{BlockAddress, Hold};
+use ultrakv_cluster::ClusterHandle;
+use ultrakv_gateway_core::problem::Problem;
+
+use super::namespace::Request;
+use super::options::invalid;
+use super::session::{Session, to_json};
+
+/// An engine's hit uses the windows and states of at most this many of its last blocks.
+const ATTACHED_BLOCKS_MAX: usize = 1_024;
+/// How often a connection passes on the size of its engine's cache.
+const SIZE_INTERVAL_MS: u64 = 60_000;
+
+/// The option `prompt.hold`.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HoldOptions {
+    /// The leading blocks that the engine holds. It is about to drop the others.
+    blocks: usize,
+    /// The engine's own number, and the bytes of its whole cache.
+    engine: Option<(u64, u64)>,
+}
+
+impl Session {
+    /// Responds with the blocks that this node has, those that a late save may add, and whether held blocks are being evicted.
+    pub(super) async fn hold(
+        &mut self,
+        request: &Request,
+        options: HoldOptions,
+    ) -> Result<Vec<u8>, Problem> {
+        if options.blocks > request.blocks() || request.prompt.began_unix_ms.is_none() {
+            return Err(invalid(
+                "hold needs began_unix_ms, and at most as many blocks as the chain has",
+            ));
+        }
+        let cluster = self.shared.state.cluster.clone();
+        let cache = cluster.cache();
+        let domain = &request.domain;
+        let chain = request.addresses();
+        let capacity = cache.capacity(domain, request.deadline).await?;
+        // With a disk tier, eviction loses nothing. Evicting held blocks first would only make their next load a read from disk.
+        let has_disk = capacity.disk_bytes > 0;
+        let present = if has_disk {
+            cache.match_prefix(domain, chain, request.deadline).await?
+        } else {
+            let hold = Hold {
+                holder: self.holder.get_or_insert_default().clone(),
+                arena: domain.arena,
+                keys: chain.iter().map(|address| address.key).collect(),
+                held: options.blocks * request.parts,
+                used: request.engine_hit().min(request.blocks()) * request.parts,
+            };
+            self.keep_open_if_needed();
+            self.report_engine_size(options);
+            cache.hold_chain(hold, request.deadline).await?
+        };
+        let cached = present / request.parts;
+        let (_, missing) = chain.split_at(cached * request.parts);
+        let allowed = request.count_allowed_late(&cluster, missing) / request.parts;
+        if let Some(first) = missing.first().filter(|_| allowed > 0) {
+            // Only this node's policy has the blocks' history.
+            cluster.expect_branch_here(domain, *first).await;
+        }
+        Ok(to_json(&json!({
+            "cached": cached,
+            "wanted": cached + allowed,
+            "full": capacity.is_full && !has_disk,
+        })))
+    }
+
+    fn report_engine_size(&mut self, options: HoldOptions) {
+        let state = &self.shared.state;
+        let now = state.clock.now();
+        let is_due = self
+            .size_reported
+            .is_none_or(|reported| now.since_ms(reported) >= SIZE_INTERVAL_MS);
+        if is_due && let Some((engine, bytes)) = options.engine {
+            self.size_reported = Some(now);
+            state.cluster.prompts().report_engine(engine, bytes);
+        }
+    }
+}
+
+impl Request {
+    /// The leading blocks that the engine's own cache has. SGLang says that by where its counted lookup starts.
+    fn engine_hit(&self) -> usize {
+        let reported = self.prompt.engine.map_or(0, |it| it.local_blocks);
+        match self.count_as {
+            Some(_) => reported.max(self.start),
+            None => reported,
+        }
+    }
+
+    /// Whether a load up to `end` follows this lookup, and counts as the use of the engine's own hit too.
+    pub(super) fn will_load(&self, end: usize) -> bool {
+        let is_wanted = self.count_as.is_some() && !self.prompt.too_slow;
+        is_wanted && self.attachments.is_empty() && end > self.engine_hit()
+    }
+
+    /// Counts the engine's own hit as a use, as far as it is within the `cached` blocks of the chain.
+    pub(super) async fn count_engine_hit(
+        &self,
+        cluster: &ClusterHandle,
+        cached: usize,
+    ) -> Result<(), RequestError> {
+        let blocks = self.engine_hit().min(cached);
+        if blocks == 0 {
+            return Ok(());
+        }
+        let (chain, _) = self.addresses().split_at(blocks * self.parts);
+        let mut used = chain.to_vec();
+        let first = blocks.saturating_sub(ATTACHED_BLOCKS_MAX);
+        for name in &self.attachments {
+            let (addresses, found) = self.find_attachments(cluster, chain, first, name).await?;
+            used.extend(self.last_attachments(&addresses, &found));
+        }
+        cluster
+            .count_engine_hit(&self.domain, chain, &used, self.deadline)
+            .await
+    }
+
+    /// How many of these blocks a late save may store: those before the first that may have been removed on purpose since the request began.
+    pub(super) fn count_allowed_late(
+        &self,
+        cluster: &ClusterHandle,
+        addresses: &[BlockAddress],
+    ) -> usize {
+        let began = self.prompt.began_unix_ms.unwrap_or(0);
+        let is_user_in_doubt =
+            self.user.is_some() && !cluster.prompts().knows_erasures_since(began);
+        if is_user_in_doubt || self.is_erased(cluster) {
+            return 0;
+        }
+        let cache = cluster.cache();
+        cache.count_undeleted(&self.domain, addresses, began)
+    }
+}
