@@ -13,6 +13,7 @@ use super::events::has_output;
 use super::fleet::Server;
 use super::prefix::Prefixes;
 use super::progress::Diverged;
+use super::router::Usage;
 use super::wire::Rejection;
 use super::{Failure, Placement, Servers};
 use crate::process::{ModelOutput, ProcessError};
@@ -241,15 +242,17 @@ impl Ticket<'_> {
         if fingerprint.is_some_and(|it| self.server.listing().update_fingerprint(model, it)) {
             servers.fleet.epoch.renew();
         }
-        let cached = prompt.bytes * u64::from(output.reused_tokens);
         servers.routing.with(|router, _| {
             if !has_begun {
                 router.computed(self.number, prompt);
             }
-            if let Some(cached) = cached.checked_div(output.prompt_tokens.into())
-                && !self.is_handed_over
-            {
-                router.check(self.number, cached);
+            if output.prompt_tokens > 0 && !self.is_handed_over {
+                let usage = Usage {
+                    bytes: prompt.bytes,
+                    tokens: output.prompt_tokens.into(),
+                    cached_tokens: output.reused_tokens.into(),
+                };
+                router.check(self.number, usage);
             }
         });
     }

@@ -1,4 +1,4 @@
-//! What vLLM and SGLang tell about themselves beyond the `OpenAI` API: their data-parallel ranks, their role, and their progress.
+//! What vLLM and SGLang tell about themselves beyond the `OpenAI` API: their data-parallel ranks, their cache's size, their role, and their progress.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +23,8 @@ pub(super) enum Half {
 pub(super) struct Engine {
     /// The data-parallel ranks. Each has its own cache and queue.
     pub(super) ranks: usize,
+    /// The tokens that one rank's prefix cache holds in GPU memory.
+    pub(super) cache_tokens: Option<u64>,
     pub(super) half: Option<Half>,
 }
 
@@ -30,6 +32,7 @@ impl Default for Engine {
     fn default() -> Self {
         Self {
             ranks: 1,
+            cache_tokens: None,
             half: None,
         }
     }
@@ -40,12 +43,17 @@ impl Engine {
     pub(super) async fn read(target: &Target, owner: &str) -> Option<Self> {
         let mut engine = Self::default();
         match owner {
-            "vllm" => engine.ranks = generated_tokens(target).await?.len(),
+            "vllm" => {
+                let metrics = metrics(target).await?;
+                engine.ranks = generated_by_rank(&metrics).len();
+                engine.cache_tokens = cache_tokens(&metrics);
+            }
             "sglang" => {
                 let info = object(&get(target, "/server_info").await?).unwrap_or_default();
                 let number = |name: &str| u16::try_from(info.get(name)?.as_u64()?).ok();
                 let size = |name| number(name).map_or(1, usize::from);
                 engine.ranks = size("dp_size").saturating_mul(size("attn_dp_size"));
+                engine.cache_tokens = info.get("max_total_num_tokens").and_then(|it| it.as_u64());
                 engine.half = match info.get("disaggregation_mode").and_then(|it| it.as_str()) {
                     Some("prefill") => Some(Half::Prefill {
                         bootstrap_port: number("disaggregation_bootstrap_port")?,
@@ -68,27 +76,44 @@ async fn get(target: &Target, path: &str) -> Option<Vec<u8>> {
     (!status.is_server_error()).then_some(body)
 }
 
+async fn metrics(target: &Target) -> Option<String> {
+    let body = get(target, "/metrics").await?;
+    Some(String::from_utf8_lossy(&body).into_owned())
+}
+
+/// The labels and the value of each sample of a metric.
+fn samples<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let sample = move |line: &'a str| line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once('}');
+    metrics.lines().filter_map(sample)
+}
+
+fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
+    let value = |pair: &'a str| pair.strip_prefix(name)?.strip_prefix('=');
+    Some(labels.split(',').find_map(value)?.trim_matches('"'))
+}
+
+fn cache_tokens(metrics: &str) -> Option<u64> {
+    let (labels, _) = samples(metrics, "vllm:cache_config_info").next()?;
+    if label(labels, "enable_prefix_caching") == Some("False") {
+        return Some(0);
+    }
+    label(labels, "kv_cache_size_tokens")?.parse().ok()
+}
+
 /// The tokens that each rank of a vLLM has generated. Other servers have none.
 pub(super) async fn generated_tokens(target: &Target) -> Option<Vec<f64>> {
-    let metrics = get(target, "/metrics").await?;
-    let sample = |line: &str| {
-        let (labels, value) = line
-            .strip_prefix("vllm:generation_tokens_total{")?
-            .rsplit_once('}')?;
-        let rank = labels
-            .split(',')
-            .find_map(|it| it.strip_prefix("engine="))
-            .unwrap_or("0");
-        Some((
-            rank.trim_matches('"').parse().ok()?,
-            value.trim().parse().ok()?,
-        ))
+    Some(generated_by_rank(&metrics(target).await?))
+}
+
+fn generated_by_rank(metrics: &str) -> Vec<f64> {
+    let parse = |(labels, value): (&str, &str)| {
+        let rank = label(labels, "engine").unwrap_or("0");
+        Some((rank.parse().ok()?, value.trim().parse().ok()?))
     };
-    let by_rank: BTreeMap<usize, f64> = String::from_utf8_lossy(&metrics)
-        .lines()
-        .filter_map(sample)
+    let by_rank: BTreeMap<usize, f64> = samples(metrics, "vllm:generation_tokens_total")
+        .filter_map(parse)
         .collect();
-    Some(by_rank.into_values().collect())
+    by_rank.into_values().collect()
 }
 
 /// Whether the engine says that its scheduler runs. This check does not wait in the queue of requests.
@@ -96,4 +121,27 @@ pub(super) async fn is_running(target: &Target) -> bool {
     // A body comes from a server that responds to every path.
     let response = target.peek_with_status("/health_generate").await;
     response.is_some_and(|(status, body)| status == StatusCode::OK && body.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_of_a_cache_is_read_from_the_labels_that_vllm_gives() {
+        let size = |labels: &str| {
+            cache_tokens(&format!(
+                "# TYPE vllm:cache_config_info gauge\nvllm:cache_config_info{{block_size=\"16\",{labels},skip=\"[1, 2]\"}} 1.0\n"
+            ))
+        };
+        assert_eq!(
+            size(r#"enable_prefix_caching="True",kv_cache_size_tokens="4096""#),
+            Some(4_096)
+        );
+        assert_eq!(
+            size(r#"enable_prefix_caching="False",kv_cache_size_tokens="4096""#),
+            Some(0)
+        );
+        assert_eq!(size(r#"kv_cache_size_tokens="None""#), None);
+    }
 }

@@ -1,6 +1,6 @@
 //! Keeps the list of servers current, and lets operators change it for the whole cluster.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,15 +94,18 @@ impl Servers {
         let has_lookups = !cluster.model_lookups().is_empty();
         // A server that stopped has lost its cache.
         let running = servers.iter().filter(|it| it.listing().is_current);
-        let running: BTreeSet<u64> = running
+        let cache_tokens: BTreeMap<u64, Option<u64>> = running
             .flat_map(Server::ranks)
-            .map(|it| it.address.server)
+            .map(|it| (it.address.server, it.engine().cache_tokens))
             .collect();
         let loads = self.routing.with(|router, now_ms| {
             if has_lookups {
                 router.assume_shared_cache();
             }
-            router.retain(|server| running.contains(&server));
+            router.retain(|server| cache_tokens.contains_key(&server));
+            for (server, tokens) in cache_tokens {
+                router.set_cache_tokens(server, tokens);
+            }
             router.loads(now_ms)
         });
         for server in servers.iter() {

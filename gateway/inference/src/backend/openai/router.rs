@@ -27,6 +27,11 @@ const BYTES_PER_MS: f64 = 40.0;
 const SPEED_EVIDENCE_MS: f64 = 1_000.0;
 /// The approximate number of recent measurements in the moving average of a server's prefill speed.
 const SPEED_SAMPLES: f64 = 64.0;
+/// The bytes of a prompt's token until a server has reported some, and the approximate number of responses in their moving average.
+const TOKEN_BYTES: f64 = 4.0;
+const TOKEN_SAMPLES: f64 = 64.0;
+/// The approximate number of moved requests in the moving average of their hits.
+const MOVE_SAMPLES: f64 = 16.0;
 /// The most prefix digests per generation of a server's cache model: some 200 prompts of 100 KiB.
 const SERVER_DIGESTS_MAX: usize = 1 << 15;
 /// The same for the shared cache: some 3 000 such prompts.
@@ -90,6 +95,17 @@ pub(super) struct Choice {
     pending: u64,
     own: Match,
     shared: Match,
+    /// The longest prefix in the GPU cache of any candidate whose size is known.
+    on_gpu: u64,
+}
+
+/// A prompt's size, and how much of it the server had cached or has loaded.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Usage {
+    pub(super) bytes: u64,
+    /// At least 1.
+    pub(super) tokens: u64,
+    pub(super) cached_tokens: u64,
 }
 
 /// A request that this node sent to a model server and that is still in progress.
@@ -125,6 +141,37 @@ struct Server {
     timed_ms: f64,
     /// Whether the server has ever reported cached tokens. Only then does a zero or missing count mean a cache miss.
     reports_hits: bool,
+    /// The size of its GPU cache, if it has told that and loads the rest from the shared cache. Otherwise its responses teach the size.
+    cache_tokens: Option<u64>,
+    /// The decaying sums of its prompts' bytes and tokens.
+    prompt_bytes: f64,
+    prompt_tokens: f64,
+}
+
+impl Server {
+    /// Converts the known size of the cache to bytes of prompts.
+    fn update_capacity(&mut self) {
+        if let Some(tokens) = self.cache_tokens {
+            self.cache.capacity = whole(float(tokens) * self.prompt_bytes / self.prompt_tokens);
+        }
+    }
+
+    fn learn_token_bytes(&mut self, usage: Usage) {
+        let kept = 1.0 - 1.0 / TOKEN_SAMPLES;
+        self.prompt_bytes = self.prompt_bytes * kept + float(usage.bytes);
+        self.prompt_tokens = self.prompt_tokens * kept + float(usage.tokens);
+        self.update_capacity();
+    }
+
+    fn find(&self, prompt: &Prefixes) -> Match {
+        let mut found = self.cache.find(prompt);
+        if self.cache_tokens.is_some() {
+            // What has left the GPU is loaded like any other server's, and says nothing more about this one.
+            found.given = found.held;
+            found.check = None;
+        }
+        found
+    }
 }
 
 impl Default for Server {
@@ -134,6 +181,9 @@ impl Default for Server {
             timed_bytes: 0.0,
             timed_ms: 0.0,
             reports_hits: false,
+            cache_tokens: None,
+            prompt_bytes: TOKEN_BYTES,
+            prompt_tokens: 1.0,
         }
     }
 }
@@ -143,6 +193,8 @@ pub(super) struct Router {
     servers: BTreeMap<u64, Server>,
     shared: Cache,
     has_connectors: bool,
+    /// How often the shared cache has had a prefix that was on another server's GPU. A full cache evicts those first.
+    moved_hit_rate: f64,
     open: BTreeMap<u64, Open>,
     /// The number of open requests on each server.
     active: BTreeMap<u64, u32>,
@@ -162,6 +214,7 @@ impl Default for Router {
             servers: BTreeMap::new(),
             shared: Cache::new(SHARED_DIGESTS_MAX, 0),
             has_connectors: false,
+            moved_hit_rate: 1.0,
             open: BTreeMap::new(),
             active: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -184,6 +237,21 @@ impl Router {
             self.has_connectors = true;
             self.shared.capacity = u64::MAX;
         }
+    }
+
+    /// Sets the size of a server's GPU cache. Without a shared cache it is ignored, because the server may offload to a larger one.
+    pub(super) fn set_cache_tokens(&mut self, server: u64, tokens: Option<u64>) {
+        let tokens = tokens.filter(|_| self.has_connectors);
+        if let Some(server) = self.server_mut(server) {
+            server.cache_tokens = tokens;
+            server.update_capacity();
+        }
+    }
+
+    /// A server's state, which is created unless there are too many.
+    fn server_mut(&mut self, server: u64) -> Option<&mut Server> {
+        let has_room = self.servers.len() < SERVERS_MAX || self.servers.contains_key(&server);
+        has_room.then(|| self.servers.entry(server).or_default())
     }
 
     /// Removes the state of all servers except the given ones.
@@ -256,11 +324,16 @@ impl Router {
         let queued = candidates.iter().filter(|it| load(it).pending > 0).count();
         let saturation = float(to_u64(queued)) / float(to_u64(candidates.len()));
         let weight = WORK_WEIGHT + SATURATION_WEIGHT * saturation.powi(8);
-        let choices = candidates.iter().enumerate().map(|(index, address)| {
+        let (matches, on_gpu) = self.find_on_servers(prompt, candidates);
+        let matches = candidates.iter().zip(matches).enumerate();
+        let choices = matches.map(|(index, (address, own))| {
             let server = self.servers.get(&address.server);
             let Load { pending, active } = load(address);
-            let own = server.map(|it| it.cache.find(prompt)).unwrap_or_default();
-            let (work, reason) = work(prompt.bytes, &own, &shared, address.host);
+            let (mut work, reason) = work(prompt.bytes, &own, &shared, address.host);
+            if on_gpu > own.held {
+                let missed = (prompt.bytes - own.held).saturating_sub(work);
+                work += whole((1.0 - self.moved_hit_rate) * float(missed));
+            }
             let slowness = server.map_or(1.0, |it| {
                 (it.timed_ms + SPEED_EVIDENCE_MS) / (it.timed_bytes * pace + SPEED_EVIDENCE_MS)
             });
@@ -282,11 +355,27 @@ impl Router {
                 pending,
                 own,
                 shared,
+                on_gpu,
             };
             (cost, tie, choice)
         });
         let best = choices.min_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)));
         best.map(|(.., choice)| choice)
+    }
+
+    /// Returns each candidate's match of a prompt, and the longest among those whose size is known.
+    fn find_on_servers(&self, prompt: &Prefixes, candidates: &[Address]) -> (Vec<Match>, u64) {
+        let mut matches = Vec::with_capacity(candidates.len());
+        let mut on_gpu = 0;
+        for address in candidates {
+            let server = self.servers.get(&address.server);
+            let found = server.map(|it| it.find(prompt)).unwrap_or_default();
+            if server.is_some_and(|it| it.cache_tokens.is_some()) {
+                on_gpu = on_gpu.max(found.held);
+            }
+            matches.push(found);
+        }
+        (matches, on_gpu)
     }
 
     /// Records a request as sent, and returns its number.
@@ -351,8 +440,8 @@ impl Router {
         }
     }
 
-    /// Adjusts the estimated cache capacities, given the number of a request's prompt bytes that its server reported as cached.
-    pub(super) fn check(&mut self, request: u64, cached: u64) {
+    /// Adjusts the estimates of the caches to what a request's server has reported.
+    pub(super) fn check(&mut self, request: u64, usage: Usage) {
         let Some(Open { choice, .. }) = self.open.get(&request) else {
             return;
         };
@@ -360,18 +449,32 @@ impl Router {
             address,
             own,
             shared,
+            on_gpu,
             ..
         } = *choice;
         let Some(server) = self.servers.get_mut(&address.server) else {
             return;
         };
+        let cached = usage.bytes * usage.cached_tokens / usage.tokens;
         server.reports_hits |= cached > 0;
-        // Only what the server was never given can show a hit in the shared cache.
-        let (name, cache, check) = match shared.check.filter(|(at, _)| *at > own.given / 4 * 5) {
+        server.learn_token_bytes(usage);
+        if !server.reports_hits {
+            return;
+        }
+        // Only what the server lacked can show a hit in the shared cache.
+        let is_beyond_own = |at: u64| at > own.given / 4 * 5;
+        // Tokens are not spread evenly over bytes, so a hit need only reach well into the prefix.
+        let inside_moved = on_gpu / 4 * 3;
+        if is_beyond_own(inside_moved) && on_gpu >= usage.bytes / 4 {
+            let hit = f64::from(u8::from(cached >= inside_moved));
+            self.moved_hit_rate += (hit - self.moved_hit_rate) / MOVE_SAMPLES;
+            return;
+        }
+        let (name, cache, check) = match shared.check.filter(|(at, _)| is_beyond_own(*at)) {
             Some(check) => (None, &self.shared, Some(check)),
             None => (Some(address.server), &server.cache, own.check),
         };
-        if let Some((at, age)) = check.filter(|_| server.reports_hits)
+        if let Some((at, age)) = check
             && cache.is_unexpected(age, cached >= at)
         {
             let is_hit = cached >= at;
@@ -398,8 +501,7 @@ impl Router {
     pub(super) fn apply(&mut self, event: Event, is_own: bool) {
         match &event {
             Event::Sent(address, prompt) => {
-                if self.servers.len() < SERVERS_MAX || self.servers.contains_key(&address.server) {
-                    let server = self.servers.entry(address.server).or_default();
+                if let Some(server) = self.server_mut(address.server) {
                     server.cache.add(prompt, address.host);
                 }
             }
@@ -434,6 +536,8 @@ impl Router {
             } => {
                 if let Some(server) = self.servers.get_mut(server) {
                     server.cache.learn(*age, *is_hit);
+                    // A node of an earlier release does not know the size.
+                    server.update_capacity();
                 }
             }
         }

@@ -22,7 +22,13 @@ fn send(router: &mut Router, server: usize, prompt: &Prefixes) -> u64 {
 fn serve(router: &mut Router, server: usize, prompt: &Prefixes, percent: u64) {
     let request = send(router, server, prompt);
     router.computed(request, prompt);
-    router.check(request, prompt.bytes * percent / 100);
+    let tokens = prompt.bytes / 8;
+    let usage = Usage {
+        bytes: prompt.bytes,
+        tokens,
+        cached_tokens: tokens * percent / 100,
+    };
+    router.check(request, usage);
     router.end(request);
 }
 
@@ -135,4 +141,74 @@ fn a_server_that_fails_does_not_look_idle() {
     (0..2).for_each(|_| router.penalize(0, 0));
     let chosen = [0, 4_000].map(|ms| router.choose(&prompt([1]), &BOTH, ms).unwrap().index);
     assert_eq!(chosen, [1, 0]);
+}
+
+/// Both servers share a cache, and each GPU holds 64 KiB of prompts at eight bytes a token.
+fn with_known_sizes() -> Router {
+    let mut router = Router::default();
+    router.assume_shared_cache();
+    for server in 0..2 {
+        router.set_cache_tokens(server, Some(8_192));
+    }
+    router
+}
+
+#[test]
+fn a_load_is_not_taken_for_a_hit_in_the_gpu() {
+    let mut router = with_known_sizes();
+    let nth = |number: u32| prompt(number * 8..number * 8 + 8);
+    for number in 0..40 {
+        serve(&mut router, 0, &nth(number), 1);
+    }
+    for number in 0..3 {
+        serve(&mut router, 0, &nth(number), 100);
+    }
+    assert_eq!(best(&router, &nth(36)), (0, "prefix"));
+    assert_eq!(best(&router, &nth(30)).1, "shared");
+}
+
+#[test]
+fn a_prefix_stays_on_its_gpu_while_moved_ones_miss() {
+    let mut router = with_known_sizes();
+    let nth = |number: u32| prompt(number * 8..number * 8 + 8);
+    let move_prompts = |router: &mut Router, numbers: std::ops::Range<u32>, percent: u64| {
+        for number in numbers {
+            serve(router, 0, &nth(number), 1);
+            let request = router.choose(&nth(number), &BOTH, 0).unwrap();
+            let moved = Choice {
+                address: BOTH[1],
+                own: Match::default(),
+                ..request
+            };
+            let request = router.begin(moved, &nth(number), true, 0);
+            let usage = Usage {
+                bytes: nth(number).bytes,
+                tokens: 1_024,
+                cached_tokens: 1_024 * percent / 100,
+            };
+            router.check(request, usage);
+            router.end(request);
+        }
+    };
+    let best_beside_queue = |router: &mut Router, number| {
+        serve(router, 0, &nth(number), 1);
+        let queued = send(router, 0, &nth(number + 1));
+        let (server, _) = best(router, &nth(number));
+        router.end(queued);
+        server
+    };
+    assert_eq!(best_beside_queue(&mut router, 100), 1);
+    move_prompts(&mut router, 0..32, 1);
+    assert_eq!(best_beside_queue(&mut router, 200), 0);
+    move_prompts(&mut router, 32..96, 100);
+    assert_eq!(best_beside_queue(&mut router, 300), 1);
+}
+
+#[test]
+fn without_a_shared_cache_a_server_may_hold_more_than_its_gpu() {
+    let mut router = Router::default();
+    router.set_cache_tokens(0, Some(1));
+    serve(&mut router, 0, &prompt(0..8), 1);
+    serve(&mut router, 0, &prompt(8..16), 1);
+    assert_eq!(best(&router, &prompt(0..8)), (0, "prefix"));
 }
