@@ -12,7 +12,7 @@ import struct
 import subprocess
 import sys
 import threading
-from time import monotonic
+from time import monotonic, time
 
 import counting
 import gpulib
@@ -155,6 +155,8 @@ def test_a_block_that_is_damaged_in_memory_becomes_a_miss(binary, memory, in_bac
         if in_background:
             assert cache.load_pages(keys, gpu, range(4)) == 4
             wait_until(lambda: cache.lookup(keys) == 2, "the block's removal")
+            # The engine has the damaged copy, even for its later requests.
+            assert cache.for_request(began=time() + 1, is_late=True).store_pages(keys, gpu, range(4)) == 2
         assert cache.load_pages(keys, gpu, range(4)) == 2
         assert testbed.metric(node, "ultrakv_blocks_corrupt_total") == 1
 

@@ -65,10 +65,11 @@ class Core:
     def advance_to(self, moment):
         self._clock.advance_to(moment * self._clock.stretch)
 
-    def add(self, prompt, output_tokens=1, *, loads=True, saves=True, keep_seconds=None, tag=None, on_end=None):
+    def add(self, prompt, output_tokens=1, *, loads=True, saves=True, keep_seconds=None, cache_salt=None, tag=None, on_end=None):
         """Adds a request. Later steps fill in the `Answer` that it returns, and pass it to `on_end` after the last token."""
         sampling = SamplingParams(max_tokens=output_tokens, ignore_eos=True, skip_reading_prefix_cache=not loads)
-        request = Request(next(self._request_ids), prompt, sampling, None, block_hasher=self.vllm.request_block_hasher)
+        hasher = self.vllm.request_block_hasher
+        request = Request(next(self._request_ids), prompt, sampling, None, cache_salt=cache_salt, block_hasher=hasher)
         if not saves:
             request.kv_transfer_params = {"ultrakv_save": False}
         elif keep_seconds:
@@ -78,6 +79,10 @@ class Core:
         self._meter.add(prompts=1, prompt_tokens=len(prompt))
         self.vllm.add_request(request)
         return answer
+
+    def abort(self, request_id):
+        del self.unanswered[request_id]
+        self.vllm.abort_requests([request_id])
 
     def step(self):
         """One turn of vLLM's loop. Returns whether it started the model."""
@@ -127,6 +132,11 @@ class Core:
     def counts(self):
         self.drain()
         return self._executor.counts()
+
+    def begin_stop(self):
+        """Tells the connector that the engine would leave its loop, as vLLM's engine process does. It may then have more work."""
+        if half := getattr(self.vllm.scheduler.connector, "_scheduler", None):
+            half.on_stop(self.has_work)
 
     def shut_down(self):
         self.drain()

@@ -33,6 +33,14 @@ def one_by_one(core, prompts, **options):
     return loaded
 
 
+def fill(core):
+    """Computes prompts until every page of the engine's own cache has a block."""
+    config = core.vllm.vllm_config.cache_config
+    for seed in range(config.num_gpu_blocks * config.block_size // BUSY_TOKENS + 1):
+        core.add(prompt(BUSY_TOKENS, f"filler {seed}"), loads=False)
+        core.drain()
+
+
 def growing_conversation(core, opening_tokens, turns, message_tokens=100, **options):
     """Each turn arrives at an idle engine, and ends with its first token. Returns the answers."""
     history = tokens(f"opening {opening_tokens} {options}", opening_tokens)

@@ -150,7 +150,7 @@ CHECKED = {
     "vllm.multimodal.inputs": "MultiModalFeatureSpec",
     "vllm.v1.core.block_pool": "BlockPool",
     "vllm.v1.core.kv_cache_manager": "KVCacheBlocks KVCacheManager",
-    "vllm.v1.core.kv_cache_utils": "KVCacheBlock",
+    "vllm.v1.core.kv_cache_utils": "FreeKVCacheBlockQueue KVCacheBlock",
     "vllm.v1.core.sched.output": "CachedRequestData KVConnectorBlockState SchedulerOutput",
     "vllm.v1.core.single_type_kv_cache_manager": "SingleTypeKVCacheManager",
     "vllm.v1.engine": "EngineCoreOutput EngineCoreOutputs",
@@ -206,7 +206,7 @@ class Pool:
     """Counts only the connector's references."""
 
     def __init__(self, count):
-        self.blocks, self.free = [Object(block_id=number, ref_cnt=0) for number in range(count)], count
+        self.blocks, self.free = [Object(block_id=number, ref_cnt=0, block_hash=None) for number in range(count)], count
 
     def get_num_free_blocks(self):
         return self.free

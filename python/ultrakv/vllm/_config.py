@@ -30,16 +30,18 @@ class Options(EngineOptions):
     share_pages: bool = False
     declare_layout: bool | None = None
     handover: bool = True
+    late_saves: bool = True
     head_ranges: int | None = None
     load_margin: float | None = None
 
     def __post_init__(self) -> None:
         if not all(
             isinstance(flag, bool | None)
-            for flag in (self.share_pages, self.declare_layout, self.handover)
+            for flag in (self.share_pages, self.declare_layout, self.handover, self.late_saves)
         ):
             raise RequestError(
-                "option_invalid", "share_pages, declare_layout and handover are true or false"
+                "option_invalid",
+                "share_pages, declare_layout, handover and late_saves are true or false",
             )
         if self.head_ranges is not None and (
             type(self.head_ranges) is not int or self.head_ranges < 1

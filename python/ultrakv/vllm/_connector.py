@@ -215,6 +215,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
             manager,
             self._components,
             self._open_cache,
+            self._client.end_holds,
             self._counters,
         )
         # vLLM collects events only in its steps, and blocks are also removed while it is idle.
@@ -223,6 +224,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         _hooks.install("scheduler", scheduler, self._scheduler)
         if core is not None:
             _hooks.install("engine core", core, self._scheduler)
+            _hooks.install("engine process", core, self._scheduler)
 
     def may_load_async(self, request: Request) -> bool:
         return self._scheduler.state(request).may_load and not _release.skips_loads(request)
@@ -261,7 +263,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         return self._scheduler.events.take()
 
     def has_pending_push_work(self) -> bool:
-        return bool(self._scheduler.saves or self._scheduler.handovers)
+        return self._scheduler.has_work()
 
     def has_pending_block_frees(self) -> bool:
         return bool(self._scheduler.saves.pinned())

@@ -33,6 +33,10 @@ _ROUND_TRIPS = 3
 _TRIAL_SHARE = 0.04
 _DECLINES_MAX = 32
 _SPARE_SHARE = 1 / 8
+# A load may wait for late saves for this share of the prefill that it replaces, up to a limit. A
+# link on which a save takes longer than that share carries no late saves.
+_LATE_SHARE = 1 / 2
+_LATE_WAIT_SECONDS_MAX = 1.0
 
 
 class _Step(NamedTuple):
@@ -63,7 +67,8 @@ class Costs:
         self._polled_step_max = polled_step_max(config)
         is_cpu = config.device_config.device_type == "cpu"
         self._margin = options.margin(is_cpu=is_cpu)
-        token_bytes = components.hit_bytes(0, 1) / components.block_tokens
+        self._block_bytes = components.hit_bytes(0, 1)
+        token_bytes = self._block_bytes / components.block_tokens
         # The seconds of a step whatever its tokens, and those of a token at depth 0.
         self._step_seconds = 0.0
         self._token_seconds = token_bytes / (
@@ -120,7 +125,7 @@ class Costs:
 
     def trial_blocks(self, start: int, end: int, situation: Situation) -> int:
         """How many blocks of a declined hit to load all the same, to time the link again."""
-        blocks = math.ceil(2 * _SAMPLE_BYTES_MIN / self._components.hit_bytes(0, 1))
+        blocks = math.ceil(2 * _SAMPLE_BYTES_MIN / self._block_bytes)
         # Windows and states are not stored at every block.
         if self._loading or self._components.attachments or start + blocks > end:
             return 0
@@ -131,6 +136,14 @@ class Costs:
         """Whether further loads must wait until the first have shown the link's rate."""
         is_timed = self._loads or self._saves
         return not is_timed and sum(self._loading.values()) >= _UNTIMED_BYTES_MAX
+
+    def carries_late_saves(self) -> bool:
+        seconds = min(self._saves, default=0.0) * self._block_bytes
+        return seconds <= _LATE_SHARE * self._components.block_tokens * self._token_seconds
+
+    def late_wait_seconds(self, start: int, end: int) -> float:
+        """How long a load of these blocks may wait for the late saves of its pages."""
+        return min(_LATE_SHARE * self.prefill_seconds(start, end), _LATE_WAIT_SECONDS_MAX)
 
     # Estimates.
 

@@ -63,6 +63,10 @@ class Events:
         self._closed = threading.Event()
         self._checker = threading.Thread(target=self._run, name="ultrakv-events", daemon=True)
 
+    @property
+    def is_on(self) -> bool:
+        return bool(self._manager.enable_kv_cache_events)
+
     def take(self) -> list[Any]:
         with self.lock:
             events = self._events
@@ -75,7 +79,7 @@ class Events:
     def announce(self, state: RequestState, keys: list[bytes], cached: int) -> None:
         """Announces those of a request's first `cached` blocks that routers do not know."""
         # Streamed input may have replaced the tokens that the keys stand for.
-        if not self._manager.enable_kv_cache_events or keys is not state.prompt().keys:
+        if not self.is_on or keys is not state.prompt().keys:
             return
         request = state.request
         hashes = self._components.keys(request, cached)

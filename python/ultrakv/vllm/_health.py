@@ -76,6 +76,7 @@ class Health:
         self._stopped = threading.Event()
         self.down = Breaker("loads and saves", 0.25, self._stopped)
         self.slow = Breaker("loads", 8.0, self._stopped)
+        self.late = Breaker("late saves", 8.0, self._stopped)
         # A token bucket of the seconds that the engine may wait for saves. Once it is empty, none
         # is spent until it is full.
         self._credit_max = options.patience / 2

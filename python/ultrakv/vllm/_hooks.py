@@ -28,9 +28,12 @@ HOOKS = {
     "worker's memory": {"discard": "on_unmap", "sleep": "on_unmap"},
     # To `Scheduler`.
     "engine core": {"set_weight_version": "on_weight_version"},
+    "engine process": {"_handle_shutdown": "on_stop"},
     "scheduler": {"update_from_output": "on_step_end"},
     "cache manager": {"allocate_slots": "on_allocate", "reset_prefix_cache": "on_reset"},
 }
+# An engine that runs in its caller's process has no loop to leave.
+_OPTIONAL_ROLES = ("engine process",)
 # A plug-in's own worker or model need not offer every way to change the weights.
 _PLUG_IN_ROLES = ("worker", "worker's memory", "model")
 
@@ -38,6 +41,7 @@ _PLUG_IN_ROLES = ("worker", "worker's memory", "model")
 def install(role: str, owner: Any, receiver: Any) -> None:
     """Routes the calls of a role's methods to `receiver`. A missing one is an `AttributeError`."""
     is_required = role not in _PLUG_IN_ROLES or _is_built_in(owner)
+    is_required = is_required and role not in _OPTIONAL_ROLES
     for name, wrapper in HOOKS[role].items():
         if is_required and not hasattr(owner, name):
             raise AttributeError(f"it has no {type(owner).__name__}.{name}")

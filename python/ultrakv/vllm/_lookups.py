@@ -23,7 +23,7 @@ from ._stats import Counters
 _THREADS = 12
 _BACKGROUND_THREADS = 4
 _PROBE_BYTES = 16 << 20
-_PING = Name("vllm/ping", None, 1)
+PING = Name("vllm/ping", None, 1)
 
 OpenCache = Callable[[Name, Scope], Namespace]
 
@@ -186,7 +186,7 @@ class Lookups:
         return Hit(local, cached, division)
 
     def note_outage(self, cause: str) -> None:
-        ping = self._open(_PING, Scope())
+        ping = self._open(PING, Scope())
         self._health.down.trip(cause, lambda: bool(ping.match([b"ping"], timeout=self._timeout)))
 
     def note_late_load(self, query: Query, start: int) -> None:

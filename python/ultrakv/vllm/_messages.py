@@ -3,6 +3,7 @@
 # mypy: disable-error-code="import-not-found, misc"
 from __future__ import annotations
 
+import secrets
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -58,8 +59,8 @@ class Save(Transfer):
     since: int
     ttl: float | None
     # See `Namespace.part`.
-    join: int
     via: str | None
+    join: int = field(default_factory=lambda: secrets.randbits(63))
 
 
 @dataclass

@@ -26,6 +26,7 @@ class Scope(NamedTuple):
     is_too_slow: bool = False
     local_blocks: int = 0
     tail_tokens: int = 0
+    is_late: bool = False
 
 
 class Division(NamedTuple):

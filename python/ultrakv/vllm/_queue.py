@@ -16,7 +16,9 @@ from ._catalog import Catalog
 from ._components import Components
 from ._costs import Costs, Situation
 from ._health import Health
+from ._holds import Holds
 from ._lookups import Hit, Lookup, Lookups, Query
+from ._names import Scope
 from ._release import skips_loads
 from ._requests import Awaited, RequestState, Skip, Waiting
 from ._saves import Saves
@@ -45,6 +47,7 @@ class Queue:
         catalog: Catalog,
         lookups: Lookups,
         saves: Saves,
+        holds: Holds,
         costs: Costs,
         health: Health,
         counters: Counters,
@@ -54,6 +57,7 @@ class Queue:
         self._catalog = catalog
         self._lookups = lookups
         self._saves = saves
+        self._holds = holds
         self._costs = costs
         self._health = health
         self._counters = counters
@@ -147,6 +151,8 @@ class Queue:
         if not self._costs.should_load(state.local, hit.end, situation):
             state.waiting.skipped = Skip.SLOW
             return self._costs.trial_blocks(state.local, hit.end, situation) * self._size
+        if self._waits_for_pages(state, hit):
+            return None
         return (hit.end - state.local) * self._size
 
     def _situation(self, state: RequestState) -> Situation:
@@ -164,6 +170,14 @@ class Queue:
             return False
         must_wait = self._costs.must_time_link() or self._is_being_loaded(state, hit.end)
         return must_wait and self._may_wait(state, Awaited.LOAD, self._timeout)
+
+    def _waits_for_pages(self, state: RequestState, hit: Hit) -> bool:
+        began = monotonic()
+        wait_seconds = self._wait_left + self._costs.spare_seconds()
+        are_saved = self._holds.are_saved(hit.end - state.local, wait_seconds)
+        self._wait_left -= monotonic() - began
+        seconds = self._costs.late_wait_seconds(state.local, hit.end)
+        return not are_saved and self._may_wait(state, Awaited.PAGES, seconds)
 
     def _is_being_loaded(self, state: RequestState, end: int) -> bool:
         """Whether another load will put the prefix, or a usable part, into vLLM's own cache."""
@@ -286,7 +300,8 @@ class Queue:
         request_id = state.request.request_id
         waiting = state.waiting
         state.waiting = Waiting()
-        if request_id in self._waiting:
+        is_new = request_id in self._waiting
+        if is_new:
             del self._waiting[request_id]
             self._admitted += 1
         if end == state.local:
@@ -294,7 +309,18 @@ class Queue:
         self.prefilling[request_id] = state
         if waiting.skipped or waiting.lookup:
             self._count(state, waiting, end)
+        elif is_new and state.local:
+            waiting.lookup = self._report_hit(state)
         return waiting
+
+    def _report_hit(self, state: RequestState) -> Lookup | None:
+        """Has a hit in vLLM's own cache count as a use, for a request that needed no lookup."""
+        is_cached = state.may_load or state.may_save
+        if not is_cached or self._health.down.is_open() or not self._is_ready(state):
+            return None
+        query = self._query(state)
+        scope = Scope(query.scope.cache_salt, local_blocks=state.local)
+        return self._lookups.start(query._replace(scope=scope), is_awaited=False)
 
     def _count(self, state: RequestState, waiting: Waiting, end: int) -> None:
         """Adds an admitted request to the statistics of the engine and of the nodes."""

@@ -40,10 +40,13 @@ MEMBERS = {
     "vllm.distributed.kv_events.BlockRemoved": "block_hashes group_idx medium",
     "vllm.lora.request.LoRARequest": "load_inplace lora_int_id lora_name lora_path",
     "vllm.multimodal.inputs.MultiModalFeatureSpec": "data identifier mm_position modality",
-    "vllm.v1.core.block_pool.BlockPool": "blocks free_blocks get_num_free_blocks touch",
+    "vllm.v1.core.block_pool.BlockPool": """blocks free_block_queue free_blocks
+        get_num_free_blocks touch""",
     "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids",
     "vllm.v1.core.kv_cache_manager.KVCacheManager": "kv_cache_event_metadata",
-    "vllm.v1.core.kv_cache_utils.KVCacheBlock": "ref_cnt",
+    "vllm.v1.core.kv_cache_utils.FreeKVCacheBlockQueue": "fake_free_list_head iter_blocks_after",
+    "vllm.v1.core.kv_cache_utils.KVCacheBlock": """block_hash block_id next_free_block
+        prev_free_block ref_cnt""",
     "vllm.v1.core.sched.output.CachedRequestData": "new_block_ids req_ids",
     "vllm.v1.core.sched.output.KVConnectorBlockState": "boundary_state_offloads get_block_ids",
     "vllm.v1.core.sched.output.SchedulerOutput": """has_sync_kv_loads kv_cache_block_copies

@@ -87,6 +87,7 @@ class Awaited(enum.Enum):
     NAMES = "the workers' names"
     LOAD = "another request's load"
     SAVE = "a save of its prefix"
+    PAGES = "the late saves of the pages that its load takes"
 
 
 class Skip(enum.Enum):
@@ -106,7 +107,7 @@ class Waiting:
     lookup_step: int = 0
     hit: Hit | None = None
     skipped: Skip | None = None
-    # When it began to wait for the names, for another request's load, and for a save.
+    # When it began to wait for each thing.
     since: dict[Awaited, float] = field(default_factory=dict)
     is_prefetched: bool = False
     is_counted: bool = False
@@ -155,6 +156,7 @@ class RequestState:
     is_prefill: bool
     scope: Scope
 
+    began: float = field(default_factory=time.time)
     # The outcomes of reserving quota for its prompt, and of keeping that once it is computed.
     reservation: Future[Retention] | None = None
     retention: Future[Retention] | None = None
@@ -187,6 +189,8 @@ class RequestState:
     unsaved: int = 0
     # A save has left blocks out, and none has begun since.
     has_gap: bool = False
+    # The number of its last save.
+    last_save: int | None = None
 
     _prompt: Prompt = field(default_factory=Prompt)
     # A copy of the request with other hashes, and vLLM's last hash when that copy was last hashed.
@@ -208,6 +212,15 @@ class RequestState:
             self.lookup = None
         self._prompt.keys += self.components.keys_from(hashed, len(self._prompt.keys))
         return self._prompt
+
+    def has_unsaved(self) -> bool:
+        return self.computed > self.saved or self.has_gap
+
+    def can_save(self) -> bool:
+        """Whether it has computed blocks that may be stored."""
+        if not self.may_save or not self.computed:
+            return False
+        return self.since != SUSPECT and self.has_own_media()
 
     def first_to_store(self, division: Division | None) -> int:
         """The first block whose page a save must name. The workers skip those that are cached."""

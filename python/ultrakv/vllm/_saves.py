@@ -108,16 +108,16 @@ class Saves:
             if self._pool.blocks[page].ref_cnt == count
         }
 
-    def give_up(self, pages: set[int]) -> list[int]:
-        """The numbers of the saves that have any of these pages, each only once."""
-        numbers = [
-            number
-            for number, save in self._saves.items()
-            if not save.is_given_up and not pages.isdisjoint(save.pages)
-        ]
-        for number in numbers:
-            self._saves[number].is_given_up = True
-        return numbers
+    def using(self, pages: set[int]) -> list[int]:
+        """The numbers of the saves that have any of these pages."""
+        return [number for number, save in self._saves.items() if not pages.isdisjoint(save.pages)]
+
+    def give_up(self, number: int) -> bool:
+        """Returns whether the save was still wanted."""
+        save = self._saves[number]
+        was_wanted = not save.is_given_up
+        save.is_given_up = True
+        return was_wanted
 
     def hold(self, stalled: list[int], released: list[int]) -> None:
         """Also keeps the pages of stalled transfers from being reused, once for each worker."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 import functools
 import heapq
 import itertools
-import secrets
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -19,14 +19,16 @@ from ._costs import Costs
 from ._events import Events
 from ._handovers import Handovers
 from ._health import Health
+from ._holds import Holds
 from ._keeps import Keeps
 from ._lookups import Lookups, OpenCache, Query
+from ._marks import Marks
 from ._media import Media
 from ._messages import Load, Report, Save, Step, adapter_id
 from ._names import Division, Scope
 from ._origins import Origins
 from ._queue import Queue
-from ._requests import SUSPECT, Prompt, RequestState, Skip, save_options, scope_of
+from ._requests import Prompt, RequestState, Skip, save_options, scope_of
 from ._saves import Saves
 from ._stats import Counters
 from ._types import Allocation, PagePool, Request, SchedulerOutput, Tables, WorkerOutput
@@ -49,6 +51,7 @@ class Scheduler:
         manager: Any,
         components: Components,
         open_cache: OpenCache,
+        end_holds: Callable[[], None],
         counters: Counters,
     ) -> None:
         self._options = options
@@ -80,6 +83,31 @@ class Scheduler:
             self._health,
             counters,
         )
+        self.events = Events(components, manager, self._catalog, open_cache, options.timeout)
+        # Windows and states leave vLLM's cache in an order of their own.
+        is_plain = len(components.all) == len(components.groups) == 1
+        has_own_cache = config.cache_config.enable_prefix_caching
+        is_both = self._is_producer and self._is_consumer
+        self._marks = Marks(
+            open_cache,
+            end_holds,
+            options.lookup_timeout,
+            self._health,
+            len(self._pool.blocks),
+            is_enabled=options.late_saves and is_plain and has_own_cache and is_both,
+        )
+        self._holds = Holds(
+            config,
+            self._pool,
+            components,
+            self._catalog,
+            self._marks,
+            self.saves,
+            self._start_late_save,
+            self._costs,
+            self.events,
+            counters,
+        )
         self._queue = Queue(
             config,
             options.timeout,
@@ -87,11 +115,11 @@ class Scheduler:
             self._catalog,
             self._lookups,
             self.saves,
+            self._holds,
             self._costs,
             self._health,
             counters,
         )
-        self.events = Events(components, manager, self._catalog, open_cache, options.timeout)
         self._keeps = Keeps(components, self._catalog, self.saves, open_cache, model)
         self.handovers = Handovers(self.saves.is_running, core, counters)
 
@@ -100,7 +128,6 @@ class Scheduler:
         self._loads: dict[str, tuple[Load, list[bytes]]] = {}
         self._step = Step()
         self._allocations = itertools.count()
-        self._joins = itertools.count(secrets.randbits(63))
         self._lacks_pages = False
 
     # A request waits.
@@ -152,8 +179,21 @@ class Scheduler:
         if request.request_id in self._queue.refused:
             return None
         blocks = allocate(request, *arguments, **options)
-        self._lacks_pages |= blocks is None
+        if blocks is None:
+            self._lacks_pages = True
+            if self._holds.is_saving():
+                self._holds.note_lack(self._pages_wanted(request, options))
         return blocks
+
+    def _pages_wanted(self, request: Request, options: dict[str, Any]) -> int:
+        """The free pages that a refused request needs. vLLM preempts for any that a running one
+        lacks, and may admit a waiting one only if all its prompt fits.
+        """
+        if not options.get("full_sequence_must_fit") or request.num_computed_tokens:
+            return 1
+        hit = options["new_computed_blocks"].blocks[0]
+        shared = sum(page.ref_cnt > 0 for page in hit)
+        return math.ceil(request.num_tokens / self._size) - shared
 
     # It has got pages, and may load.
 
@@ -230,6 +270,8 @@ class Scheduler:
         for request_id, tables in zip(running.req_ids, running.new_block_ids, strict=True):
             if tables and self._requests[request_id].is_running:
                 self._origins.mark(self._requests[request_id], tables)
+        self._holds.end_step()
+        self._give_up(self._holds.saves_to_give_up())
         idle_share = self._yield_pages(len(scheduled))
         victims = self._victims(scheduled)
         offers = output.kv_connector_block_state.boundary_state_offloads if scheduled else {}
@@ -297,11 +339,11 @@ class Scheduler:
         # With speculation, a generated state can be settled after the step that offers it.
         if not self._speculates:
             states += output.kv_connector_block_state.boundary_state_offloads.get(request_id, ())
-        if states or (is_victim and state.computed > state.saved):
+        if states or (is_victim and state.has_unsaved()):
             ends = self._boundaries(state)
             if is_victim:
                 ends.add(state.computed - self._components.dropped)
-            self._save(state, tables, ends, states)
+            self._save(state, tables, ends, states, is_urgent=is_victim)
 
     def _begin(
         self, state: RequestState, tables: Tables, output: SchedulerOutput
@@ -326,15 +368,20 @@ class Scheduler:
         if not pinned:
             return 0.0
         if not self._health.may_wait_for_saves() or self._health.down.is_open():
-            for number in self.saves.give_up(pinned):
-                if self._step.saves.pop(number, None) is None:
-                    self._step.given_up.append(number)
-                else:
-                    self.saves.cancel(number)
-                    self._counters.skip("saves_given_up")
+            self._give_up(self.saves.using(pinned))
         states = self._requests.values()
         running = sum(it.is_running and it.request.num_computed_tokens > 0 for it in states)
         return max(len(pinned) / len(self._pool.blocks), 1 - scheduled / max(running, 1))
+
+    def _give_up(self, numbers: list[int]) -> None:
+        for number in numbers:
+            if not self.saves.give_up(number):
+                continue
+            if self._step.saves.pop(number, None) is None:
+                self._step.given_up.append(number)
+            else:
+                self.saves.cancel(number)
+                self._counters.skip("saves_given_up")
 
     def _victims(self, scheduled: dict[str, int]) -> set[str]:
         """The requests that vLLM may soon preempt. It reuses their pages within the same step."""
@@ -368,13 +415,15 @@ class Scheduler:
         tables: Tables,
         ends: set[int],
         states: Sequence[OfferedState] = (),
+        *,
+        is_urgent: bool = False,
     ) -> int | None:
-        """Saves the chains' new blocks, the windows before `ends`, and the states.
+        """Saves the chains' new blocks, the windows before `ends`, and the states. It is urgent if
+        the request may lose its pages before it finishes.
 
         Returns the save's number, unless it is skipped.
         """
-        may_save = state.may_save and state.since != SUSPECT and state.has_own_media()
-        if not may_save or not state.computed:
+        if not state.can_save():
             return None
         is_down = self._health.down.is_open()
         if is_down or self.saves.is_full():
@@ -382,10 +431,13 @@ class Scheduler:
                 self._counters.skip("saves_skipped_down" if is_down else "saves_skipped_backlog")
             state.unsaved = state.computed
             return None
+        first = state.first_to_store(self._catalog.own)
+        if first < state.restored and not is_urgent and self._holds.saves_head_late(state):
+            state.saved = state.computed
+            state.has_gap = True
+            return None
         prompt = self._send_keys(state)
-        runs = self._components.chain_runs(
-            tables, state.first_to_store(self._catalog.own), state.computed
-        )
+        runs = self._components.chain_runs(tables, first, state.computed)
         runs += self._components.window_runs(tables, ends, state.saved)
         runs += self._components.state_runs(states, state.computed)
         save = Save(
@@ -397,7 +449,6 @@ class Scheduler:
             self._catalog.own,
             since=state.since,
             ttl=state.ttl,
-            join=next(self._joins),
             via=self._catalog.via,
         )
         on_stored = functools.partial(self._on_stored, state, prompt, state.computed)
@@ -406,6 +457,16 @@ class Scheduler:
         state.saved = state.computed
         prompt.stored = state.computed
         state.has_gap = False
+        state.last_save = number
+        return number
+
+    def _start_late_save(
+        self, prompt: Prompt, save: Save, on_stored: Callable[[int], None]
+    ) -> int:
+        self._step.keys.append(prompt.take_new_keys())
+        self._step.ended.append(prompt.number)
+        number = self.saves.add(save, prompt.keys, on_stored)
+        self._step.saves[number] = save
         return number
 
     def _on_stored(self, state: RequestState, prompt: Prompt, blocks: int, cached: int) -> None:
@@ -434,8 +495,10 @@ class Scheduler:
         if state is None:
             return None
         has_pages = request.num_computed_tokens >= state.computed * self._size
-        if has_pages and (state.computed > state.saved or state.has_gap):
+        if has_pages and state.has_unsaved():
             self._save(state, tables, {state.computed - self._components.dropped})
+        if has_pages and state.can_save() and self._holds.can_hold(state):
+            self._holds.add(state, tables[0][: state.computed])
         self._end_prompt(state)
         # The gateway learns it from the cache.
         if not state.scope.will_keep or state.scope.ticket:
@@ -450,6 +513,7 @@ class Scheduler:
         self._costs.end_step(output)
         with self.events.lock:
             batches = update(output, *arguments, **options)
+        self._holds.note_free_pages()
         self.handovers.filter(batches)
         return batches
 
@@ -457,6 +521,7 @@ class Scheduler:
         if report := output.kv_connector_worker_meta:
             self._read(report)
         self._keeps.start_saved()
+        self._holds.mark_saved()
         for request_id in output.finished_recving or ():
             self._loads.pop(request_id, None)
             self._queue.loading.pop(request_id, None)
@@ -502,12 +567,27 @@ class Scheduler:
 
     def _forget_names(self) -> None:
         self._catalog.forget()
+        self._holds.forget()
         for state in self._requests.values():
             state.forget_stored()
             self._request_names(state)
 
+    # The engine stops.
+
+    def has_work(self) -> bool:
+        """Whether the engine must go on stepping, even without requests."""
+        return bool(self.saves or self.handovers) or self._holds.has_work()
+
+    def on_stop(self, keeps_running: Callable[[], bool]) -> bool:
+        """Keeps an engine that would leave its loop in there, until it has saved what it holds."""
+        if keeps_running():
+            return True
+        self._holds.stop()
+        return self.has_work()
+
     def close(self) -> None:
         self._health.close()
+        self._marks.close()
         self.handovers.close()
         self.events.close()
         self._keeps.close()

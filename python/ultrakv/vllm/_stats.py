@@ -44,6 +44,7 @@ _COUNTERS = {
     "save_bytes": "Bytes that those saves stored.",
     "save_seconds": "Time of those saves.",
     "save_failures": "Saves that ended with an error.",
+    "late_save_tokens": "Tokens that were saved again, shortly before vLLM dropped their pages.",
     "loads_skipped_short": "Requests that were computed, because a load would miss a long step.",
     **_SKIPS,
 }

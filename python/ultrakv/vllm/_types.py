@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -79,11 +79,23 @@ class GpuEvent(Protocol):
 
 
 class Page(Protocol):
+    block_id: int
+    block_hash: bytes | None
     ref_cnt: int
+    # Its neighbours in the queue of free pages. They are `None` while it is in use.
+    prev_free_block: Page
+    next_free_block: Page
+
+
+class FreeQueue(Protocol):
+    fake_free_list_head: Page
+
+    def iter_blocks_after(self, cursor: Page | None) -> Iterator[Page]: ...
 
 
 class PagePool(Protocol):
     blocks: list[Page]
+    free_block_queue: FreeQueue
 
     def touch(self, blocks: Iterable[Page]) -> None: ...
 

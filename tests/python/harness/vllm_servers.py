@@ -6,6 +6,7 @@ import os
 import pathlib
 import random
 import re
+import subprocess
 import sys
 
 from harness import common, nodes, testbed
@@ -69,6 +70,20 @@ def launch(logs, name, connector, port, more_flags=""):
     command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", *flags.split()]
     command += ["--kv-transfer-config", json.dumps(connector)] if connector else []
     return server(logs, name, command, port)
+
+
+def release_python(release):
+    """Installs a release of vLLM if it is missing."""
+    return subprocess.check_output([common.ROOT / "tests" / "vllm-env", release], text=True).strip()
+
+
+def launch_release(logs, name, release, connector, port, more_flags):
+    """Runs the README's command on a release, with the flags that a small CPU needs, and yields its process."""
+    # The community build's `vllm` command fails, because its distribution has another name.
+    entry = "vllm.entrypoints.openai.api_server --model" if release == "0.32.0" else "vllm.entrypoints.cli.main serve"
+    flags = f"{entry} {MODEL} --shutdown-timeout 20 --host 127.0.0.1 --port {port} --dtype float32 --enforce-eager"
+    flags += f" --enable-prompt-tokens-details {more_flags}"
+    return server(logs, name, [release_python(release), "-m", *flags.split(), "--kv-transfer-config", json.dumps(connector)], port)
 
 
 @contextlib.contextmanager
