@@ -33,7 +33,7 @@ class Cache:
             self.control = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="ultrakv-pace-")))
             (self.control / "small-bytes").write_text(str(self.small_bytes))
             self.limit_bus(0)
-            with self._on_test_gpus(), mock.patch.dict(os.environ, environment or {}):
+            with self.on_test_gpus(), mock.patch.dict(os.environ, environment or {}):
                 if nodes <= 1:
                     self.nodes = [stack.enter_context(testbed.start_node(binary, sections)) for _ in range(nodes)]
                 else:
@@ -53,14 +53,14 @@ class Cache:
     def __exit__(self, *_):
         self._stack.close()
 
-    def _on_test_gpus(self):
+    def on_test_gpus(self):
         return mock.patch.dict(os.environ, GPUS, ULTRAKV_TEST_GPU_CONTROL=str(self.control))
 
     def restart(self, node):
         """Stops a member cleanly, starts it at the same address, and waits until it has its slots again."""
         restarts.keep_address(node)
         persistence.stop(node)
-        with self._on_test_gpus():
+        with self.on_test_gpus():
             node.start()
         self._cluster.settle()
 

@@ -14,12 +14,12 @@ from typing import NamedTuple
 import msgspec
 from aiohttp import web
 from harness import simulated_engines
-from ultrakv.keys import Keys
-from ultrakv.vllm import _lookups, _names, _queue, _staging
+from ultrakv.vllm import _queue, _staging
 from vllm.distributed.kv_events import AllBlocksCleared, BlockStored, KVEventBatch
 
 from . import config, traffic
 from .core import Core
+from .engine import Setup
 from .models import STEP_SECONDS
 from .process import Child
 
@@ -43,26 +43,6 @@ class Outcome(NamedTuple):
     loaded: int
 
 
-class Holdings(NamedTuple):
-    """The hashes of an engine's pages that its GPU has, and of those that UltraKV has."""
-
-    on_gpu: set[bytes]
-    on_nodes: set[bytes]
-
-
-def _holdings(core, prompts):
-    pool = core.vllm.scheduler.kv_cache_manager.block_pool
-    scheduler = core.vllm.scheduler.connector._scheduler
-    division = scheduler._catalog.own
-    holdings = Holdings(set(), set())
-    for hashes in filter(None, prompts):
-        holdings.on_gpu.update(itertools.takewhile(lambda it: pool.get_cached_block(it, [0]), hashes))
-        lookup = scheduler._lookups.start(_lookups.Query(Keys(hashes), 0, _names.Scope(), division), is_awaited=True)
-        lookup.is_done(HANG_SECONDS)
-        holdings.on_nodes.update(hashes[: lookup.cached(division)])
-    return holdings
-
-
 def _serve(pipe, setup, vllm_config):
     # Copies take no time here, so a transfer need not be cut into requests that overlap them.
     _staging._CHUNK_BYTES = config.CONTEXT_TOKENS * setup.model.token_bytes
@@ -74,21 +54,21 @@ def _serve(pipe, setup, vllm_config):
     origin = core.now()
     answers = []
     batches = []
-    prompts = []
     core.vllm.scheduler.kv_event_publisher = SimpleNamespace(publish=lambda batch: batches.append(_encode(batch.events)))
     pipe.send("ready")
-    for now, arrivals in iter(pipe.recv, None):
+    while True:
+        now, arrivals, is_stopping = pipe.recv()
         core.advance_to(origin + now)
         for number, request in arrivals:
             core.add(traffic.tokens(request), tag=number, on_end=answers.append)
-            prompts.append(next(reversed(core.vllm.scheduler.requests.values())).block_hashes)
         if not core.step():
             # Other requests are decoding, so whatever waits for a lookup or a load waits for their step.
             core.advance_to(origin + now + STEP_SECONDS)
+        if is_stopping:
+            core.begin_stop()
         pipe.send(Step(core.now() - origin, core.has_work(), answers, batches))
         answers.clear()
         batches.clear()
-    pipe.send(_holdings(core, prompts))
 
 
 def _encode(events):
@@ -103,18 +83,14 @@ class SteppedEngine:
     def __init__(self, setup):
         self.arrivals = []
         self.is_stepping = False
+        self.is_stopping = False
         self._child = Child(_serve, setup, config.vllm_config(setup))
         self._child.pipe.recv()
 
     def step(self, now):
-        self._child.pipe.send((now, self.arrivals))
+        self._child.pipe.send((now, self.arrivals, self.is_stopping))
         self.arrivals = []
         assert self._child.pipe.poll(HANG_SECONDS), "an engine hangs"
-        return self._child.pipe.recv()
-
-    def final_holdings(self):
-        """Ends an engine that has UltraKV's connector."""
-        self._child.pipe.send(None)
         return self._child.pipe.recv()
 
     def close(self):
@@ -137,6 +113,8 @@ class Fleet(simulated_engines.Fleet):
     async def handle(self, http):
         if self.engine_of(http) >= self.serving:
             return web.Response(status=503)
+        if http.path == "/metrics":
+            return web.Response(text=f'vllm:cache_config_info{{engine="0",kv_cache_size_tokens="{Setup.gpu_tokens}"}} 1.0\n')
         if http.path.endswith("/render"):
             await http.read()
             return web.json_response(body=self._rendered)
@@ -174,7 +152,9 @@ class Replay:
         return self._outcomes
 
     async def restart(self, server, successor):
-        """New requests go to the successor at once, while the old engine finishes its own."""
+        """New requests go to the successor at once, while the old engine finishes its own and stops cleanly."""
+        self._engines[server].is_stopping = True
+        self._wake(self._engines[server])
         self._engines[server] = successor
         self._fleet.publish(server, _encode([AllBlocksCleared()]))
 
@@ -184,6 +164,9 @@ class Replay:
         self._responses[number] = response
         engine = self._engines[response.engine]
         engine.arrivals.append((number, request))
+        self._wake(engine)
+
+    def _wake(self, engine):
         if not engine.is_stepping:
             engine.is_stepping = True
             self.at(self._now, self._step, engine)
@@ -201,6 +184,8 @@ class Replay:
         engine.is_stepping = step.has_work or bool(engine.arrivals)
         if engine.is_stepping:
             await self._step(engine)
+        elif engine.is_stopping:
+            engine.close()
 
     async def _answer(self, answer):
         request = self._requests[answer.tag]

@@ -62,7 +62,8 @@ class Faults:
                 self.end()
             return
         is_dead = self._number == signal.SIGKILL and self.count
-        if self._number and not is_dead and is_saving_late(core) and self._rng.random() < 0.1:
+        is_due = not self.count or self._rng.random() < 0.1
+        if self._number and not is_dead and is_saving_late(core) and is_due:
             os.kill(self._pid, self._number)
             self.count += 1
             if self._number == signal.SIGSTOP:

@@ -7,7 +7,7 @@ import math
 import random
 
 import numpy as np
-from harness.simulated_engines import BLOCK_TOKENS, Request
+from harness.simulated_engines import BLOCK_TOKENS, Request, read_trace
 
 AGENTS = 300
 SYSTEM_BLOCKS = 16
@@ -18,9 +18,10 @@ TURN_BLOCKS = (1, 7)
 TURN_SECONDS_MIN = 10
 PAUSE_SECONDS_MEDIAN = 49
 RAMP_SECONDS = 300
+JITTER_SECONDS = 0.001
 
 
-def agents(count, seed=1):
+def agents(count, seed=1, agents=AGENTS):
     """Agents share a system prompt. Each begins within a conversation, and starts another when that has ended."""
     rng = random.Random(seed)
     new_blocks = itertools.count(SYSTEM_BLOCKS)
@@ -37,12 +38,21 @@ def agents(count, seed=1):
         while True:
             yield from conversation(0)
 
-    due = {prompts(): rng.uniform(0, RAMP_SECONDS) for _ in range(AGENTS)}
+    due = {prompts(): rng.uniform(0, RAMP_SECONDS) for _ in range(agents)}
     for _ in range(count):
         agent = min(due, key=due.get)
         blocks = next(agent)
         yield Request(due[agent], blocks, len(blocks) * BLOCK_TOKENS - rng.randrange(BLOCK_TOKENS), rng.randint(50, 500))
         due[agent] += TURN_SECONDS_MIN + rng.lognormvariate(math.log(PAUSE_SECONDS_MEDIAN), 1)
+
+
+def recorded(path, count, seed):
+    """A trace's first requests. The seed delays each a little, which orders those that arrive at one instant."""
+    rng = random.Random(seed)
+    requests = read_trace(path, count)
+    for request in requests:
+        request.time += rng.uniform(0, JITTER_SECONDS)
+    return sorted(requests, key=lambda request: request.time)
 
 
 @functools.lru_cache(1 << 15)

@@ -1,0 +1,160 @@
+"""The two sides of a fleet's comparison: UltraKV's nodes and gateways, and vLLM's own offloading behind vllm-router."""
+
+import asyncio
+import contextlib
+import json
+import statistics
+import tempfile
+import urllib.request
+from collections import Counter
+from typing import NamedTuple
+
+from harness import routers, testbed
+from vllm.config import KVEventsConfig
+
+from . import traffic
+from .cache import Cache
+from .engine import Setup
+from .fleet import STRIDE, Fleet, Replay, SteppedEngine
+from .models import LLAMA_8B
+from .node_clock import NodeClock
+from .rows import OFFLOADS, OURS, ROUTERS
+
+
+class Result(NamedTuple):
+    """Of the last two thirds of the requests."""
+
+    repeated: int
+    recomputed: int
+    loaded: int
+    first_token_seconds: float
+    # UltraKV's true bytes a second, by `store` and `load`.
+    rates: dict[str, float]
+
+
+class Shared:
+    """UltraKV on its default settings. Every node is a gateway too, and the engines reach the nodes by TCP."""
+
+    def __init__(self, stack, fleet, row, nodes, clock):
+        self._row = row
+        # An overloaded engine is silent for long.
+        targets = {f"e{number}": {"url": url, "timeout": "2m"} for number, url in enumerate(fleet.urls)}
+        sections = {"outbound": {"targets": targets}, "model": {"name": "m", "servers": list(targets)}}
+        if nodes > 1:
+            # The clock leaps.
+            sections["cluster"] = {"heartbeat_ms": 1000, "election_ms_min": 8000, "election_ms_max": 10000}
+        self._cache = stack.enter_context(Cache(nodes, row.gib / nodes, row.scale, sections, clock.environment, device="cpu"))
+        self.urls = [testbed.url(node) for node in self._cache.nodes]
+
+    def setup(self, number):
+        options = {"url": self.urls[number % len(self.urls)], "transport": "tcp"}
+        return Setup(self._cache, options=options, vllm_arguments={"block_size": self._row.page_tokens, "shutdown_timeout": 30})
+
+    def routes_to(self, count):
+        return all(node.get("/v1/model-servers", "admin")[1].count(b'"m"') == count for node in self._cache.nodes)
+
+    def moved_bytes(self):
+        moved = Counter()
+        for node in self._cache.nodes:
+            for operation in ("store", "load"):
+                moved[operation] += self._row.scale * testbed.metric(node, f'ultrakv_binary_bytes_total{{operation="{operation}"}}')
+        return moved
+
+    async def double(self, fleet):
+        """The gateways find the new engines within five simulated seconds. The nodes grow by what the peer's new engines bring."""
+        fleet.serving *= 2
+        budget = json.dumps({"bytes": (2 * self._row.gib << 30) // self._row.scale // len(self.urls)}).encode()
+        for node in self._cache.nodes:
+            request = urllib.request.Request(f"http://{node.admin}/v1/budget", budget, {"content-type": "application/json"}, method="PUT")
+            urllib.request.urlopen(request, timeout=60).close()
+
+
+class Offloading:
+    """One router sees all requests. An engine that joins brings memory of its own."""
+
+    def __init__(self, stack, fleet, row, peer):
+        self._row = row
+        offload, router = peer.split(":")
+        command = f"vllm-router {ROUTERS[router]} --health-check-interval-secs 2 --health-check-timeout-secs 60"
+        if router == "kv_aware":
+            command += f" --kv-event-model m --kv-event-block-size {row.page_tokens // STRIDE}"
+            for url, port in zip(fleet.urls, fleet.event_ports, strict=True):
+                command += f" --kv-event-source={url}=tcp://127.0.0.1:{port}"
+        self._needs_events = router == "kv_aware"
+        # It does not start until all its servers are up.
+        fleet.serving = len(fleet.urls)
+        self.urls = [stack.enter_context(routers.python_router(command, fleet.urls))[1]]
+        self._cache = stack.enter_context(Cache(nodes=0, scale=row.scale))
+        self._connector, options = OFFLOADS[offload]
+        self._options = options | {"cpu_bytes_to_use": (row.gib << 30) // row.scale // row.engines}
+
+    def setup(self, _number):
+        flags = {"block_size": self._row.page_tokens}
+        options = self._options
+        if self._needs_events:
+            flags["kv_events_config"] = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
+            options = options | {"self_describing_kv_events": True}
+        return Setup(self._cache, connector=self._connector, options=options, vllm_arguments=flags)
+
+    def routes_to(self, count):
+        with urllib.request.urlopen(f"{self.urls[0]}/workers", timeout=60) as response:
+            return sum(worker["is_healthy"] for worker in json.load(response)["workers"]) == count
+
+    def moved_bytes(self):
+        return Counter()
+
+    async def double(self, fleet):
+        """The router runs in real time, so the simulation waits for it."""
+        await _serve_with(fleet, self, 2 * fleet.serving)
+
+
+async def _serve_with(fleet, side, count):
+    fleet.serving = count
+    await asyncio.to_thread(testbed.wait_until, lambda: side.routes_to(count), f"the routers to use {count} engines")
+
+
+async def _replay(name, row, requests, nodes, gigabits):
+    """Returns the outcomes, and the bytes that moved after the first third of the requests."""
+    servers = row.engines * (2 if row.doubles else 1)
+    third = len(requests) // 3
+    async with Fleet(servers) as fleet:
+        with contextlib.ExitStack() as stack:
+            clock = NodeClock(stack.enter_context(tempfile.TemporaryDirectory()))
+            fleet.serving = row.engines
+            # A router queries the engines while it starts.
+            start = [Shared, stack, fleet, row, nodes, clock] if name == OURS else [Offloading, stack, fleet, row, name]
+            side = await asyncio.to_thread(*start)
+            engines = []
+            for number in range(servers + (row.engines if row.restarts else 0)):
+                engines.append(stack.enter_context(contextlib.closing(SteppedEngine(side.setup(number)))))
+                await asyncio.sleep(0)
+            await _serve_with(fleet, side, row.engines)
+            run = Replay(fleet, engines[:servers], requests, side.urls, LLAMA_8B.token_bytes * 8e-9 / gigabits)
+            for server, successor in enumerate(engines[servers:]):
+                run.at(requests[third + third * server // row.engines].time, run.restart, server, successor)
+            if row.doubles:
+                run.at(requests[2 * third].time, side.double, fleet)
+            uncounted = Counter()
+
+            async def begin_counting():
+                uncounted.update(side.moved_bytes())
+
+            run.at(requests[third].time, begin_counting)
+            outcomes = await run.run(clock)
+            return outcomes, side.moved_bytes() - uncounted
+
+
+def measure(name, row, requests, nodes, gigabits):
+    """`name` is `OURS` or one of the peer's set-ups."""
+    counted = slice(len(requests) // 3, None)
+    outcomes, moved = asyncio.run(_replay(name, row, requests, nodes, gigabits))
+    outcomes = outcomes[counted]
+    repeated = sum(list(traffic.repeated_tokens(requests, row.page_tokens))[counted])
+    seconds = requests[-1].time - requests[counted.start].time
+    return Result(
+        repeated,
+        recomputed=repeated - sum(outcome.cached for outcome in outcomes),
+        loaded=sum(outcome.loaded for outcome in outcomes),
+        first_token_seconds=statistics.fmean(outcome.first_token_seconds for outcome in outcomes),
+        rates={operation: size / seconds for operation, size in moved.items()},
+    )
