@@ -7,7 +7,7 @@ use crate::{assert_none, product_sources, root};
 
 const CATALOG: &str = "gateway/src/telemetry/catalog.txt";
 const PAGE: &str = "docs/reference/metrics.md";
-/// Request fields and log targets, which look like the names of metrics.
+/// Request fields, log targets and a label of vLLM, which look like the names of metrics.
 const OTHER_NAMES: &[&str] = &[
     "audit",
     "keep",
@@ -15,6 +15,7 @@ const OTHER_NAMES: &[&str] = &[
     "keep_tokens",
     "route",
     "save",
+    "size_tokens",
     "ticket",
     "trace",
     "traceparent",
