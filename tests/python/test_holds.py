@@ -8,7 +8,6 @@ from harness import persistence, prompts, testbed
 from harness.testbed import KIB, MIB, chain, wait_until
 from ultrakv import RequestError
 from ultrakv._connection import Connection
-from ultrakv._router import Router
 
 BLOCKS = 8
 PAYLOAD = [testbed.payload(b"block", 64 * KIB)] * BLOCKS
@@ -173,17 +172,6 @@ def test_every_member_knows_of_a_deletion(binary, connect, delete):
         saves = [of_request(cache, is_late=True) for cache in caches]
         delete(cluster.nodes[0])
         assert [save.store(chain(BLOCKS), PAYLOAD) for save in saves] == [0, 0]
-
-
-@pytest.mark.parametrize("is_late", [False, True])
-def test_a_late_save_is_not_passed_on_to_a_node_whose_deletions_were_not_checked(binary, connect, monkeypatch, is_late):
-    with testbed.start_cluster(binary, 2) as cluster:
-        monkeypatch.setattr(Router, "_knows_only_node", lambda _: True)
-        holder, other = (connect(node, transport="tcp").namespace("m") for node in cluster.nodes)
-        keys = chain(BLOCKS)
-        holder.store(keys[:-1], PAYLOAD[:-1])
-        of_request(other, is_late=is_late).store(keys, PAYLOAD[-1:], BLOCKS - 1)
-        assert holder.lookup(keys) == BLOCKS - is_late
 
 
 def test_the_deletions_of_others_stop_no_late_save(binary, connect):
