@@ -141,7 +141,7 @@ struct Server {
     timed_ms: f64,
     /// Whether the server has ever reported cached tokens. Only then does a zero or missing count mean a cache miss.
     reports_hits: bool,
-    /// The size of its GPU cache, if it has told that and loads the rest from the shared cache. Otherwise its responses teach the size.
+    /// The size of its GPU cache, if it reported one and loads the rest from the shared cache. Otherwise it is estimated from responses.
     cache_tokens: Option<u64>,
     /// The decaying sums of its prompts' bytes and tokens.
     prompt_bytes: f64,
