@@ -52,6 +52,14 @@ class Identity(NamedTuple):
 UNKNOWN = Identity((), 0)
 
 
+class _Sample(NamedTuple):
+    """Digests of some of each parameter's numbers."""
+
+    fixed: str
+    # The parameters that vLLM's expert balancer moves in place. It is empty if there are none.
+    balanced: str
+
+
 def name_version(core: Any, version: str) -> None:
     """Names the weights of an engine's workers.
 
@@ -68,6 +76,19 @@ def name_version(core: Any, version: str) -> None:
 
 def _adapter_files(adapter: Adapter) -> Checkpoint:
     return Checkpoint(adapter.lora_path, logger)
+
+
+def _balanced_addresses(model: Any) -> list[range]:
+    """The memory whose rows the expert balancer exchanges between ranks: weights and scales.
+
+    A multimodal model lists it in its language model. The balancer's maps are no parameters.
+    """
+    return [
+        range(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes)
+        for module in model.modules()
+        for layer in vars(module).get("expert_weights", ())
+        for tensor in layer
+    ]
 
 
 class Weights:
@@ -89,6 +110,7 @@ class Weights:
         self._base = Identity(
             (self._checkpoint(config.model_config, started_ns, revision), *self._draft), 0
         )
+        self._balances_experts = getattr(config.parallel_config, "enable_eplb", False)
         self._sample = self._sampled()
         self.may_have_changed = False
         # The last result of the model's `load_weights`: the names of the parameters that it set, if
@@ -139,30 +161,45 @@ class Weights:
         """Notices parameters that were written to directly, if they `may_have_changed`."""
         is_due = self.may_have_changed
         self.may_have_changed = False
-        if is_due and self._base.is_known() and self._sampled() != self._sample:
+        if is_due and self._base.is_known() and self._sampled().fixed != self._sample.fixed:
             self._lose("parameters were changed in place")
 
     def models(self) -> list[Any]:
         models = [self._worker.get_model(), self._worker.get_draft_model() if self._draft else None]
         return [model for model in models if model is not None]
 
-    def _sampled(self) -> str:
-        parameters = (parameter for model in self.models() for parameter in model.parameters())
-        # Subclasses for packed weights may not support slicing.
-        return tensor_digest(
-            (p for p in parameters if type(p.data) is torch.Tensor and not p.is_meta),
-            is_sampled=True,
+    def _sampled(self) -> _Sample:
+        models = self.models()
+        moving = []
+        if self._balances_experts:
+            moving = [span for model in models for span in _balanced_addresses(model)]
+        fixed = []
+        balanced = []
+        for parameter in (parameter for model in models for parameter in model.parameters()):
+            # Subclasses for packed weights may not support slicing.
+            if type(parameter.data) is not torch.Tensor or parameter.is_meta:
+                continue
+            address = parameter.data_ptr()
+            if any(address in span for span in moving):
+                balanced.append(parameter)
+            else:
+                fixed.append(parameter)
+        return _Sample(
+            tensor_digest(fixed, is_sampled=True),
+            tensor_digest(balanced, is_sampled=True) if balanced else "",
         )
 
     def _sample_for_name(self) -> tuple[str | None, bool]:
-        """A sample of the weights, and whether files identify them."""
+        """A sample of the weights, and whether files identify them.
+
+        It covers balanced experts too, because a trainer may have changed nothing else.
+        """
         if not self._is_mapped:
             logger.warning("UltraKV ignores a version that is set while the weights sleep")
             return None, False
         sample = self._sampled()
-        return sample, bool(
-            self._base.checkpoints
-        ) and sample == self._sample and self._base.digest() is not None
+        is_unchanged = bool(self._base.checkpoints) and sample == self._sample
+        return sample.fixed + sample.balanced, is_unchanged and self._base.digest() is not None
 
     def _name(self, version: str) -> None:
         if version != self._base.version:
@@ -201,7 +238,16 @@ class Weights:
 
     def on_apply(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         self.may_have_changed = True
-        return method(*arguments, **options)
+        if not self._balances_experts or not self._is_mapped:
+            return method(*arguments, **options)
+        # `verify` cannot tell new experts from moved ones. But even the asynchronous balancer
+        # writes to them only on this thread, so none moves during the call.
+        before = self._sampled()
+        try:
+            return method(*arguments, **options)
+        finally:
+            if self._sampled() != before:
+                self._lose("parameters were changed in place")
 
     def on_sleep(self, method: Callable[..., Any], level: int = 1) -> Any:
         if level > 1:
