@@ -11,7 +11,9 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
+import logging
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from types import SimpleNamespace
@@ -26,6 +28,8 @@ from ..errors import RequestError
 from ..gpu import TENSORS_MAX, GpuPages, GpuTensor
 from ..layout import Layout
 from ._types import GpuEvent
+
+logger = logging.getLogger("vllm.ultrakv")
 
 _REGISTER_PORTABLE = 1
 
@@ -304,8 +308,9 @@ class Pages:
     def select_device(self) -> None:
         """Prepares a new thread for `fence` and `copy`."""
 
-    def pin(self, staging: memoryview) -> None:
-        """Prepares staging memory for copies."""
+    def pin(self, staging: memoryview) -> bool:
+        """Makes copies through staging memory quicker. Returns whether it needs `unpin`."""
+        return False
 
     def unpin(self, staging: memoryview) -> None:
         """Reverses `pin`."""
@@ -369,8 +374,10 @@ def _stream(device: int) -> Any:
 class CudaPages(Pages):
     """Pages on a GPU.
 
-    Without CUDA IPC they are copied through pinned staging on a stream of their own.
+    Without CUDA IPC they are copied through staging memory on a stream of their own.
     """
+
+    _has_warned = False
 
     def _view(self, tensor: Any, shape: Any, strides: Any, offset: int = 0, size: int = 1) -> Any:
         view = torch.empty(
@@ -391,10 +398,22 @@ class CudaPages(Pages):
         # A new thread is on GPU 0, where its first call would create a context.
         torch.cuda.set_device(self.device)
 
-    def pin(self, staging: memoryview) -> None:
-        with torch.cuda.device(self.device):
-            register = torch.cuda.cudart().cudaHostRegister
-            torch.cuda.check_error(register(address_of(staging), len(staging), _REGISTER_PORTABLE))
+    def pin(self, staging: memoryview) -> bool:
+        # CUDA keeps a refusal as the calling thread's last error, which torch would raise after
+        # that thread's next kernel. Torch has no call that clears it, so another thread asks.
+        with ThreadPoolExecutor(1, "ultrakv-pin") as thread:
+            refusal = thread.submit(self._register, staging).exception()
+        if refusal is not None and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "UltraKV cannot pin its staging memory, so its copies are slower: %s", refusal
+            )
+        return refusal is None
+
+    def _register(self, staging: memoryview) -> None:
+        self.select_device()
+        register = torch.cuda.cudart().cudaHostRegister
+        torch.cuda.check_error(register(address_of(staging), len(staging), _REGISTER_PORTABLE))
 
     def unpin(self, staging: memoryview) -> None:
         with torch.cuda.device(self.device):

@@ -122,20 +122,21 @@ class Staging:
     def __init__(self, client: Client, largest: Pages) -> None:
         self._client = client
         self._pages = largest
+        self._memory: memoryview
+        self._is_pinned = False
         self._allocate(max(_CHUNK_BYTES, largest.block_bytes))
 
     def _allocate(self, chunk_bytes: int) -> None:
         memory = self._client.buffer(CHUNKS * chunk_bytes)
-        self._pages.pin(memory)
+        self.close()
+        self._is_pinned = self._pages.pin(memory)
         self._memory = memory
         self._chunk_bytes = chunk_bytes
         self._was_shared = self._client.is_shared(memory)
 
     def prepare(self, stored: Stored) -> None:
         if self.is_detached() or self._chunk_bytes < stored.staged_bytes:
-            old = self._memory
             self._allocate(max(self._chunk_bytes, stored.staged_bytes))
-            self._pages.unpin(old)
 
     def chunk_pages(self, stored: Stored) -> int:
         return self._chunk_bytes // stored.staged_bytes
@@ -147,4 +148,6 @@ class Staging:
         return self._was_shared and not self._client.is_shared(self._memory)
 
     def close(self) -> None:
-        self._pages.unpin(self._memory)
+        if self._is_pinned:
+            self._pages.unpin(self._memory)
+        self._is_pinned = False
