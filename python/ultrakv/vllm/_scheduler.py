@@ -64,6 +64,9 @@ class Scheduler:
         self._is_consumer = config.kv_transfer_config.is_kv_consumer
         self._caches_media = hashes_cover_media(config)
         self._speculates = bool(config.speculative_config)
+        # Data-parallel ranks of a model with experts step together, so each waits for an idle
+        # rank's dummy batch. vLLM gives the independent ranks of other models a size of 1.
+        self._steps_alone = getattr(config.parallel_config, "data_parallel_size", 1) == 1
         self._retention = manager.kv_cache_config.prefix_cache_retention_interval
 
         workers = config.parallel_config.world_size
@@ -299,7 +302,7 @@ class Scheduler:
         step = self._step
         step.is_idle = not scheduled
         self._costs.begin_step(output, prefill_work, decodes)
-        step.may_wait = not self._costs.is_model_running()
+        step.may_wait = self._steps_alone and not self._costs.is_model_running()
         self._health.begin_step(idle_share)
         self._queue.end_step(is_idle=step.is_idle)
         self._step = Step(step.number + 1)
