@@ -30,7 +30,7 @@ _COUNTED_REQUESTS_MAX = 1024
 # The id of the lookups by which a decoder plans. The request's own lookup follows.
 _PROBE_ID = "__storage_hit_query__"
 # The keys of the extra configuration that are SGLang's own.
-_SGLANG_KEYS = ("backend_name", "module_path", "class_name", "interface_v1", "hicache_storage_pass_prefix_keys")
+_SGLANG_KEYS = ("backend_name", "module_path", "class_name", "interface_v1", "hicache_storage_pass_prefix_keys", "allocator")
 
 
 def _refusal(what: str) -> RequestError:
@@ -267,7 +267,11 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         return done
 
     def _staging(self, pool: _Pool) -> Any:
-        """This thread's shared memory, as one row for each page."""
+        """This thread's shared memory, as one row for each page.
+
+        A node cannot use the host pool itself, even with ``"allocator": "shm"``. SGLang's memfd cannot be sealed against shrinking.
+        And a load that is given up replaces its pages with private copies, while the GPU would go on using the pinned originals.
+        """
         if not pool.page_bytes:
             return torch.empty(KEYS_MAX, 0)
         memory = getattr(self._local, "memory", b"")

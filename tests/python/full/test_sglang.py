@@ -1,6 +1,7 @@
 """The HiCache backend, created by SGLang's own factory, on SGLang's own host pool. The device pool is on the CPU and unused."""
 
 import dataclasses
+import fcntl
 import itertools
 import json
 import sys
@@ -28,13 +29,14 @@ IS_RELEASE_1 = hasattr(HiCacheStorageConfig, "rank_replicated")
 since_release_1 = pytest.mark.skipif(not IS_RELEASE_1, reason="needs SGLang 1.0")
 
 
-def host_pool(layout):
+def host_pool(layout, allocator="default"):
     k, v = (tuple(torch.zeros(PAGE * PAGES, HEADS, HEAD_SIZE, dtype=torch.bfloat16) for _ in range(LAYERS)) for _ in "kv")
     k_pointers, v_pointers = (torch.tensor([layer.data_ptr() for layer in layers], dtype=torch.uint64) for layers in (k, v))
     buffers = KVBuffers(k=k, v=v, k_data_ptrs=k_pointers, v_data_ptrs=v_pointers, layout=KVBufferLayout.NHD)
     shape = {"page_size": PAGE, "head_num": HEADS, "head_dim": HEAD_SIZE, "v_head_dim": HEAD_SIZE}
     info = MHABufferInfo(buffers=buffers, dtype=torch.bfloat16, device=torch.device("cpu"), **shape)
-    pool = MHATokenToKVPoolHost(info, 2, 0, PAGE, layout, False, device_capacity_tokens=PAGE * PAGES, start_layer=0, end_layer=LAYERS)
+    sizes = {"device_capacity_tokens": PAGE * PAGES, "start_layer": 0, "end_layer": LAYERS}
+    pool = MHATokenToKVPoolHost(info, 2, 0, PAGE, layout, False, allocator_type=allocator, **sizes)
     pool.kv_buffer.normal_()
     return pool
 
@@ -47,7 +49,7 @@ def start(node, tmp_path, monkeypatch):
     def start(layout="page_first", tp_rank=0, fields=None, **options):
         extra = BACKEND | {"url": testbed.url(node), "timeout": 60, "lookup_timeout": 60} | options
         config = HiCacheStorageConfig(tp_rank, 2, 0, 1, 0, 1, False, False, layout == "page_first", "model", extra_config=extra)
-        config, pool = dataclasses.replace(config, **fields or {}), host_pool(layout)
+        config, pool = dataclasses.replace(config, **fields or {}), host_pool(layout, options.get("allocator", "default"))
         backends.append(StorageBackendFactory.create_backend("dynamic", config, pool))
         backends[-1].register_mem_pool_host(pool)
         return backends[-1], pool
@@ -86,6 +88,17 @@ def test_pages_go_from_one_host_pool_to_another(start, monkeypatch, layout, pass
     assert reader.batch_get_v1(keys[1:], indices(8, 0, 6, 4, 3), after(1)) == [True] * 4 + [False]
     assert torch.equal(contents(target, 8, 0, 6, 4), contents(source, 1, 7, 2, 9))
     assert torch.equal(contents(target, 3), untouched)
+
+
+def test_a_pool_in_shared_memory_shares_pages_with_others(start):
+    (writer, source), (reader, target) = start(interface_v1=1), start(interface_v1=1, allocator="shm")
+    keys = new_keys(2)
+    assert writer.batch_set_v1(keys, indices(5, 1)) == [True] * 2
+    assert reader.batch_get_v1(keys, indices(0, 6)) == [True] * 2
+    assert torch.equal(contents(target, 0, 6), contents(source, 5, 1))
+    # If a release allows this seal, a node could map the pool.
+    with pytest.raises(PermissionError):
+        fcntl.fcntl(target.allocator.fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
 
 
 def test_the_older_interface_works_and_ranks_and_layouts_stay_apart(start):
