@@ -13,6 +13,7 @@ spec:
       labels: {app: vllm}
     spec:
       runtimeClassName: nvidia
+      # For CUDA IPC handles. With blocks.hostNamespaces=false, remove both, and mount an emptyDir of medium Memory at /dev/shm.
       hostIPC: true
       hostPID: true
       # Otherwise the service `vllm` sets VLLM_PORT, which vLLM misreads.

@@ -6,7 +6,7 @@
 # Take that from docker/tokens: one from `ultrakv token create` stops working when the cluster has no majority.
 services:
   node-1:
-    # CUDA IPC needs one IPC namespace and one PID namespace.
+    # CUDA IPC handles need one IPC namespace and one PID namespace. File descriptors do not.
     ipc: host
     pid: host
     environment:

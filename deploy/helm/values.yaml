@@ -47,7 +47,7 @@ gpu:
   # Run a block member on each machine that `nodeSelector` selects. It sees all the GPUs, reserves none, and serves the engines by shared
   # memory and CUDA IPC. The full members are then small; see `voters`.
   shared: false
-  # NVIDIA GPUs to reserve for each node instead, which engines then cannot use.
+  # NVIDIA GPUs to reserve for each node instead, which engines then cannot use. The node opens them at its start.
   count: 0
   runtimeClassName: ""
 
@@ -57,9 +57,13 @@ blocks:
   dataFolder: /var/lib/ultrakv
   # One folder on each NVMe disk, such as /mnt/nvme0. Without any, these members have no disk tier.
   disks: []
+  # Use the machine's IPC and PID namespaces, which CUDA IPC handles need. Engines that export their pages by file descriptor do not
+  # need them. Without them, all other engines copy through host memory.
+  hostNamespaces: true
   # Keep the blocks in memory while the pod is replaced. Turning this off frees that memory.
   keepMemory: true
   # For those blocks: the first of these that is on tmpfs and has as much space as the memory limit.
+  # Prefer one that is mounted with huge=always.
   memoryFolders: [/dev/shm/ultrakv, /run/ultrakv-memory]
   # How many an upgrade replaces at once. A machine that does not respond counts as one.
   maxUnavailable: 1

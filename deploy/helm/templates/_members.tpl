@@ -63,7 +63,7 @@ persistence: {bytes_max: {{ div (mul 4 (include "ultrakv.bytes" .storage.size)) 
 
 {{- define "ultrakv.blockMember" -}}
 {{- $member := deepCopy .Values }}
-{{- $defaults := dict "dataFolder" "/var/lib/ultrakv" "keepMemory" true "maxUnavailable" 1 }}
+{{- $defaults := dict "dataFolder" "/var/lib/ultrakv" "keepMemory" true "maxUnavailable" 1 "hostNamespaces" true }}
 {{- $_ := set $defaults "memoryFolders" (list "/dev/shm/ultrakv" "/run/ultrakv-memory") }}
 {{- $_ = set $member "blocks" (mergeOverwrite $defaults ($member.blocks | default dict)) }}
 {{- $settings := mergeOverwrite ($member.settings | default dict) (dict "cluster" (dict "blocks_only" true)) }}

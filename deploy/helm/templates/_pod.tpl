@@ -35,9 +35,11 @@ serviceAccountName: {{ quote . }}
 runtimeClassName: {{ quote . }}
 {{- end }}
 {{- if $isBlocks }}
-# CUDA IPC needs the engines' IPC and PID namespaces.
+{{- if .Member.blocks.hostNamespaces }}
+# CUDA IPC handles need the engines' IPC and PID namespaces. File descriptors do not.
 hostIPC: true
 hostPID: true
+{{- end }}
 {{- else if .Member.topologySpreadConstraints }}
 topologySpreadConstraints: {{ toJson .Member.topologySpreadConstraints }}
 {{- else }}

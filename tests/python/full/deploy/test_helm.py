@@ -75,6 +75,18 @@ def test_the_example_engine_mounts_the_sockets_folder_and_waits_for_no_node():
     assert socket_folder(pods(*LARGE)[1]) == socket_folder(engine) and "affinity" not in engine["spec"]
 
 
+@pytest.mark.parametrize(("value", "is_shared"), [("true", True), ("null", True), ("false", False)])
+def test_block_members_use_the_hosts_namespaces_unless_that_is_turned_off(value, is_shared):
+    _, blocks = pods(*LARGE, f"blocks.hostNamespaces={value}")
+    assert {blocks["spec"].get(field, False) for field in ("hostIPC", "hostPID")} == {is_shared}
+    assert "topologySpreadConstraints" not in blocks["spec"]
+
+
+def test_no_member_asks_for_gpus_that_it_has_not_reserved():
+    for pod in pods(*LARGE):
+        assert not settings(pod)["cache"].keys() & {"device", "use_cuda", "gpu_bytes_max"}
+
+
 @pytest.mark.parametrize("key", POD_VALUES.split())
 def test_a_value_reaches_the_pod(key):
     assert "my-value" in json.dumps(pods(f"{key}=my-value"))
@@ -89,6 +101,7 @@ def test_scaling_restarts_nothing():
     [
         ("replica=5", "replica"),
         ("gpu.share=true", "share"),
+        ("blocks.hostNamespaces=no", "boolean"),
         ("voters.resources.limit.memory=1Gi", "limit"),
         ("settings.cache.bytes_max=92GiB", "does not fit a memory limit of 2Gi"),
         ("settings.cache.bytes_max=448MiB,resources.limits.memory=512Mi", "allows 256MiB"),
