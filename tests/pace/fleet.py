@@ -19,7 +19,6 @@ from vllm.distributed.kv_events import AllBlocksCleared, BlockStored, KVEventBat
 
 from . import config, traffic
 from .core import Core
-from .engine import Setup
 from .models import STEP_SECONDS
 from .process import Child
 
@@ -100,8 +99,9 @@ class SteppedEngine:
 class Fleet(simulated_engines.Fleet):
     """The servers from number `serving` on report that they are down."""
 
-    def __init__(self, count):
+    def __init__(self, count, gpu_tokens):
         super().__init__(count)
+        self.gpu_tokens = gpu_tokens
         self.serving = count
         self._rendered = b""
 
@@ -114,7 +114,7 @@ class Fleet(simulated_engines.Fleet):
         if self.engine_of(http) >= self.serving:
             return web.Response(status=503)
         if http.path == "/metrics":
-            return web.Response(text=f'vllm:cache_config_info{{engine="0",kv_cache_size_tokens="{Setup.gpu_tokens}"}} 1.0\n')
+            return web.Response(text=f'vllm:cache_config_info{{engine="0",kv_cache_size_tokens="{self.gpu_tokens}"}} 1.0\n')
         if http.path.endswith("/render"):
             await http.read()
             return web.json_response(body=self._rendered)

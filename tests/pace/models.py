@@ -13,6 +13,20 @@ OPERATIONS_PER_SECOND = 500e12
 STEP_SECONDS = 0.010
 DECODE_SECONDS = 30e-6
 
+GPU_BYTES = 80 << 30
+# Assumed: an engine's context, activations and CUDA graphs, and a node's context and scratch memory.
+ENGINE_BYTES = 3840 << 20
+NODE_BYTES = 640 << 20
+# vLLM 0.36's extensible cache takes all that is free, except for this margin. CUDA IPC handles turn it off, and vLLM then uses a share.
+_MARGIN_BYTES = 1 << 30
+_FIXED_SHARE = 0.92
+# What an engine may use of its GPU, by how a node reaches its pages. vLLM's own offloading has no node.
+USABLE_BYTES = {
+    None: GPU_BYTES - _MARGIN_BYTES,
+    "descriptors": GPU_BYTES - _MARGIN_BYTES - NODE_BYTES,
+    "handles": int(GPU_BYTES * _FIXED_SHARE),
+}
+
 
 class Model(NamedTuple):
     name: str
@@ -24,6 +38,10 @@ class Model(NamedTuple):
     def token_bytes(self):
         """The true size of a token's keys and values in bfloat16, over all ranks."""
         return self.layers * KV_HEADS * HEAD_SIZE * 2 * 2
+
+    def gpu_tokens(self, access):
+        """The capacity of vLLM's own cache on one GPU. `access` is a key of `USABLE_BYTES`."""
+        return int(USABLE_BYTES[access] - ENGINE_BYTES - 2 * self.parameters) // self.token_bytes
 
     def step_seconds(self, spans, ranks):
         """`spans` has the range of positions that each request computes."""

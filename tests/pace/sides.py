@@ -37,6 +37,7 @@ class Shared:
 
     def __init__(self, stack, fleet, row, nodes, clock):
         self._row = row
+        self._gpu_tokens = fleet.gpu_tokens
         # An overloaded engine is silent for long.
         targets = {f"e{number}": {"url": url, "timeout": "2m"} for number, url in enumerate(fleet.urls)}
         sections = {"outbound": {"targets": targets}, "model": {"name": "m", "servers": list(targets)}}
@@ -48,7 +49,8 @@ class Shared:
 
     def setup(self, number):
         options = {"url": self.urls[number % len(self.urls)], "transport": "tcp"}
-        return Setup(self._cache, options=options, vllm_arguments={"block_size": self._row.page_tokens, "shutdown_timeout": 30})
+        flags = {"block_size": self._row.page_tokens, "shutdown_timeout": 30}
+        return Setup(self._cache, gpu_tokens=self._gpu_tokens, options=options, vllm_arguments=flags)
 
     def routes_to(self, count):
         return all(node.get("/v1/model-servers", "admin")[1].count(b'"m"') == count for node in self._cache.nodes)
@@ -74,6 +76,7 @@ class Offloading:
 
     def __init__(self, stack, fleet, row, peer):
         self._row = row
+        self._gpu_tokens = fleet.gpu_tokens
         offload, router = peer.split(":")
         command = f"vllm-router {ROUTERS[router]} --health-check-interval-secs 2 --health-check-timeout-secs 60"
         if router == "kv_aware":
@@ -94,7 +97,7 @@ class Offloading:
         if self._needs_events:
             flags["kv_events_config"] = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
             options = options | {"self_describing_kv_events": True}
-        return Setup(self._cache, connector=self._connector, options=options, vllm_arguments=flags)
+        return Setup(self._cache, gpu_tokens=self._gpu_tokens, connector=self._connector, options=options, vllm_arguments=flags)
 
     def routes_to(self, count):
         with urllib.request.urlopen(f"{self.urls[0]}/workers", timeout=60) as response:
@@ -113,11 +116,11 @@ async def _serve_with(fleet, side, count):
     await asyncio.to_thread(testbed.wait_until, lambda: side.routes_to(count), f"the routers to use {count} engines")
 
 
-async def _replay(name, row, requests, nodes, gigabits):
+async def _replay(name, row, requests, nodes, gigabits, gpu_tokens):
     """Returns the outcomes, and the bytes that moved after the first third of the requests."""
     servers = row.engines * (2 if row.doubles else 1)
     third = len(requests) // 3
-    async with Fleet(servers) as fleet:
+    async with Fleet(servers, gpu_tokens) as fleet:
         with contextlib.ExitStack() as stack:
             clock = NodeClock(stack.enter_context(tempfile.TemporaryDirectory()))
             fleet.serving = row.engines
@@ -144,10 +147,10 @@ async def _replay(name, row, requests, nodes, gigabits):
             return outcomes, side.moved_bytes() - uncounted
 
 
-def measure(name, row, requests, nodes, gigabits):
-    """`name` is `OURS` or one of the peer's set-ups."""
+def measure(name, row, requests, nodes, gigabits, gpu_tokens):
+    """`name` is `OURS` or one of the peer's set-ups. Each engine's own cache holds `gpu_tokens`."""
     counted = slice(len(requests) // 3, None)
-    outcomes, moved = asyncio.run(_replay(name, row, requests, nodes, gigabits))
+    outcomes, moved = asyncio.run(_replay(name, row, requests, nodes, gigabits, gpu_tokens))
     outcomes = outcomes[counted]
     repeated = sum(list(traffic.repeated_tokens(requests, row.page_tokens))[counted])
     seconds = requests[-1].time - requests[counted.start].time
