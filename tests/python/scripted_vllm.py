@@ -69,13 +69,23 @@ def complete(prompt, max_tokens, **_):
     return "".join(f"data: {json.dumps(event)}\n\n" for event in [*[token] * max_tokens, usage])
 
 
+def cache_info():
+    """`CACHE_TOKENS` has the sizes without and with the connector."""
+    if "CACHE_TOKENS" not in os.environ:
+        return ""
+    tokens = os.environ["CACHE_TOKENS"].split()[cache is not None]
+    fixed = flag("--kv-cache-memory-bytes") if "--kv-cache-memory-bytes" in sys.argv else None
+    return f'vllm:cache_config_info{{engine="0",kv_cache_memory_bytes="{fixed}",kv_cache_size_tokens="{tokens}"}} 1.0\n'
+
+
 class Handler(http.server.BaseHTTPRequestHandler):
     def respond(self, text):
         self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + text.encode())
 
     def do_GET(self):
         if self.path == "/metrics":
-            self.respond("".join(f'vllm:{name}_total{{engine="0"}} {count}\n' for name, count in counts.items()))
+            samples = [f'vllm:{name}_total{{engine="0"}} {count}\n' for name, count in counts.items()]
+            self.respond("".join([*samples, cache_info()]))
         elif FAULT == "other responses":
             self.respond("{}")
         else:
@@ -104,7 +114,10 @@ if FAULT == "never listens":
 own_cache = set()
 counts = collections.Counter(prefix_cache_hits=0)
 cache = None
+# An extensible cache has an estimate first, and then its size.
+print("INFO Available KV cache memory: 30.0 GiB", "INFO Extended KV cache to 31250 blocks (60.00 GiB).", sep="\n", flush=True)
 if "--kv-transfer-config" in sys.argv:
     options = json.loads(flag("--kv-transfer-config"))["kv_connector_extra_config"]
     cache = Client(options["url"], token_file=options["token_file"], response_timeout=60).namespace(options["revision"])
+    print(*[f"INFO UltraKV reaches the K/V pages {os.environ.get('ACCESS', 'by file descriptor')}"] * 2, sep="\n", flush=True)
 socketserver.ThreadingUnixStreamServer(flag("--uds"), Handler).serve_forever()

@@ -55,7 +55,40 @@ def test_it_starts_a_node_without_the_settings_of_a_deployment_and_reports(start
     report = report_of(start("-tp", "2", ULTRAKV_CONFIG="/absent.yaml"), 0)
     for text in ("model -tp 2", "own hit 2 equal\n", "from UltraKV 200\n", "transport TCP 100%", "100% loaded", "driver", "GB/s"):
         assert text in report
+    assert "the connector costs unknown\n" in report
     assert report.endswith("PASSED\n")
+
+
+@pytest.fixture
+def with_gpu(tmp_path):
+    """A PATH on which nvidia-smi reports 80 GiB."""
+    program = tmp_path / "nvidia-smi"
+    program.write_text("#!/bin/sh\necho 'NVIDIA H100, 81920 MiB, 580.1'")
+    program.chmod(0o755)
+    return f"{tmp_path}:{os.environ['PATH']}"
+
+
+@pytest.mark.parametrize(
+    ("tokens", "access", "cost", "warns"),
+    [
+        # That is over 1 % of the cache, but not of the GPU.
+        (494_000, "by file descriptor", "1.2% of the cache, 0.72 GiB, 0.9% of a GPU", False),
+        (450_000, "by CUDA IPC handle: beside NIXL", "10.0% of the cache, 6.00 GiB, 7.5% of a GPU", True),
+        (500_100, "through host memory", "nothing", False),
+    ],
+)
+def test_the_engines_cache_is_compared(start, with_gpu, tokens, access, cost, warns):
+    report = report_of(start(CACHE_TOKENS=f"500000 {tokens}", ACCESS=access, PATH=with_gpu), 0)
+    for text in ("without connector 500000", f"with connector {tokens}", f"costs {cost}", f"reaches the pages {access}"):
+        assert f"{text}\n" in report
+    assert ("WARNING cache_smaller" in report) == warns
+    assert "can hide" not in report
+
+
+def test_what_can_hide_the_cost_is_named(start, node, with_gpu):
+    check = start("--url", testbed.url(node), "--kv-cache-memory-bytes", "4096", CACHE_TOKENS="64 64", PATH=with_gpu)
+    report = report_of(check, 0)
+    assert "kv_cache_memory_bytes=4096 can hide" in report and "A running node can hide" in report
 
 
 @pytest.mark.parametrize("fault", ["rounding", "unrepeatable"])

@@ -19,6 +19,7 @@ from .._options import EngineOptions
 from ..errors import UltraKVError
 from . import _machine, _measure
 from ._arguments import Arguments, parse
+from ._cache_size import CacheSize
 from ._node import Program, budget_for
 from ._processes import CheckError
 from ._report import Report
@@ -48,14 +49,19 @@ def _reach_node(options: dict[str, object]) -> None:
 
 
 def _compare(arguments: Arguments, options: dict[str, object], folder: Path, report: Report) -> _measure.Connected:
-    with serving(arguments.model, arguments.vllm_flags, None, folder / "baseline.log", arguments.timeout) as server:
+    # This server runs first, so that the check's node has not yet taken any of the GPUs' memory.
+    baseline_log = folder / "baseline.log"
+    with serving(arguments.model, arguments.vllm_flags, None, baseline_log, arguments.timeout) as server:
         prompts = _measure.make_prompts(server, arguments.prompts, arguments.tokens)
         report.facts["prompts"] = f"{arguments.prompts} of {len(prompts.warm_up)} tokens, each with {NEW_TOKENS} new ones"
         baseline = _measure.without_connector(server, prompts)
+        alone = server.cache_settings()
     log = folder / "connector.log"
     try:
         with serving(arguments.model, arguments.vllm_flags, options, log, arguments.timeout) as server:
             run = _measure.with_connector(server, prompts)
+            size = CacheSize(alone, server.cache_settings(), baseline_log.read_text(errors="replace"), _machine.gpu_bytes())
+        report.add_cache_size(size, log.read_text(errors="replace"), has_own_node=arguments.url is None)
         report.add_results(baseline, run, judge(baseline, run))
     finally:
         with contextlib.suppress(FileNotFoundError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.metadata
 import os
 import platform
@@ -34,6 +35,7 @@ def hardware() -> str:
     return ", ".join([*models[:1], platform.machine(), f"{cores} cores", f"{_memory_bytes('MemTotal') >> 30} GiB"])
 
 
+@functools.cache
 def gpus() -> str:
     command = ["nvidia-smi", "--query-gpu=name,memory.total,driver_version", "--format=csv,noheader"]
     try:
@@ -41,6 +43,11 @@ def gpus() -> str:
     except (OSError, subprocess.SubprocessError):
         return "none found"
     return "; ".join(f"{count} x {gpu}" for gpu, count in Counter(lines).items())
+
+
+def gpu_bytes() -> int | None:
+    """The memory of the largest GPU. A smaller one usually drives a display."""
+    return max((int(mib) << 20 for mib in re.findall(r"(\d+) MiB", gpus())), default=None)
 
 
 def software() -> str:

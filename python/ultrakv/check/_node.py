@@ -13,7 +13,7 @@ from pathlib import Path
 from ._machine import available_bytes
 from ._processes import CheckError, running, wait_until
 
-# Twice the K/V of a token of Llama 405B. A node takes its memory only as blocks arrive.
+# Twice the K/V of a token of Llama 405B. A node takes its memory as blocks arrive, or all of it once it opens a GPU.
 _TOKEN_BYTES_MAX = 1 << 20
 _BUDGET_MIN = 1 << 30
 

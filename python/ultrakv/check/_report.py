@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from .._connection import TRANSPORTS
+from ._cache_size import CacheSize
 from ._measure import Baseline, Connected
 from ._processes import CheckError
 from ._server import Completion
@@ -17,6 +18,7 @@ from ._verdict import Agreement, Verdict
 _SETBACK = re.compile(r"ultrakv_(\w+_(?:failures|given_up|skipped_(?:down|slow|short|backlog)))")
 _WARNING = re.compile(r"WARNING .*?\] (.*UltraKV\b.*|blocks travel .*)")
 _WARNINGS_MAX = 8
+_ACCESS = re.compile(r"UltraKV reaches the K/V pages (.*)")
 # The commands' other problems, such as missing CUDA IPC, cost only speed.
 _WRONG_BYTES_CODES = ("gpu_self_test_failed", "bench_mismatch")
 
@@ -35,6 +37,16 @@ class Report:
     def add_command(self, command: str, output: str) -> None:
         self.add(command, output)
         self.failures += [CheckError(code, f"see `{command}` above") for code in _WRONG_BYTES_CODES if code in output]
+
+    def add_cache_size(self, size: CacheSize, log: str, *, has_own_node: bool) -> None:
+        rows = {
+            "tokens without connector": str(size.tokens_alone or "not reported"),
+            "tokens with connector": str(size.tokens_connected or "not reported"),
+            "the connector costs": size.cost(),
+            # Every worker logs it.
+            "the node reaches the pages": "; ".join(dict.fromkeys(_ACCESS.findall(log))) or "not logged",
+        }
+        self.add("vLLM's own cache", "\n".join([_table(rows), *size.remarks(has_own_node=has_own_node)]))
 
     def add_results(self, baseline: Baseline, run: Connected, verdict: Verdict) -> None:
         self.failures += verdict.failures

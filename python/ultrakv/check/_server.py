@@ -25,6 +25,7 @@ _CANDIDATES = 10
 _TTL_SECONDS = 3600
 _SAVE_SECONDS = 60
 _SAMPLE = re.compile(r"^vllm:(\w+?)(?:_total)?(?:\{.*\})? (\S+)$", re.MULTILINE)
+_CACHE_SETTINGS = re.compile(r"^vllm:cache_config_info\{.*", re.MULTILINE)
 
 
 @dataclass
@@ -89,6 +90,12 @@ class Server:
             for name, value in _SAMPLE.findall(response.read().decode()):
                 sums[name] += float(value)
         return sums
+
+    def cache_settings(self) -> dict[str, str]:
+        """The settings and the size of vLLM's own cache, without those that are unset."""
+        with self._request("/metrics") as response:
+            lines = _CACHE_SETTINGS.findall(response.read().decode())
+        return {name: value for name, value in re.findall(r'(\w+)="([^"]*)"', "".join(lines[:1])) if value != "None"}
 
     def empty_own_cache(self) -> None:
         # A save holds its pages until it ends. One that never ends shows as a miss afterwards.

@@ -30,3 +30,4 @@ def test_the_check_passes_with_tensor_parallelism(binary, tmp_path):
     assert ended.returncode == 0, report
     for text in ("own hit 2 equal\n", "without connector 2 equal\n", "from UltraKV 384\n", "shared memory 100%", "96% loaded", "GB/s"):
         assert text in report
+    assert "the connector costs nothing\n" in report
