@@ -287,8 +287,8 @@ class Cluster:
             raise RequestError("local_unavailable", detail, 'use transport="auto"')
         raise ProtocolError(detail)
 
-    def connect_to_gpu(self, gpu: str, deadline: float) -> Connection | None:
-        """A new connection, on its Unix socket, to a node that uses this GPU."""
+    def connect_to_gpu(self, gpu: str | None, deadline: float) -> Connection | None:
+        """A new connection, on its Unix socket, to a node that uses this GPU, or with `None` any."""
         tried: list[Node] = []
         # Each connection may reveal more nodes.
         while node := next((node for node in self._nodes() if node not in tried), None):
@@ -304,10 +304,16 @@ class Cluster:
             except FAILURES as error:
                 self._mark_down(node, error)
                 continue
-            if gpu in connection.gpus:
+            if gpu in connection.gpus or (gpu is None and connection.gpus):
                 return connection
             connection.close()
         return None
+
+    def may_miss_local_node(self) -> bool:
+        """Whether all nodes are down, or one that may be on this machine."""
+        nodes = self._nodes()
+        down = [node for node in nodes if node.failure is not None]
+        return len(down) == len(nodes) or any(map(self._may_be_local, down))
 
     def _use(self, node: Node, connection: Connection, request: Callable[[Connection], T], deadline: float, limit: float | None) -> T:
         if limit is not None:

@@ -41,6 +41,10 @@ _KNOWN = 1
 _NOT_STORED = 2
 # A connection with GPU pages has no other region.
 _PAGES_REGION = 1
+# The steps of a REGISTER of region 0, which passes GPU memory by file descriptor.
+_GPU_OPEN, _GPU_MAP, _GPU_PAGES = range(1, 4)
+_GPU_PAGES_VERSION = 2
+_GPU_STEP = struct.Struct("<IHH16s")
 _NO_HANDLE = Handle()
 _U32 = struct.Struct("<I")
 _U64 = struct.Struct("<Q")
@@ -158,6 +162,7 @@ class Connection:
             self.parts_max: int = description.get("parts_max", 1)
             # The GPUs on which this connection can register pages.
             self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
+            self.takes_gpu_descriptors: bool = description.get("gpu_pages_version", 1) >= _GPU_PAGES_VERSION
         except BaseException:
             sock.close()
             raise
@@ -410,6 +415,19 @@ class Connection:
 
     def register_pages(self, registration: bytes) -> None:
         self._call(REGISTER, _U32.pack(_PAGES_REGION) + registration)
+
+    def _gpu_step(self, step: int, gpu: bytes, rest: bytes = b"", fd: int | None = None) -> bytes:
+        return self._call(REGISTER, _GPU_STEP.pack(0, _GPU_PAGES_VERSION, step, gpu) + rest, fd)
+
+    def open_gpu(self, gpu: bytes) -> int:
+        """Returns the memory that the node may still take on this GPU."""
+        return int(json.loads(self._gpu_step(_GPU_OPEN, gpu))["reserve_bytes"])
+
+    def map_allocation(self, gpu: bytes, size: int, fd: int) -> None:
+        self._gpu_step(_GPU_MAP, gpu, _U64.pack(size), fd)
+
+    def register_mapped_pages(self, gpu: bytes, registration: bytes) -> None:
+        self._gpu_step(_GPU_PAGES, gpu, _U32.pack(_PAGES_REGION) + registration)
 
     def unregister_pages(self) -> None:
         self._call(UNREGISTER, _U32.pack(_PAGES_REGION))

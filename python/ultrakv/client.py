@@ -22,7 +22,7 @@ from ._cluster import Cluster, parse_urls
 from ._connection import LOAD, STORE, VERSION_MAX, Hello
 from ._router import Router
 from .errors import RequestError, UnavailableError
-from .gpu import GpuPages, GpuTensor
+from .gpu import GpuPages, GpuTensor, needs_ipc_handles, open_gpu
 from .keys import Chain, Keys, Match, Part, RecentChains
 from .layout import Layout
 
@@ -217,8 +217,17 @@ class Client:
         A block is one page of every tensor, in order. The CUDA context of GPU number
         `device` must be current on this thread. Raises `UnavailableError` with the
         code ``gpu_ipc_unavailable`` if the memory cannot be exported.
+
+        All tensors are from `cuMemAlloc`, or all from `cuMemCreate` with the handle type
+        ``POSIX_FILE_DESCRIPTOR``. Each must lie within one allocation.
         """
         return GpuPages(self._cluster, device, tensors, page_count)
+
+    def _needs_ipc_handles(self, timeout: float) -> bool:
+        return needs_ipc_handles(self._cluster, self._deadline(timeout))
+
+    def _open_gpu(self, device: int) -> int | None:
+        return open_gpu(self._cluster, device, self._deadline(None))
 
     def _deadline(self, timeout: float | None) -> float:
         if self._closed:

@@ -1,25 +1,31 @@
-"""An engine's K/V pages in GPU memory, which a node on this machine maps by CUDA IPC."""
+"""An engine's K/V pages in GPU memory, which a node on this machine maps by CUDA IPC.
+
+Memory from `cuMemAlloc` is exported by classic handles, and memory from `cuMemMap` by file descriptors.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
+import os
 import struct
 import threading
 import uuid
+import weakref
 from collections.abc import Sequence
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from . import _cuda
 from ._cluster import FAILURES, Cluster
 from ._connection import Connection
+from ._cuda import no_ipc
 from .errors import RequestError, UltraKVError, UnavailableError
 from .keys import Chain
 
 TENSORS_MAX = 512
-_HANDLE_BYTES = 64
 _IDLE_CONNECTIONS_MAX = 8
-_HEAD = struct.Struct("<16sIII")
+_CLASSIC_HEAD = struct.Struct("<16sIII")
+_MAPPED_HEAD = struct.Struct("<II")
 _TENSOR = struct.Struct("<IQQQ")
 
 
@@ -31,43 +37,54 @@ class GpuTensor(NamedTuple):
     page_stride: int
 
 
-def _no_ipc(detail: str) -> UnavailableError:
-    return UnavailableError("gpu_ipc_unavailable", detail, "copy through host memory, or see docs/gpu.md for what CUDA IPC needs")
+def _name(gpu: bytes) -> str:
+    return f"GPU-{uuid.UUID(bytes=gpu)}"
 
 
-def _call(function: str, *arguments: Any) -> None:
-    try:
-        result = getattr(ctypes.CDLL("libcuda.so.1"), function)(*arguments)
-    except (OSError, AttributeError) as error:
-        raise _no_ipc(str(error)) from None
-    if result:
-        raise _no_ipc(f"{function} failed with CUDA error {result}")
-
-
-def _export(device: int, tensors: Sequence[GpuTensor], page_count: int) -> tuple[str, bytes]:
-    """The GPU's UUID, and the body of REGISTER after its region number."""
-    handle = ctypes.c_int()
-    name = ctypes.create_string_buffer(16)
-    _call("cuDeviceGet", ctypes.byref(handle), device)
-    _call("cuDeviceGetUuid_v2", name, handle)
-    bases: dict[int, int] = {}
-    handles: list[ctypes.Array[ctypes.c_char]] = []
+def _locate(tensors: Sequence[GpuTensor], page_count: int) -> tuple[list[range], bytes]:
+    """The allocations that have the tensors, and the tensors' records for REGISTER."""
+    indexes: dict[range, int] = {}
     records = []
     for address, page_bytes, page_stride in tensors:
-        # A handle maps a whole allocation, from its base.
-        base = ctypes.c_uint64()
-        size = ctypes.c_size_t()
-        _call("cuMemGetAddressRange_v2", ctypes.byref(base), ctypes.byref(size), ctypes.c_uint64(address))
-        offset = address - base.value
-        if not 0 < page_bytes <= page_stride or offset + (page_count - 1) * page_stride + page_bytes > size.value:
+        # A node maps a whole allocation, from its base.
+        allocation = _cuda.allocation_at(address)
+        if not 0 < page_bytes <= page_stride or address + (page_count - 1) * page_stride + page_bytes > allocation.stop:
             raise RequestError("gpu_pages_invalid", "the pages of a tensor overlap, or do not fit in its allocation")
-        if base.value not in bases:
-            bases[base.value] = len(handles)
-            handles.append(ctypes.create_string_buffer(_HANDLE_BYTES))
-            _call("cuIpcGetMemHandle", handles[-1], base)
-        records.append(_TENSOR.pack(bases[base.value], offset, page_bytes, page_stride))
-    parts = [_HEAD.pack(name.raw, page_count, len(handles), len(records)), *(one.raw for one in handles), *records]
-    return f"GPU-{uuid.UUID(bytes=name.raw)}", b"".join(parts)
+        index = indexes.setdefault(allocation, len(indexes))
+        records.append(_TENSOR.pack(index, address - allocation.start, page_bytes, page_stride))
+    return list(indexes), b"".join(records)
+
+
+def _close_all(descriptors: list[int]) -> None:
+    while descriptors:
+        os.close(descriptors.pop())
+
+
+def needs_ipc_handles(cluster: Cluster, deadline: float) -> bool:
+    """Whether a node on this machine responds, uses GPUs, and takes no file descriptors."""
+    connection = cluster.connect_to_gpu(None, deadline)
+    if connection is None:
+        return False
+    connection.close()
+    return not connection.takes_gpu_descriptors
+
+
+def open_gpu(cluster: Cluster, device: int, deadline: float) -> int | None:
+    """Has the local node open a GPU. Returns the GPU memory that it may still take, or `None` if no node can say."""
+    gpu = _cuda.device_uuid(device)
+    connection = cluster.connect_to_gpu(_name(gpu), deadline)
+    if connection is None:
+        return None if cluster.may_miss_local_node() else 0
+    with contextlib.closing(connection):
+        if not connection.takes_gpu_descriptors:
+            return None
+        connection.stream.deadline = deadline
+        try:
+            return connection.open_gpu(gpu)
+        except UltraKVError as error:
+            return 0 if error.code == "gpu_ipc_unavailable" else None
+        except FAILURES:
+            return None
 
 
 class GpuPages:
@@ -76,12 +93,25 @@ class GpuPages:
     Attributes:
         block_bytes: The length of a block, which is one page of every tensor.
         node: The id of the node that last mapped the pages, if one has.
+        by_descriptor: Whether they are exported by file descriptors, and not by classic handles.
     """
 
     def __init__(self, cluster: Cluster, device: int, tensors: Sequence[GpuTensor], page_count: int) -> None:
         if not 0 < len(tensors) <= TENSORS_MAX or not 0 < page_count < 1 << 32:
             raise RequestError("gpu_pages_invalid", f"GPU pages need 1 to {TENSORS_MAX} tensors, and at least one page")
-        self._gpu, self._registration = _export(device, tensors, page_count)
+        self._gpu = _cuda.device_uuid(device)
+        self._allocations, records = _locate(tensors, page_count)
+        self.by_descriptor = _cuda.is_mapped(tensors[0].address)
+        # One for each allocation, if they are mapped.
+        self._descriptors: list[int] = []
+        weakref.finalize(self, _close_all, self._descriptors).atexit = False
+        if self.by_descriptor:
+            self._export_descriptors()
+            self._registration = _MAPPED_HEAD.pack(page_count, len(tensors)) + records
+        else:
+            handles = [_cuda.ipc_handle(allocation.start) for allocation in self._allocations]
+            head = _CLASSIC_HEAD.pack(self._gpu, page_count, len(handles), len(tensors))
+            self._registration = b"".join([head, *handles, records])
         self._cluster = cluster
         self._page_count = page_count
         self.block_bytes = sum(page_bytes for _, page_bytes, _ in tensors)
@@ -89,6 +119,14 @@ class GpuPages:
         self._lock = threading.Lock()
         # Each has the pages registered. None once closed.
         self._idle: list[Connection] | None = []
+
+    def _export_descriptors(self) -> None:
+        try:
+            for allocation in self._allocations:
+                self._descriptors.append(_cuda.export_descriptor(allocation.start))
+        except BaseException:
+            _close_all(self._descriptors)
+            raise
 
     def __enter__(self) -> GpuPages:
         return self
@@ -100,31 +138,66 @@ class GpuPages:
         """Registers the pages now rather than at first use, and raises `UnavailableError` if that fails."""
         self._keep(self._register(monotonic() + timeout))
 
-    def close(self) -> None:
-        """Has the node unmap the pages. Call it after the last transfer, and before the memory is freed."""
+    def close(self, timeout: float | None = None) -> bool:
+        """Has the node unmap the pages. Call it after the last transfer, and before the memory is freed.
+
+        Returns false if the node was silent for `timeout`, by default the client's `response_timeout`. It unmaps them when it resumes.
+        """
         with self._lock:
             idle = self._idle or []
             self._idle = None
+            _close_all(self._descriptors)
+        responds = True
         for connection in idle:
-            connection.stream.deadline = monotonic() + self._cluster.response_timeout
-            with contextlib.suppress(UltraKVError, *FAILURES):
-                connection.unregister_pages()
+            if responds:
+                responds = self._unregister(connection, timeout or self._cluster.response_timeout)
             connection.close()
+        return responds
+
+    @staticmethod
+    def _unregister(connection: Connection, timeout: float) -> bool:
+        connection.stream.deadline = monotonic() + timeout
+        try:
+            connection.unregister_pages()
+        except (UltraKVError, *FAILURES) as error:
+            return not isinstance(error, TimeoutError)
+        return True
 
     def _register(self, deadline: float) -> Connection:
-        connection = self._cluster.connect_to_gpu(self._gpu, deadline)
+        connection = self._cluster.connect_to_gpu(_name(self._gpu), deadline)
         if connection is None:
-            raise _no_ipc(f"no node on this machine's Unix sockets uses {self._gpu}")
+            raise no_ipc(f"no node on this machine's Unix sockets uses {_name(self._gpu)}")
         connection.stream.deadline = deadline
         try:
-            connection.register_pages(self._registration)
+            if self.by_descriptor:
+                self._register_mapped(connection)
+            else:
+                connection.register_pages(self._registration)
         except BaseException as error:
             connection.close()
             if isinstance(error, FAILURES) and not isinstance(error, UltraKVError):
-                raise _no_ipc(f"the registration failed: {error}") from None
+                raise no_ipc(f"the registration failed: {error}") from None
             raise
         self.node = connection.node
         return connection
+
+    def _register_mapped(self, connection: Connection) -> None:
+        if not connection.takes_gpu_descriptors:
+            raise no_ipc("the node on this machine is too old for file descriptors")
+        for index, allocation in enumerate(self._allocations):
+            # A duplicate, because after a concurrent `close` the number could name another file.
+            with self._lock:
+                self._check_open()
+                descriptor = os.dup(self._descriptors[index])
+            try:
+                connection.map_allocation(self._gpu, len(allocation), descriptor)
+            finally:
+                os.close(descriptor)
+        connection.register_mapped_pages(self._gpu, self._registration)
+
+    def _check_open(self) -> None:
+        if self._idle is None:
+            raise RequestError("client_closed", "the GPU pages are closed")
 
     def _keep(self, connection: Connection) -> None:
         with self._lock:
@@ -139,8 +212,7 @@ class GpuPages:
             raise RequestError("gpu_pages_invalid", f"page numbers are 0 to {self._page_count - 1}")
         while pages:
             with self._lock:
-                if self._idle is None:
-                    raise RequestError("client_closed", "the GPU pages are closed")
+                self._check_open()
                 idle = self._idle.pop() if self._idle else None
             if idle is not None and idle.hello != self._cluster.hello.body():
                 idle.close()

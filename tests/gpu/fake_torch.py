@@ -111,6 +111,8 @@ vars(sys.modules["torch"]).update(
     inference_mode=contextlib.nullcontext,
     cuda=Object(
         set_device=set_device,
+        current_device=lambda: getattr(thread, "device", 0),
+        empty_cache=enter,
         device=on,
         stream=lambda stream: on(stream.device),
         Stream=new_stream,
@@ -144,3 +146,7 @@ class Memory(gpulib.Memory):
             data_ptr=lambda: layer.address,
             untyped_storage=lambda: Object(data_ptr=lambda: layer.address),
         )
+
+
+class MappedMemory(Memory, gpulib.MappedMemory):
+    pass

@@ -13,6 +13,7 @@ from harness import common, persistence, testbed
 from ultrakv import Client, GpuTensor
 
 IS_SIMULATED = os.environ.get("ULTRAKV_GPU_DRIVER") != "real"
+ALLOCATION_BYTES = 2 << 20
 COUNTS = ["memory", "calls", "kernels", "uploaded", "downloaded", "staged", "pageable", "pieces", "small_pieces", "cpu_nanoseconds"]
 
 
@@ -89,6 +90,13 @@ def use_gpu(device=0):
     cuda("cuCtxSetCurrent", context)
 
 
+def free_bytes():
+    """The free memory of this thread's GPU."""
+    free, total = ctypes.c_size_t(), ctypes.c_size_t()
+    cuda("cuMemGetInfo_v2", ctypes.byref(free), ctypes.byref(total))
+    return free.value
+
+
 class Memory:
     """An engine's pages: two interleaved layers in one allocation, and a third in another."""
 
@@ -97,11 +105,19 @@ class Memory:
     def __init__(self, device=0):
         self.device = device
         use_gpu(device)
-        first, second, size = ctypes.c_uint64(), ctypes.c_uint64(), self.PAGE_BYTES
-        for address in (first, second):
-            cuda("cuMemAlloc_v2", ctypes.byref(address), ctypes.c_size_t(2 << 20))
-        layers = [(first.value + 512, size, 2 * size), (first.value + 512 + size, size, 2 * size), (second.value, size, size)]
+        first, second = self.allocate()
+        size = self.PAGE_BYTES
+        layers = [(first + 512, size, 2 * size), (first + 512 + size, size, 2 * size), (second, size, size)]
         self.layers = [GpuTensor(*layer) for layer in sorted(layers)]
+        self.clear()
+
+    def allocate(self):
+        addresses = [ctypes.c_uint64(), ctypes.c_uint64()]
+        for address in addresses:
+            cuda("cuMemAlloc_v2", ctypes.byref(address), ctypes.c_size_t(ALLOCATION_BYTES))
+        return [address.value for address in addresses]
+
+    def clear(self):
         for page in range(self.PAGES):
             self.write(page, bytes(self.BLOCK_BYTES))
 
@@ -128,3 +144,36 @@ class Memory:
 
     def export(self, client):
         return client.gpu_pages(self.device, self.layers, self.PAGES)
+
+
+class MappedMemory(Memory):
+    """The same pages in two physical allocations within one reserved range, as in vLLM's extensible cache."""
+
+    # POSIX file descriptors.
+    HANDLE_TYPES = 1
+
+    def allocate(self):
+        base = ctypes.c_uint64()
+        zero = ctypes.c_uint64()
+        cuda("cuMemAddressReserve", ctypes.byref(base), ctypes.c_size_t(2 * ALLOCATION_BYTES), zero, zero, zero)
+        self.bases = [base.value, base.value + ALLOCATION_BYTES]
+        self.commit()
+        return self.bases
+
+    def commit(self):
+        """Maps new physical memory."""
+        size = ctypes.c_size_t(ALLOCATION_BYTES)
+        zero = ctypes.c_uint64()
+        # `CUmemAllocationProp` for pinned memory on a device, and `CUmemAccessDesc` for reading and writing there.
+        properties = (ctypes.c_int * 8)(1, self.HANDLE_TYPES, 1, self.device)
+        access = (ctypes.c_int * 3)(1, self.device, 3)
+        for base in map(ctypes.c_uint64, self.bases):
+            handle = ctypes.c_uint64()
+            cuda("cuMemCreate", ctypes.byref(handle), size, properties, zero)
+            cuda("cuMemMap", base, size, zero, handle, zero)
+            cuda("cuMemSetAccess", base, size, access, ctypes.c_size_t(1))
+            cuda("cuMemRelease", handle)
+
+    def release(self):
+        for base in self.bases:
+            cuda("cuMemUnmap", ctypes.c_uint64(base), ctypes.c_size_t(ALLOCATION_BYTES))

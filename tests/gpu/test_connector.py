@@ -20,8 +20,8 @@ def slices_of_two_pages(monkeypatch):
     monkeypatch.setattr(_copier, "_IPC_SLICE_BYTES", 2 * gpulib.Memory.BLOCK_BYTES)
 
 
-def start(node, device=0, **options):
-    with mock.patch.object(fake_vllm, "Memory", lambda *_: fake_torch.Memory(device)):
+def start(node, device=0, memory=fake_torch.Memory, **options):
+    with mock.patch.object(fake_vllm, "Memory", lambda *_: memory(device)):
         return fake_vllm.Engine(testbed.url(node), fake_torch.Memory.GEOMETRY, **options)
 
 
@@ -86,10 +86,11 @@ def test_a_rank_uses_its_own_gpu_and_one_stream(binary, gpu_ipc):
     assert sum(stream.device.index == 1 for stream in fake_torch.streams) <= 1
 
 
-def test_without_a_local_node_the_connector_stages_and_warns_once(node, caplog):
-    with start(node, transport="tcp") as remote:
-        hand_over(remote, remote)
-    assert caplog.text.count(FALLBACK) == 1
+def test_without_a_node_for_its_gpu_the_connector_stages_and_warns_once(binary, caplog):
+    with gpulib.start(binary, device="cpu") as node, start(node) as engine:
+        hand_over(engine, engine)
+    (warning,) = caplog.messages
+    assert warning.startswith("UltraKV reaches the K/V pages through host memory: no node on this machine")
 
 
 @pytest.mark.simulated

@@ -9,7 +9,7 @@ from unittest import mock
 import ultrakv.vllm
 from harness import testbed
 from vllm import EngineArgs
-from vllm.config import KVTransferConfig
+from vllm.config import KVTransferConfig, VllmConfig
 from vllm.model_executor.models import registry
 from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.worker.gpu import kv_connector
@@ -75,11 +75,14 @@ def vllm_config(setup):
         mock.patch.dict(os.environ, VLLM_CACHE_ROOT=str(setup.cache.control)),
         # It would replace the settings of a GPU.
         mock.patch.object(CpuPlatform, "check_and_update_config"),
+        mock.patch.object(VllmConfig, "_resolve_extensible_kv_cache"),
         # A new interpreter would import vLLM again, to inspect the model's class.
         mock.patch.object(registry, "_run_in_subprocess", lambda inspect: inspect()),
     ):
         config = EngineArgs(**arguments | setup.vllm_arguments).create_engine_config()
     config.device_config.device_type = "cuda"
+    with mock.patch.object(CpuPlatform, "is_cuda_alike", lambda _: True):
+        config._resolve_extensible_kv_cache()
     return config
 
 

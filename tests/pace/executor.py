@@ -52,6 +52,13 @@ class PacedExecutor(Executor):
         )
         return [{name: FullAttentionManager.layer_config(spec) for name in setup.layer_names}] * setup.ranks
 
+    def extensible_kv_cache_unsupported_reason(self, layer_configs):
+        # The ranks are forked later, from a process that must not have used the driver.
+        child = Child(rank.report_mapping, self._setup, self.vllm_config, self._clock)
+        reason = child.pipe.recv()
+        child.kill()
+        return reason
+
     def get_supported_kv_cache_layouts(self):
         return [LAYOUTS] * self._setup.ranks
 

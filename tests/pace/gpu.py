@@ -11,12 +11,18 @@ from types import SimpleNamespace
 import gpulib
 import numpy as np
 import torch
+from vllm.utils import extensible_tensor, vmm_driver
 
 from .cache import GPUS
 from .streams import Event, Stream
 
 # The test driver stores each byte of device memory XORed with this.
 MASK = 0xA5
+MAP_FIXED = 0x10
+
+
+def _tensor_at(address, size):
+    return torch.frombuffer((ctypes.c_char * size).from_address(address), dtype=torch.uint8)
 
 
 class Gpu:
@@ -37,9 +43,10 @@ class Gpu:
         gpulib.use_gpu(index)
         self._replace_cuda()
         self._replace_tensor_methods()
+        self._replace_mapping()
 
     def allocate(self, size):
-        """The one allocation, which holds the K/V cache."""
+        """The one allocation of a K/V cache that is not extensible."""
         address = ctypes.c_uint64()
         gpulib.cuda("cuMemAlloc_v2", ctypes.byref(address), ctypes.c_size_t(size))
         # The second word of the test driver's handle is the descriptor of the memory's file.
@@ -47,7 +54,32 @@ class Gpu:
         gpulib.cuda("cuIpcGetMemHandle", handle, address)
         self._memory = mmap.mmap(handle[1], size)
         self._addresses = range(address.value, address.value + size)
-        return torch.frombuffer((ctypes.c_char * size).from_address(address.value), dtype=torch.int8)
+        return _tensor_at(address.value, size).view(torch.int8)
+
+    def _replace_mapping(self):
+        """Lets vLLM's extensible tensor run on the test driver, and gives the model a view of it."""
+        extensible_tensor.uint8_tensor_from_ptr = lambda address, size, _device: _tensor_at(address, size)
+        driver = vmm_driver.CudaVmmDriver
+        reserve, create, map_memory = driver.reserve, driver.create, driver.map
+
+        def reserve_view(driver, size):
+            address = reserve(driver, size)
+            self._memory = mmap.mmap(-1, size)
+            self._addresses = range(address, address + size)
+            return address
+
+        def map_view(driver, address, size, handle):
+            map_memory(driver, address, size, handle)
+            view = ctypes.addressof(ctypes.c_char.from_buffer(self._memory, address - self._addresses.start))
+            with open(driver.export_fd(handle), "rb") as file:
+                flags = (mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | MAP_FIXED)
+                assert ctypes.CDLL(None).mmap(ctypes.c_void_p(view), ctypes.c_size_t(size), *flags, file.fileno(), ctypes.c_long(0)) != -1
+
+        driver.reserve = reserve_view
+        # The view needs the memory's file, even if no connector does.
+        exportable = vmm_driver.MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR
+        driver.create = lambda driver, size, device, _types=0: create(driver, size, device, exportable)
+        driver.map = map_view
 
     def _holds(self, tensor):
         return tensor.data_ptr() in self._addresses
@@ -100,6 +132,9 @@ class Gpu:
         torch.cuda.stream = self._use_stream
         torch.cuda.device = contextlib.nullcontext
         torch.cuda.set_device = lambda device: gpulib.use_gpu(device.index)
+        torch.cuda.current_device = torch.accelerator.current_device_index = lambda: self.device.index
+        torch.accelerator.is_available = lambda: True
+        torch.accelerator.synchronize = lambda _device=None: self.model_stream.record_event().complete()
         torch.cuda.get_device_capability = lambda _device=None: (9, 0)
         torch.cuda.cudart = lambda: SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=unregister)
         torch.cuda.check_error = lambda _result: None
@@ -107,6 +142,7 @@ class Gpu:
     def _replace_tensor_methods(self):
         host_copy = torch.Tensor.copy_
         host_empty = torch.empty
+        host_zero = torch.Tensor.zero_
 
         def copy(target, source, non_blocking=False):
             if not self._holds(target) and not self._holds(source):
@@ -123,5 +159,7 @@ class Gpu:
             return tensor
 
         torch.Tensor.copy_ = copy
+        # vLLM clears new pages. That would only make the host allocate them.
+        torch.Tensor.zero_ = lambda tensor: tensor if self._holds(tensor) else host_zero(tensor)
         torch.Tensor.device = property(lambda tensor: self.device if self._holds(tensor) else torch.device("cpu"))
         torch.empty = empty

@@ -10,7 +10,9 @@ from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.utils import extensible_tensor, vmm_driver
 from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.worker import extensible_kv_cache
 from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector, KVConnector
 from vllm.v1.worker.utils import allocate_kv_cache
 
@@ -39,7 +41,10 @@ class Rank(stand_ins.Worker):
         self._polls_while_waiting = setup.ranks > 1 and not clock.is_lockstep
         self._gpu = Gpu(setup.first_gpu + number, setup.cache, clock, meter)
         layout = config.cache_config.get_resolved_kv_cache_layout()
-        tensors = allocate_kv_cache(cache_config, self._gpu.device, layout, allocate=self._gpu.allocate)
+        if config.cache_config.enable_extensible_kv_cache:
+            tensors = self._allocate_extensible(cache_config, layout)
+        else:
+            tensors = allocate_kv_cache(cache_config, self._gpu.device, layout, allocate=self._gpu.allocate)
         self._contents = Contents([self._gpu.stored_bytes(tensors[name]) for name in setup.layer_names], number, meter)
         parallel_state._TP = SimpleNamespace(rank_in_group=number, world_size=setup.ranks)
         parallel_state._PP = SimpleNamespace(rank_in_group=0, world_size=1)
@@ -50,6 +55,19 @@ class Rank(stand_ins.Worker):
             meter.watch(connector, "worker_hooks_cpu")
         else:
             self._hooks = stand_ins.INSTANT_WORKERS[setup.connector]() if setup.connector else KVConnector()
+
+    def _allocate_extensible(self, cache_config, layout):
+        """The steps of vLLM's worker, from its start to `extend_kv_cache`."""
+        device = self._gpu.device
+        is_registered = extensible_kv_cache.registers_kv_cache_memory(self.vllm_config)
+        handle_types = extensible_kv_cache.kv_cache_export_handle_types(self.vllm_config)
+        granule = extensible_tensor.granule_size(device.index)
+        padded = extensible_kv_cache.pad_kv_cache_segments(cache_config, layout, granule, registers_memory=is_registered)
+        cache = extensible_kv_cache.ExtensibleKVCache(padded, device, layout, handle_types)
+        self.model_runner.extensible_kv_cache = cache
+        cache.allocate(cache.size)
+        cache.commit(padded.num_blocks, defragment=is_registered, shrink=True)
+        return cache.committed_views(padded, layout)
 
     def launch(self, step, seconds, sequences):
         end = Event(self._gpu, blocking=True)
@@ -90,6 +108,12 @@ class Rank(stand_ins.Worker):
 
     def shutdown(self):
         kv_transfer_state.ensure_kv_transfer_shutdown()
+
+
+def report_mapping(pipe, setup, config, clock):
+    """Sends why the driver cannot back an extensible cache, or `None`."""
+    Gpu(setup.first_gpu, setup.cache, clock, Meter())
+    pipe.send(vmm_driver.vmm_unavailable_reason(extensible_kv_cache.kv_cache_export_handle_types(config)))
 
 
 def serve(pipe, *arguments):

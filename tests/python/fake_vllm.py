@@ -1,6 +1,7 @@
 """Stand-ins for the parts of vLLM and torch that the connector uses. tests/python/full runs the real ones."""
 
 import copy
+import enum
 import json
 import pickle
 import sys
@@ -120,12 +121,16 @@ class Worker:
     get_draft_model = get_model
 
 
+class KVCacheAccess(enum.IntFlag):
+    IN_PROCESS, REGISTERS, EXPORTS_FD, EXPORTS_FABRIC, LEGACY_IPC = 0, 1, 2, 4, 8
+
+
 CONNECTORS = "vllm.distributed.kv_transfer.kv_connector"
 MODULES = {
     "torch": {"cpu": Object(_is_amx_tile_supported=bool), "backends": Object(cpu=Object(get_cpu_capability=str))},
     "vllm": {"__version__": RECORDED["vllm"]},
     "vllm.distributed": {"get_tp_group": lambda: tensor_group, "get_pp_group": lambda: Object(rank_in_group=0, world_size=1)},
-    "vllm.config.kv_transfer": {"KVCacheAccess": Object(IN_PROCESS=0, LEGACY_IPC=8)},
+    "vllm.config.kv_transfer": {"KVCacheAccess": KVCacheAccess},
     "vllm.distributed.kv_events": {"MEDIUM_STORAGE": "STORAGE", "KVEventBatch": Object},
     f"{CONNECTORS}.factory": {"KVConnectorFactory": Object(register_connector=lambda *_: None)},
     f"{CONNECTORS}.utils": {"get_current_attn_backends": lambda c, _: [Object(get_name=lambda: c.backend)]},
@@ -136,6 +141,7 @@ MODULES = {
     },
     f"{CONNECTORS}.v1.metrics": {"KVConnectorPromMetrics": object, "KVConnectorStats": Stats},
     "vllm.lora.utils": {"get_adapter_absolute_path": str},
+    "vllm.platforms": {"current_platform": Object(is_rocm=lambda: False)},
     "vllm.v1.core.kv_cache_utils": {
         "generate_block_hash_extra_keys": lambda *_: (None, 0),
         "maybe_convert_block_hash": lambda key: int.from_bytes(key[-8:], "big"),

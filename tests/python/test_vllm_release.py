@@ -76,5 +76,5 @@ def test_the_check_covers_what_the_source_reads_of_requests_and_steps():
 
 
 @pytest.mark.parametrize(("options", "access"), [({}, 8), ({"gpu_ipc": False}, 0), ({"transport": "tcp"}, 0)])
-def test_the_cache_is_requested_with_handles_for_cuda_ipc(options, access):
+def test_an_unknown_caller_is_asked_for_classic_handles(options, access):
     assert UltraKVConnector.kv_cache_access(fake_vllm.Object(kv_connector_extra_config=options)) == access

@@ -27,6 +27,7 @@ class Options(EngineOptions):
     """The contents of ``kv_connector_extra_config``."""
 
     gpu_ipc: bool = True
+    gpu_descriptors: bool = True
     share_pages: bool = False
     declare_layout: bool | None = None
     handover: bool = True
@@ -43,6 +44,8 @@ class Options(EngineOptions):
                 "option_invalid",
                 "share_pages, declare_layout, handover and late_saves are true or false",
             )
+        if not isinstance(self.gpu_descriptors, bool):
+            raise RequestError("option_invalid", "gpu_descriptors is true or false")
         if self.head_ranges is not None and (
             type(self.head_ranges) is not int or self.head_ranges < 1
         ):

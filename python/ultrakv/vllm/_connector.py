@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +17,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.v1.worker.worker_base import WorkerBase
 
 from ..client import Namespace
-from . import _hooks, _release
+from . import _access, _hooks, _release
 from ._components import Components
 from ._config import Options, preferred_layout
 from ._messages import Report, Step
@@ -26,12 +25,14 @@ from ._names import Name, Scope
 from ._pages import shared_allocations
 from ._scheduler import Scheduler
 from ._shard import Shard
+from ._siblings import siblings
 from ._stats import Counters, Metrics, Stats
 from ._types import Allocation, Request, SchedulerOutput, WorkerOutput
 from ._weights import Weights
 from ._worker import LOAD_THREADS, Worker
 
 _NAMESPACES_MAX = 1024
+_MULTI_CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
 
 # `MultiConnector` finds the class of a child's statistics by its name alone.
 with contextlib.suppress(ValueError):
@@ -80,7 +81,8 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     @classmethod
     def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
         options = Options.parse(kv_transfer_config.kv_connector_extra_config)
-        return _release.cache_access(uses_ipc=options.gpu_ipc and options.transport != "tcp")
+        with _release.refusing():
+            return _access.cache_access(options)
 
     @classmethod
     def supports_lookahead_block_hashes(cls, kv_transfer_config: Any) -> bool:
@@ -93,10 +95,13 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
-        # A `MultiConnector` refuses children that prefer different layouts.
-        is_child = sys._getframe(1).f_globals["__name__"].endswith(".multi_connector")
         with _release.refusing():
-            return None if is_child else preferred_layout(vllm_config)
+            layout = preferred_layout(vllm_config)
+            # A `MultiConnector` refuses children that prefer different layouts.
+            for parent in _hooks.variables(_MULTI_CONNECTOR, "vllm_config"):
+                if not all(sibling.accepts_layout(layout) for sibling in siblings(parent)):
+                    return None
+            return layout
 
     def _new_namespace(self, name: Name) -> Namespace:
         tokens = self._components.block_tokens
@@ -142,7 +147,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         shard = Shard(
             self._vllm_config,
             self._kv_cache_config,
-            kv_caches,
+            _access.on_one_storage(worker, kv_caches),
             weights.models(),
             self._components,
             self._options,
@@ -152,6 +157,12 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         )
         self._worker = Worker(shard, weights, self._options, self._counters)
         _hooks.install("worker's memory", worker, self._worker)
+
+    def unregister_kv_caches(self) -> None:
+        self._worker.release_pages()
+
+    def restore_kv_caches(self) -> None:
+        self._worker.restore_pages()
 
     def start_load_kv(self, forward_context: object, **kwargs: object) -> None:
         self._worker.begin(self._get_connector_metadata())

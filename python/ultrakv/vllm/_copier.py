@@ -45,18 +45,23 @@ class _Ipc:
     """vLLM's GPU pages as the local node maps them, for as long as that works."""
 
     def __init__(
-        self, client: Client, pages: Pages, timeout: float, unreported: threading.Semaphore
+        self, client: Client, pages: Pages, timeout: float, warn: Callable[[UltraKVError], None]
     ) -> None:
         self._gpu: GpuPages | None = None
         self._retry_at = 0.0
         self._failing_since = math.inf
-        self._unreported = unreported
+        self._warn = warn
+        self.first_error: UltraKVError | None = None
         try:
             self._gpu = pages.export(client)
             if self._gpu is not None:
                 self._gpu.connect(timeout)
         except UltraKVError as error:
-            self._failed(error)
+            self.first_error = error
+            self._pause()
+
+    def by_descriptor(self) -> bool:
+        return self._gpu is not None and self._gpu.by_descriptor
 
     def is_usable(self) -> bool:
         return self._gpu is not None and monotonic() >= self._retry_at
@@ -74,46 +79,94 @@ class _Ipc:
             if error.code not in (
                 "gpu_ipc_unavailable",
                 "gpu_failed",
+                "gpu_pages_invalid",
                 "parts_unsupported",
                 "unreachable",
             ):
                 raise
-            self._failed(error)
+            self._pause()
+            self._warn(error)
             return None
         self._failing_since = math.inf
         return count
 
-    def _failed(self, error: UltraKVError) -> None:
+    def _pause(self) -> None:
         now = monotonic()
         self._failing_since = min(self._failing_since, now)
         pause = max((now - self._failing_since) / 2, _IPC_RETRY_SECONDS_MIN)
         self._retry_at = now + min(pause, _IPC_RETRY_SECONDS_MAX)
-        if self._unreported.acquire(blocking=False):
-            logger.warning("UltraKV copies GPU pages through pinned host memory: %s", error)
 
-    def close(self) -> None:
-        if self._gpu is not None:
-            self._gpu.close()
+    def close(self, timeout: float | None = None) -> bool:
+        return self._gpu is None or self._gpu.close(timeout)
 
 
 class Copier:
     """Serves the cache groups of one worker.
 
-    It has staging memory for `threads` transfers, and allocates more when more run at once.
+    It has staging memory for `threads` transfers, and allocates more when more run at once. With a
+    `staging_reason`, it does not export the pages.
     """
 
     def __init__(
-        self, client: Client, groups: list[Pages], threads: int, timeout: float, *, use_ipc: bool
+        self,
+        client: Client,
+        groups: list[Pages],
+        threads: int,
+        timeout: float,
+        staging_reason: str | None,
     ) -> None:
         self._client = client
+        self._timeout = timeout
         self._largest = max(groups, key=lambda pages: pages.block_bytes)
-        unreported = threading.Semaphore()
-        self._ipc = {pages: _Ipc(client, pages, timeout, unreported) for pages in groups if use_ipc}
+        self._exported = [] if staging_reason else groups
+        self._unreported = threading.Semaphore()
+        self._ipc: dict[Pages, _Ipc] = {}
+        error = self._map()
+        self._log_path(staging_reason, error)
         # With CUDA IPC, staging is allocated only when a transfer needs it.
         stagings = 0 if self.mapped_by() else threads
         self._stagings = deque(Staging(client, self._largest) for _ in range(stagings))
         # Not the client's own threads, so that a stalled store holds up no load.
         self._storing = ThreadPoolExecutor(_STORE_THREADS, "ultrakv-store")
+
+    def _log_path(self, staging_reason: str | None, error: UltraKVError | None) -> None:
+        """`ultrakv.check` parses this line."""
+        if error:
+            self._unreported.acquire()
+            logger.warning("UltraKV reaches the K/V pages through host memory: %s", error)
+        elif not self.mapped_by():
+            reason = staging_reason or "they are not on a GPU"
+            logger.info("UltraKV reaches the K/V pages through host memory: %s", reason)
+        elif self._ipc[self._largest].by_descriptor():
+            logger.info("UltraKV reaches the K/V pages by file descriptor")
+        else:
+            logger.info("UltraKV reaches the K/V pages by CUDA IPC handle")
+
+    def _warn_once(self, error: UltraKVError) -> None:
+        if self._unreported.acquire(blocking=False):
+            logger.warning("UltraKV copies GPU pages through pinned host memory: %s", error)
+
+    def _map(self) -> UltraKVError | None:
+        self._ipc = {
+            pages: _Ipc(self._client, pages, self._timeout, self._warn_once)
+            for pages in self._exported
+        }
+        return next(filter(None, (ipc.first_error for ipc in self._ipc.values())), None)
+
+    def remap(self) -> None:
+        """Reverses `unmap`, with the physical memory that the pages have now. Idempotent."""
+        if self._ipc:
+            return
+        if error := self._map():
+            self._warn_once(error)
+
+    def unmap(self) -> None:
+        """A mapping would keep the physical memory alive, and miss the memory that replaces it."""
+        mapped = self._ipc
+        self._ipc = {}
+        is_unmapped = [ipc.close(self._timeout) for ipc in mapped.values()]
+        if not all(is_unmapped):
+            logger.warning("UltraKV's node is silent; it holds the K/V memory until it resumes")
 
     def mapped_by(self) -> str | None:
         """The id of the node that copies to and from the GPU pages, if one does."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import Any
 
 # For each of vLLM's objects, its methods and the methods of the connector that wrap them.
@@ -26,14 +27,17 @@ HOOKS = {
     "adapter manager": {"_load_adapter": "on_load_adapter"},
     # To `Worker`.
     "worker's memory": {"discard": "on_unmap", "sleep": "on_unmap"},
+    # To `_Reserve`.
+    "worker's module": {"measure_kv_cache_blocks": "on_measure"},
     # To `Scheduler`.
     "engine core": {"set_weight_version": "on_weight_version"},
     "engine process": {"_handle_shutdown": "on_stop"},
     "scheduler": {"update_from_output": "on_step_end"},
     "cache manager": {"allocate_slots": "on_allocate", "reset_prefix_cache": "on_reset"},
 }
-# An engine that runs in its caller's process has no loop to leave.
-_OPTIONAL_ROLES = ("engine process",)
+# An engine that runs in its caller's process has no loop to leave, and a plug-in's worker may size
+# its cache in another way.
+_OPTIONAL_ROLES = ("engine process", "worker's module")
 # A plug-in's own worker or model need not offer every way to change the weights.
 _PLUG_IN_ROLES = ("worker", "worker's memory", "model")
 
@@ -56,11 +60,23 @@ def _is_built_in(owner: Any) -> bool:
     return any(base.__module__.startswith("vllm.") for base in bases)
 
 
-def callers(matches: Callable[[Any], bool]) -> Iterator[Any]:
-    """The objects whose methods are on this thread's stack. vLLM passes a connector few of them."""
+def _frames() -> Iterator[FrameType]:
     frame = inspect.currentframe()
     while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def callers(matches: Callable[[Any], bool]) -> Iterator[Any]:
+    """The objects whose methods are on this thread's stack. vLLM passes a connector few of them."""
+    for frame in _frames():
         owner = frame.f_locals.get("self")
         if matches(owner):
             yield owner
-        frame = frame.f_back
+
+
+def variables(module: str, name: str) -> Iterator[Any]:
+    """The values of a local variable in a module's functions on this thread's stack."""
+    for frame in _frames():
+        if frame.f_globals.get("__name__") == module and name in frame.f_locals:
+            yield frame.f_locals[name]

@@ -122,12 +122,6 @@ def engine_core() -> type:
     return core
 
 
-def cache_access(*, uses_ipc: bool) -> Any:
-    """From 0.34 on, the K/V cache has no handles for CUDA IPC unless a connector asks for them."""
-    access = importlib.import_module("vllm.config.kv_transfer").KVCacheAccess
-    return access.LEGACY_IPC if uses_ipc else access.IN_PROCESS
-
-
 def _unsupported(what: str, hint: str = "") -> RequestError:
     return RequestError("model_unsupported", f"UltraKVConnector does not support {what}", hint)
 

@@ -17,6 +17,7 @@ from vllm.distributed import get_pp_group, get_tp_group
 from .._checkpoint import digest_of
 from ..client import Client
 from ..errors import UltraKVError
+from ._access import staging_reason
 from ._components import Component, Components
 from ._config import Options, page_attributes, with_layout
 from ._copier import Copier
@@ -87,7 +88,7 @@ class Shard:
             list(self.groups.values()),
             load_threads + self.is_writer,
             options.timeout,
-            use_ipc=options.gpu_ipc,
+            staging_reason(config, options),
         )
         self.site = Site(None, None, _PARTS_MAX)
         self.node: str | None = None

@@ -170,6 +170,18 @@ class Worker:
         return UNKNOWN if save.since < max(weights.since, self._discarded_before) else weights
 
     def on_unmap(self, unmap: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self._end_saves()
+        return unmap(*arguments, **options)
+
+    def release_pages(self) -> None:
+        """vLLM is about to release the pages' physical memory. It has no loads then."""
+        self._end_saves()
+        self._shard.copier.unmap()
+
+    def restore_pages(self) -> None:
+        self._shard.copier.remap()
+
+    def _end_saves(self) -> None:
         """Gives the saves a moment to finish, and abandons the rest, before the pages go."""
         self._discarded_before = self._weights.step
         saves = [*self._saves.values(), *self._stalled_saves]
@@ -177,7 +189,6 @@ class Worker:
         for save in saves:
             save.job.is_abandoned = True
         wait([save.future for save in saves])
-        return unmap(*arguments, **options)
 
     def pending(self) -> list[Future[Any]]:
         loads = [task.future for task in self._loads.values()]
