@@ -12,6 +12,8 @@ use crate::host::{Host, Origin, unpin};
 use crate::launch::Launch;
 use crate::ledger::{Count, thread_cpu_nanoseconds};
 use crate::memory::{FIRST_ADDRESS, Handle};
+use crate::physical::{Access, FILE_DESCRIPTOR, GRANULE_BYTES, Physical, Properties};
+use crate::pitched::Rectangle;
 use crate::{Result, Status, narrow, ptx, require};
 
 static DEVICES: OnceLock<Result<Vec<Mutex<Device>>>> = OnceLock::new();
@@ -247,6 +249,69 @@ export! {
         current(|device| device.memory.release(address, true))
     }
 
+    fn cuMemGetAllocationGranularity(bytes: Out<'_, u64>, properties: Option<&Properties>, _option: u32) {
+        require(properties.is_some(), Status::INVALID_VALUE)?;
+        put(bytes, GRANULE_BYTES)
+    }
+    fn cuMemCreate(handle: Out<'_, usize>, len: u64, properties: Option<&Properties>, flags: u64) {
+        let properties = properties.ok_or(Status::INVALID_VALUE)?;
+        current(|device| {
+            // Only pinned memory on the current device.
+            require(flags == 0 && properties.kind == 1 && properties.location.is_device(device.ordinal), Status::INVALID_VALUE)?;
+            let is_exportable = properties.handle_types == FILE_DESCRIPTOR && !device.injects("no-export");
+            require(is_exportable || properties.handle_types == 0, Status::NOT_SUPPORTED)?;
+            require(len <= device.free_bytes() && !device.injects("oom"), Status::OUT_OF_MEMORY)?;
+            put(handle, device.add_handle(Arc::new(Physical::create(len, is_exportable)?)))
+        })
+    }
+    fn cuMemRetainAllocationHandle(handle: Out<'_, usize>, address: u64) {
+        current(|device| {
+            let physical = device.memory.physical_at(address)?;
+            put(handle, device.add_handle(physical))
+        })
+    }
+    fn cuMemRelease(handle: usize) {
+        current(|device| device.memory.registry.handles.remove(&handle).map(drop).ok_or(Status::INVALID_VALUE))
+    }
+    fn cuMemExportToShareableHandle(descriptor: Out<'_, i32>, handle: usize, handle_type: u32, flags: u64) {
+        require(flags == 0, Status::INVALID_VALUE)?;
+        current(|device| {
+            require(handle_type == FILE_DESCRIPTOR && !device.injects("no-export"), Status::NOT_SUPPORTED)?;
+            put(descriptor, device.memory.registry.get(handle)?.export()?)
+        })
+    }
+    fn cuMemImportFromShareableHandle(handle: Out<'_, usize>, descriptor: usize, handle_type: u32) {
+        current(|device| {
+            require(handle_type == FILE_DESCRIPTOR && !device.injects("no-import"), Status::NOT_SUPPORTED)?;
+            put(handle, device.add_handle(Arc::new(Physical::import(descriptor)?)))
+        })
+    }
+    fn cuMemAddressReserve(address: Out<'_, u64>, len: u64, alignment: u64, hint: u64, flags: u64) {
+        require([alignment, hint, flags] == [0; 3], Status::NOT_SUPPORTED)?;
+        current(|device| put(address, device.memory.reserve(len)?))
+    }
+    fn cuMemAddressFree(address: u64, len: u64) {
+        current(|device| device.memory.free_reservation(address, len))
+    }
+    fn cuMemMap(address: u64, len: u64, offset: u64, handle: usize, flags: u64) {
+        require([offset, flags] == [0; 2], Status::INVALID_VALUE)?;
+        current(|device| device.memory.map(address, len, handle))
+    }
+    fn cuMemSetAccess(address: u64, len: u64, access: Option<&Access>, count: usize) {
+        let access = access.ok_or(Status::INVALID_VALUE)?;
+        current(|device| {
+            // Only reading and writing by the current device.
+            require(count == 1 && access.flags == 3 && access.location.is_device(device.ordinal), Status::NOT_SUPPORTED)?;
+            device.memory.grant_access(address, len)
+        })
+    }
+    fn cuMemUnmap(address: u64, len: u64) {
+        current(|device| device.memory.unmap(address, len))
+    }
+    fn cuGetErrorString(_status: u32, text: Out<'_, *const c_char>) {
+        put(text, c"an error of the test driver".as_ptr())
+    }
+
     fn cuMemcpyHtoD_v2(to: u64, from: usize, len: usize) {
         // SAFETY: the caller's buffer has `len` bytes.
         run_now(Work::Upload(unsafe { Host::new(from, len) }, to))
@@ -258,6 +323,15 @@ export! {
     fn cuMemcpyAsync(to: u64, from: u64, len: usize, stream: usize) {
         // SAFETY: the caller keeps its buffer until the copy is done.
         enqueue(stream, unsafe { copy(to, from, len) }?)
+    }
+    fn cuMemcpy2DAsync_v2(rectangle: Option<&Rectangle>, stream: usize) {
+        let rows = rectangle.ok_or(Status::INVALID_VALUE)?.rows()?;
+        current(|device| {
+            require(!device.injects("no-pitch"), Status::NOT_SUPPORTED)?;
+            // SAFETY: the caller keeps its buffer until the copy is done.
+            let host = unsafe { Host::new(rows.host, rows.bytes()) };
+            device.enqueue(stream, Work::Pitched(host, rows))
+        })
     }
     fn cuMemcpyBatchAsync(
         to: *const u64, from: *const u64, sizes: *const usize, count: usize, attributes: Option<&[u32; 6]>,
@@ -275,7 +349,11 @@ export! {
             // A batch has no order.
             to.iter().zip(from).zip(sizes).rev().try_for_each(|((to, from), len)| {
                 // SAFETY: the caller keeps its buffers until the copies are done.
-                device.enqueue(stream, unsafe { copy(*to, *from, *len) }?)
+                let work = unsafe { copy(*to, *from, *len) }?;
+                if let Work::Upload(host, _) = work && host.origin()? == Origin::Registered && device.injects("batch-fault") {
+                    return Err(device.fail(Status::ILLEGAL_ADDRESS));
+                }
+                device.enqueue(stream, work)
             })
         })
     }

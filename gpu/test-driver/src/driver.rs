@@ -13,17 +13,22 @@ use crate::host::{Host, Origin};
 use crate::launch::Launch;
 use crate::ledger::{Count, Ledger};
 use crate::memory::Memory;
+use crate::physical::Physical;
+use crate::pitched::Rows;
 use crate::ptx::Kernel;
-use crate::{Result, Status, require, wide};
+use crate::{Result, Status, narrow, require, wide};
 
 /// The device memory that a context takes.
 const CONTEXT_BYTES: u64 = 256 << 20;
+/// The free memory under the fault `nearly-full`.
+const NEARLY_FULL_BYTES: u64 = 2 << 20;
 const SMALL_BYTES_DEFAULT: u64 = 256 << 10;
 
 pub(crate) enum Work {
     Upload(Host, u64),
     Download(u64, Host),
     Copy { from: u64, to: u64, len: usize },
+    Pitched(Host, Rows),
     Launch(Launch),
     Record(usize),
 }
@@ -90,12 +95,27 @@ impl Device {
         self.sticky.map_or(Ok(()), Err)
     }
 
+    /// Makes every later call fail.
+    pub(crate) const fn fail(&mut self, status: Status) -> Status {
+        self.sticky = Some(status);
+        status
+    }
+
     pub(crate) const fn handle(&mut self) -> usize {
         self.last_handle += 16;
         self.last_handle
     }
 
+    pub(crate) fn add_handle(&mut self, physical: Arc<Physical>) -> usize {
+        let handle = self.handle();
+        self.memory.registry.handles.insert(handle, physical);
+        handle
+    }
+
     pub(crate) fn free_bytes(&self) -> u64 {
+        if self.injects("nearly-full") {
+            return NEARLY_FULL_BYTES;
+        }
         let used = self.own_bytes() + self.ledger.others_memory();
         self.control.device_bytes.saturating_sub(used)
     }
@@ -163,6 +183,10 @@ impl Device {
                 ([address; 2], host.len)
             }
             Work::Copy { from, to, len } => ([from, to], len),
+            Work::Pitched(host, rows) => {
+                host.origin()?;
+                ([rows.device; 2], narrow(rows.device_span()))
+            }
             Work::Launch(_) | Work::Record(_) => return Ok(()),
         };
         let fits = |address| self.memory.range(address, len).is_ok();
@@ -175,6 +199,14 @@ impl Device {
         match work {
             Work::Upload(host, _) => self.bus.queue(stream, Direction::Up, wide(host.len)),
             Work::Download(_, host) => self.bus.queue(stream, Direction::Down, wide(host.len)),
+            Work::Pitched(host, rows) => {
+                let direction = if rows.is_upload {
+                    Direction::Up
+                } else {
+                    Direction::Down
+                };
+                self.bus.queue(stream, direction, wide(host.len));
+            }
             Work::Record(event) => self.record(event, stream)?,
             Work::Copy { .. } | Work::Launch(_) => {}
         }
@@ -244,6 +276,39 @@ impl Device {
         Ok(())
     }
 
+    fn run_pitched(&mut self, mut host: Host, rows: Rows) -> Result {
+        let direction = if rows.is_upload {
+            Count::Uploaded
+        } else {
+            Count::Downloaded
+        };
+        self.count_copy(direction, host)?;
+        for (row, address) in rows.device_addresses().enumerate() {
+            let bytes = row * rows.width..(row + 1) * rows.width;
+            if rows.is_upload {
+                let from = host.bytes().get(bytes).ok_or(Status::UNKNOWN)?;
+                self.memory.write(address, from)?;
+            } else {
+                let to = host.bytes_mut().get_mut(bytes).ok_or(Status::UNKNOWN)?;
+                self.memory.read(address, to)?;
+            }
+        }
+        if !rows.is_upload {
+            self.corrupt(&mut host);
+        }
+        Ok(())
+    }
+
+    /// Damages a download if that fault is injected.
+    fn corrupt(&self, host: &mut Host) {
+        if let Some(first) = host.bytes_mut().first_mut() {
+            *first ^= u8::from(self.injects("corrupt"));
+        }
+        if let Some(far) = host.bytes_mut().get_mut(64 << 10) {
+            *far ^= u8::from(self.injects("corrupt-large"));
+        }
+    }
+
     pub(crate) fn run(&mut self, work: Work) -> Result {
         match work {
             Work::Upload(host, address) => {
@@ -253,12 +318,7 @@ impl Device {
             Work::Download(address, mut host) => {
                 self.count_copy(Count::Downloaded, host)?;
                 self.memory.read(address, host.bytes_mut())?;
-                if let Some(first) = host.bytes_mut().first_mut() {
-                    *first ^= u8::from(self.injects("corrupt"));
-                }
-                if let Some(far) = host.bytes_mut().get_mut(64 << 10) {
-                    *far ^= u8::from(self.injects("corrupt-large"));
-                }
+                self.corrupt(&mut host);
                 Ok(())
             }
             Work::Copy { from, to, len } => {
@@ -266,6 +326,7 @@ impl Device {
                 self.memory.range(to, len)?.copy_from_slice(&bytes);
                 Ok(())
             }
+            Work::Pitched(host, rows) => self.run_pitched(host, rows),
             Work::Launch(launch) => {
                 self.ledger.add(Count::Kernels, 1);
                 launch.run(&mut self.memory)

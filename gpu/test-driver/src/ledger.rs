@@ -22,7 +22,7 @@ pub(crate) enum Count {
     /// Bytes uploaded or downloaded through memory from `cuMemHostAlloc`. `Pageable` counts those through pageable memory.
     Staged,
     Pageable,
-    /// Contiguous copies over the bus. A batch has one for each of its elements.
+    /// Contiguous copies over the bus. A batch has one for each of its elements, and a pitched copy is one.
     Pieces,
     SmallPieces,
     /// The CPU time of the calls. Most of it is work that a GPU would do, so measurements subtract it.

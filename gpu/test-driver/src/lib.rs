@@ -11,6 +11,8 @@ mod host;
 mod launch;
 mod ledger;
 mod memory;
+mod physical;
+mod pitched;
 mod ptx;
 
 use std::io::Write;
