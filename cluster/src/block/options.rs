@@ -61,7 +61,7 @@ impl Default for BlockOptions {
             frame_blocks_max: 64,
             frame_bytes_max: 16 << 20,
             reads_in_flight_max: 64,
-            peer_requests_max: 32,
+            peer_requests_max: 48,
             write_ms_max: 2_000,
             repair_after_ms: 30_000,
             move_bytes_per_s: 64 << 20,

@@ -1,6 +1,6 @@
 //! The bulk transport for block bytes: requests with large payloads over TCP, with TLS unless that is explicitly disabled.
 //!
-//! It keeps a small connection pool per peer, and enforces limits and deadlines. The same listener accepts the entry links of
+//! It keeps a connection pool per peer, and enforces limits and deadlines. The same listener accepts the entry links of
 //! the module `link`. Payloads are sent from where they are, and received into pooled buffers; with the module `rdma`, the receiver
 //! reads them from the sender's memory instead.
 //!
@@ -78,13 +78,14 @@ pub struct BulkLimits {
 impl Default for BulkLimits {
     fn default() -> Self {
         Self {
-            connections_max: 4096,
+            connections_max: 8192,
             handshakes_max: 128,
             handshake_within: Duration::from_secs(2),
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(1),
-            connections_per_peer_max: 8,
-            inbound_per_peer_max: 16,
+            // With TLS, a connection takes a core at each end for 1.4 GB/s.
+            connections_per_peer_max: 32,
+            inbound_per_peer_max: 64,
             calls_per_peer_max: 256,
             // Fits the largest block with its header, and other requests besides.
             call_bytes_per_peer_max: 512 * 1024 * 1024,
@@ -260,7 +261,11 @@ impl BulkTransport {
         let address = listener.local_addr().map_err(failed)?;
         let kibibytes = limits.request_bytes_max / channel::KIBIBYTE;
         let shared = Arc::new(Shared {
-            hello: Hello::new(boot),
+            hello: Hello {
+                // The other half is for the entry link, and for connections that the peer has closed a moment ago.
+                connections_max: Some(limits.inbound_per_peer_max / 2),
+                ..Hello::new(boot)
+            },
             security,
             clock,
             responder,

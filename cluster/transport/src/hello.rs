@@ -13,6 +13,9 @@ pub(super) struct Hello {
     pub(super) boot: BootId,
     /// The build version, for display.
     pub(super) version: String,
+    /// How many pooled connections the sender's bulk transport accepts from one peer, if it says so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) connections_max: Option<usize>,
 }
 
 impl Hello {
@@ -20,6 +23,7 @@ impl Hello {
         Self {
             boot,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            connections_max: None,
         }
     }
 

@@ -24,11 +24,17 @@ use crate::hello::Hello;
 use crate::peer::{Gathered, PeerError, PeerMessage, Refused};
 use crate::permits::{Capacity, CapacityPermit};
 
+/// The connections that a peer accepts if its hello names no number.
+const CONNECTIONS_DEFAULT: usize = 8;
+/// The most connections to one peer that are being opened, since it limits the handshakes from one address.
+const DIALS_MAX: usize = 8;
+
 /// The connections to one peer.
 pub(super) struct Pool {
     node: NodeId,
     capacity: Arc<Capacity>,
     connection_permits: Arc<Semaphore>,
+    dials: Semaphore,
     connections: Arc<AtomicUsize>,
     slot: Mutex<Slot>,
 }
@@ -36,6 +42,8 @@ pub(super) struct Pool {
 struct Slot {
     idle: Vec<IdleConnection>,
     backoff: Backoff,
+    /// The number of connection permits, taken or not.
+    permits: usize,
 }
 
 /// An idle connection.
@@ -67,14 +75,17 @@ impl Drop for PooledConnection {
 
 impl Pool {
     pub(super) fn new(node: NodeId, limits: &BulkLimits) -> Self {
+        let permits = limits.connections_per_peer_max.min(CONNECTIONS_DEFAULT);
         Self {
             node,
             capacity: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
-            connection_permits: Arc::new(Semaphore::new(limits.connections_per_peer_max)),
+            connection_permits: Arc::new(Semaphore::new(permits)),
+            dials: Semaphore::new(DIALS_MAX),
             connections: Arc::default(),
             slot: Mutex::new(Slot {
                 idle: Vec::new(),
                 backoff: Backoff::new(limits.backoff_min, limits.backoff_max),
+                permits,
             }),
         }
     }
@@ -110,6 +121,21 @@ impl Pool {
             .retain(|candidate| candidate.is_reusable(now, idle));
     }
 
+    /// Allows as many connections as both ends do. Permits that are in use are withdrawn at a later call.
+    fn follow_hello(&self, limits: &BulkLimits, hello: &Hello) {
+        let accepted = hello.connections_max.unwrap_or(CONNECTIONS_DEFAULT);
+        let wanted = accepted.min(limits.connections_per_peer_max).max(1);
+        let mut slot = self.slot.lock();
+        if wanted > slot.permits {
+            self.connection_permits.add_permits(wanted - slot.permits);
+            slot.permits = wanted;
+        } else {
+            slot.permits -= self
+                .connection_permits
+                .forget_permits(slot.permits - wanted);
+        }
+    }
+
     fn release(&self, shared: &Shared, connection: PooledConnection) {
         if shared.is_stopping() {
             return;
@@ -136,6 +162,14 @@ impl Pool {
         if self.node == shared.me() {
             return Err(unreachable("that is this node itself".to_owned()));
         }
+        if let Some(connection) = self.take_idle(shared) {
+            return Ok(connection);
+        }
+        let Ok(_dial) = timeout(shared.clock.remaining(deadline), self.dials.acquire()).await
+        else {
+            return Err(unreachable("no connection in time".to_owned()));
+        };
+        // A request may have ended meanwhile.
         if let Some(connection) = self.take_idle(shared) {
             return Ok(connection);
         }
@@ -372,6 +406,9 @@ async fn handshake(
         ));
     }
     let hello = response.header::<Hello>();
-    hello.map_err(|error| error.to_string())?;
+    let hello = hello.map_err(|error| error.to_string())?;
+    if let Some(pool) = shared.pools.read().get(&expected) {
+        pool.follow_hello(&shared.limits, &hello);
+    }
     Ok(channel)
 }

@@ -187,6 +187,52 @@ async fn requests_share_a_bounded_pool() {
 }
 
 #[tokio::test]
+async fn a_peer_gets_as_many_requests_at_once_as_it_accepts_connections() {
+    for (inbound_per_peer_max, expected) in [(64, 32), (16, 8)] {
+        let ca = Ca::new("blue");
+        let limits = BulkLimits {
+            inbound_per_peer_max,
+            answer_within: 10 * WAIT,
+            handshake_within: WAIT,
+            ..BulkLimits::default()
+        };
+        let one = Node::start(
+            tls(&ca, 1),
+            1,
+            BulkLimits {
+                handshake_within: WAIT,
+                ..BulkLimits::default()
+            },
+            ANY_PORT,
+        );
+        let two = Node::start(tls(&ca, 2), 2, limits, ANY_PORT);
+        one.add_peer(&two);
+        let calls = join_all((0..40).map(|_| one.call(two.id, Instruction::Wait, "")));
+        let connections = || {
+            one.transport
+                .peers()
+                .first()
+                .map_or(0, |peer| peer.connections)
+        };
+        let release = async {
+            while connections() < expected {
+                tokio::task::yield_now().await;
+            }
+            loop {
+                two.responder.go.notify_waiters();
+                tokio::task::yield_now().await;
+            }
+        };
+        let responses = tokio::select! {
+            responses = calls => responses,
+            () = release => unreachable!(),
+        };
+        assert!(responses.iter().all(Result::is_ok), "{responses:?}");
+        assert_eq!(connections(), expected);
+    }
+}
+
+#[tokio::test]
 async fn refusals_panics_and_lateness_end_one_request_each() {
     let limits = BulkLimits {
         answer_within: Duration::from_secs(2),
