@@ -25,7 +25,7 @@ def save_and_load(engine, length):
 
 
 def test_a_turn_of_a_chat_takes_few_requests(engine):
-    _, counts = engine.run(workloads.chats, 16)
+    _, counts = engine.run(workloads.chats, 64)
     assert counts["downloaded"] > 0
     assert 0 < counts["requests"] <= 6 * counts["prompts"]
 
