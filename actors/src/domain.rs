@@ -24,6 +24,8 @@ pub struct Domain {
     encoding: Encoding,
     /// The part of the arena in which the caller's new blocks should lie.
     pub(crate) arena_part: Option<u8>,
+    /// Whether the caller's new blocks come from an engine's own cache.
+    pub(crate) is_late_save: bool,
 }
 
 impl Domain {
@@ -37,6 +39,7 @@ impl Domain {
             read_ahead_blocks_max: None,
             encoding: Encoding::Raw,
             arena_part: None,
+            is_late_save: false,
         }
     }
 
@@ -44,6 +47,16 @@ impl Domain {
     #[must_use]
     pub const fn encoding(&self) -> Encoding {
         self.encoding
+    }
+
+    /// Returns this domain for a late save, which must not change a block that its engine may have loaded from this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn for_late_save(self) -> Self {
+        Self {
+            is_late_save: true,
+            ..self
+        }
     }
 
     /// Returns this domain for opaque bytes, with the lossless counterpart of `encoding`.

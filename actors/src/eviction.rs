@@ -24,7 +24,7 @@ const STEPS_MAX: u32 = 64;
 
 /// A message to the eviction actor.
 pub(crate) enum EvictionMsg {
-    /// A shard crossed its high watermark. At most one such message per shard is pending.
+    /// A shard crossed its high watermark, or has more blocks to move. At most one such message per shard is pending.
     Pressure { shard: usize },
     /// A shard's victims were shrunk or evicted. At most one such message per shard is pending.
     Shrunk { shard: usize },
@@ -44,9 +44,11 @@ pub(crate) struct EvictionPort {
 }
 
 impl EvictionPort {
-    /// Reports a shard's memory pressure. If the eviction actor is restarting, its first tick detects the pressure.
-    pub(crate) fn pressure(&self, shard: usize) {
-        self.send(EvictionMsg::Pressure { shard });
+    /// Has a new round of eviction steps run on a shard, unless one is pending. If the eviction actor is restarting, its first tick does.
+    pub(crate) fn check_again(&self, shard: &ShardPort) {
+        if !shard.is_pressure_signaled.swap(true, Ordering::SeqCst) {
+            self.send(EvictionMsg::Pressure { shard: shard.index });
+        }
     }
 
     pub(crate) fn send(&self, message: EvictionMsg) {

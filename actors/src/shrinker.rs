@@ -1,15 +1,15 @@
 //! Shrinks blocks to avoid evictions: encodes a block outside the shard, moves it to fewer pages and releases the old ones.
 //!
 //! Nothing waits for this. Readers get the old encoding in the meantime, and a writer that needs space sooner evicts other
-//! blocks. A block that does not shrink, or gets no pages, stays unchanged. Scattered blocks are made contiguous in the same way,
-//! without re-encoding.
+//! blocks. A block that does not shrink, or gets no pages, stays unchanged. Scattered and stranded blocks are moved in the same
+//! way, without re-encoding.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use ultrakv_cache::{BlockAddress, BlockKey, ContractId, Pin, Recast, Shrink, Term};
+use ultrakv_cache::{BlockAddress, BlockKey, ContractId, Pin, PutRefusal, Recast, Shrink, Term};
 
 use crate::clock::Deadline;
 use crate::coder::Coder;
@@ -74,29 +74,45 @@ impl Shrinker {
         let shrinker = self.clone();
         tokio::spawn(async move {
             let deadline = shard.clock.deadline(BATCH_TIMEOUT);
+            let are_moves = candidates
+                .iter()
+                .all(|it| it.contract_id == ContractId::NONE);
             let each = candidates.into_iter();
             let each = each.map(|candidate| shrinker.shrink_one(&shard, candidate, deadline));
-            join_all(each).await;
+            let are_done = join_all(each).await;
             shard.shrinking.store(false, Ordering::SeqCst);
-            eviction.send(EvictionMsg::Shrunk { shard: shard.index });
+            if !are_moves {
+                eviction.send(EvictionMsg::Shrunk { shard: shard.index });
+            } else if are_done.contains(&true) {
+                // A new round has the next batch.
+                eviction.check_again(&shard);
+            }
         });
     }
 
-    async fn shrink_one(&self, shard: &Arc<ShardPort>, candidate: Candidate, deadline: Deadline) {
+    /// Returns whether the block has new pages.
+    async fn shrink_one(
+        &self,
+        shard: &Arc<ShardPort>,
+        candidate: Candidate,
+        deadline: Deadline,
+    ) -> bool {
         let key = candidate.key;
         let is_move = candidate.contract_id == ContractId::NONE;
         let is_done = self.try_shrink(shard, candidate, deadline).await.is_some();
         if is_move {
-            return;
+            return is_done;
         }
         if is_done {
-            return self.failures.store(0, Ordering::Relaxed);
+            self.failures.store(0, Ordering::Relaxed);
+            return true;
         }
         self.failures.fetch_add(1, Ordering::Relaxed);
         // If this request fails, the block becomes a candidate again.
         if let Ok(permit) = shard.gate.order() {
             let _ = shard.call(&permit, key, deadline, ShardMsg::KeepRaw).await;
         }
+        false
     }
 
     /// Encodes one block and moves it to fewer pages. Returns `None` if that does not help or fails; the block's lease has then ended.
@@ -139,6 +155,19 @@ impl Shrinker {
             return None;
         };
         let writer = BlockWriter::new(Arc::clone(shard), reservation, permit, &put);
-        matches!(writer.put(&put, deadline).await, Ok(Stored::Copies(_))).then_some(())
+        let stored = writer.put(&put, deadline).await;
+        if stored == Err(PutRefusal::Malformed.into()) {
+            // The block fails its checksum. It could never move, and would keep its chunk.
+            metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
+            tracing::error!(
+                ?key,
+                "a block that was to move fails its checksum, and is removed"
+            );
+            let permit = shard.gate.order().ok()?;
+            let _busy = shard
+                .call(&permit, vec![key], deadline, ShardMsg::Remove)
+                .await;
+        }
+        matches!(stored, Ok(Stored::Copies(_))).then_some(())
     }
 }

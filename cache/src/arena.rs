@@ -5,6 +5,8 @@
 //! one range to several, because readers can map a single range without copying.
 //!
 //! Pages may be smaller than the operating system's. They then become resident or absent in aligned groups.
+//!
+//! An arena can have a *limit*. Pages beyond it are not allocated, so that its end empties and can be released in one piece.
 
 use std::sync::Arc;
 
@@ -13,9 +15,6 @@ use crate::arena::ranges::Ranges;
 
 mod parts;
 mod ranges;
-
-/// The most ranges into which a block is cut so that it needs no new memory.
-const RESIDENT_EXTENTS_MAX: usize = 64;
 
 /// Consecutive pages of an arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,6 +29,20 @@ impl PageRange {
     /// The index one past the range's last page.
     pub const fn end(&self) -> u32 {
         self.first.saturating_add(self.pages)
+    }
+
+    /// The pages before this one, and the others. Either range may be empty.
+    fn split_at(self, page: u32) -> (Self, Self) {
+        let page = page.clamp(self.first, self.end());
+        let before = Self {
+            first: self.first,
+            pages: page - self.first,
+        };
+        let rest = Self {
+            first: page,
+            pages: self.end() - page,
+        };
+        (before, rest)
     }
 }
 
@@ -81,10 +94,16 @@ pub struct Arena {
     pages: u32,
     /// The number of pages that share one page of the operating system, and so become resident or absent together.
     group: u32,
-    /// All free pages, resident or not.
+    /// The first page that is not to be allocated.
+    limit: u32,
+    /// All free pages before the limit, resident or not.
     free: Ranges,
-    /// The free pages that are still backed by physical memory.
+    /// Those of them that are still backed by physical memory.
     resident_free: Ranges,
+    /// The free pages from the limit on.
+    closed: Ranges,
+    /// Those of them that are still backed by physical memory.
+    resident_closed: Ranges,
 }
 
 impl Arena {
@@ -100,8 +119,11 @@ impl Arena {
         Self {
             pages,
             group: group.max(1),
+            limit: pages,
             free,
             resident_free: Ranges::default(),
+            closed: Ranges::default(),
+            resident_closed: Ranges::default(),
         }
     }
 
@@ -112,7 +134,7 @@ impl Arena {
 
     /// Number of allocated pages.
     pub const fn used_pages(&self) -> u32 {
-        self.pages - self.free.pages()
+        self.pages - self.free.pages() - self.closed.pages()
     }
 
     /// Number of free pages.
@@ -122,7 +144,30 @@ impl Arena {
 
     /// Number of free pages that are still backed by physical memory.
     pub const fn resident_free_pages(&self) -> u32 {
-        self.resident_free.pages()
+        self.resident_free.pages() + self.resident_closed.pages()
+    }
+
+    /// Number of allocated pages from the limit on.
+    const fn stranded_pages(&self) -> u32 {
+        self.pages - self.limit - self.closed.pages()
+    }
+
+    fn set_limit(&mut self, limit: u32) {
+        let limit = limit.min(self.pages);
+        let between = PageRange {
+            first: limit.min(self.limit),
+            pages: limit.abs_diff(self.limit),
+        };
+        if limit < self.limit {
+            self.free.move_to(&mut self.closed, between);
+            self.resident_free
+                .move_to(&mut self.resident_closed, between);
+        } else {
+            self.closed.move_to(&mut self.free, between);
+            self.resident_closed
+                .move_to(&mut self.resident_free, between);
+        }
+        self.limit = limit;
     }
 
     /// Whether a contiguous range of `pages` pages is free.
@@ -148,34 +193,13 @@ impl Arena {
         if let Some(found) = fit {
             return Some(Extents::One(self.take(found.first, pages)));
         }
-        Some(Extents::Many(
-            self.take_scattered(pages, |arena| &arena.free).into(),
-        ))
+        Some(Extents::Many(self.take_scattered(pages).into()))
     }
 
-    /// As [`Self::allocate`], from at most [`RESIDENT_EXTENTS_MAX`] resident ranges. If those are too short, up to `spare_pages` pages
-    /// become resident.
-    fn allocate_resident(&mut self, pages: u32, spare_pages: u64) -> Option<Extents> {
-        if pages == 0 || pages > self.free.pages() || self.resident_free.best_fit(pages).is_some() {
-            return self.allocate(pages);
-        }
-        let resident = pages.min(self.resident_free.pages_of_longest(RESIDENT_EXTENTS_MAX));
-        let lacking = pages - resident;
-        if lacking > 0 && u64::from(pages) <= spare_pages {
-            return self.allocate(pages);
-        }
-        if u64::from(lacking) > spare_pages {
-            return None;
-        }
-        let mut ranges = self.take_scattered(resident, |arena| &arena.resident_free);
-        ranges.extend(self.take_scattered(lacking, |arena| &arena.free));
-        Some(Extents::Many(ranges.into()))
-    }
-
-    /// Takes pages from a set that has enough, the longest ranges first, to minimize the number of extents.
-    fn take_scattered(&mut self, mut pages: u32, set: fn(&Self) -> &Ranges) -> Vec<PageRange> {
+    /// Takes free pages, the longest ranges first, to minimize the number of extents.
+    fn take_scattered(&mut self, mut pages: u32) -> Vec<PageRange> {
         let mut ranges = Vec::new();
-        while let Some(found) = set(self).longest().filter(|_| pages > 0) {
+        while let Some(found) = self.free.longest().filter(|_| pages > 0) {
             let taken = self.take(found.first, found.pages.min(pages));
             pages -= taken.pages;
             ranges.push(taken);
@@ -186,32 +210,23 @@ impl Arena {
     /// Frees pages from [`Arena::allocate`]. They stay resident until discarded.
     pub fn free(&mut self, extents: &Extents) {
         for range in extents.as_slice() {
-            self.free.insert(*range);
-            self.resident_free.insert(*range);
+            let (before, beyond) = range.split_at(self.limit);
+            self.free.insert(before);
+            self.resident_free.insert(before);
+            self.closed.insert(beyond);
+            self.resident_closed.insert(beyond);
         }
     }
 
     /// Marks whole groups of free but resident pages as no longer resident, until `pages` pages are reached or no group is found. Appends
     /// their ranges to `discarded` and returns the number of pages.
     pub fn discard(&mut self, pages: u32, discarded: &mut Vec<PageRange>) -> u32 {
-        let mut done = 0;
-        while let Some(found) = self.resident_free.longest().filter(|_| done < pages) {
-            // The upper end, so that low pages stay resident and are used again.
-            let end = found.end() - found.end() % self.group;
-            let wanted = end.saturating_sub(pages - done);
-            let first =
-                (wanted - wanted % self.group).max(found.first.next_multiple_of(self.group));
-            if first >= end {
-                break;
-            }
-            let range = PageRange {
-                first,
-                pages: end - first,
-            };
-            done += self.resident_free.remove(range);
-            discarded.push(range);
-        }
-        done
+        let done = self
+            .resident_closed
+            .take_groups(pages, self.group, discarded);
+        done + self
+            .resident_free
+            .take_groups(pages.saturating_sub(done), self.group, discarded)
     }
 
     /// Counts the free pages before `end` as resident.

@@ -100,6 +100,7 @@ pub mod quota;
 mod record;
 mod region;
 mod reservation;
+mod sample;
 pub mod shard;
 mod simulation;
 mod slab;
@@ -133,12 +134,14 @@ pub use policy::{
     PolicyKind, PolicyStats, Rank, Setup,
 };
 pub use quota::{DomainLocation, DomainUse, EntryOwner, Quota};
+#[doc(hidden)]
+pub use sample::Sample;
 pub use shard::{
     BLOCKS_MAX, BlockStatus, Demoted, Demotion, EntryTable, Paging, RankedBlock, SavedBlock, Shard,
     ShardConfig, ShardStats,
 };
 #[doc(hidden)]
-pub use shard::{Hold, Holder};
+pub use shard::{CHUNK_BYTES, Hold, Holder};
 pub use simulation::{NotStored, Simulation};
 pub use time::Now;
 pub use tips::{Tip, Tips};

@@ -94,12 +94,21 @@ impl Regions {
         Some(slot)
     }
 
-    /// As [`Parts::assume_resident`], for the shared pool, which it opens if necessary.
-    pub(crate) fn assume_resident(&mut self, empty_pool: Parts, ends: &[u32]) {
+    /// Opens the shared pool, if there is one and it is not open.
+    pub(crate) fn open_shared(&mut self, empty_pool: Parts) {
         if let Some(id) = self.shared_pool {
             self.pools.entry(id).or_insert(empty_pool);
-            self.change(id, |pool| pool.assume_resident(ends));
         }
+    }
+
+    /// The shared pool, if it is open.
+    pub(crate) fn shared(&self) -> Option<&Parts> {
+        self.pools.get(&self.shared_pool?)
+    }
+
+    /// Changes the shared pool, if it is open.
+    pub(crate) fn change_shared<R>(&mut self, change: impl FnOnce(&mut Parts) -> R) -> Option<R> {
+        self.change(self.shared_pool?, change)
     }
 
     /// Removes a region that has no used pages. Returns its pool, unless another region uses that.

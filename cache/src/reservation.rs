@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::arena::Extents;
 use crate::event::{ReservationId, ReserveBlock};
+use crate::sample::Sample;
 use crate::time::Now;
 
 /// Pages reserved for one block.
@@ -17,6 +18,10 @@ pub(crate) struct Reservation {
     pub(crate) is_recast: bool,
     /// Whether the block's domain was purged meanwhile. The reservation then holds its pages, but cannot be committed.
     pub(crate) is_invalidated: bool,
+    /// Whether the bytes come from an engine's own cache.
+    pub(crate) is_late_save: bool,
+    /// The sample of the filled pages, if the writer has taken one.
+    pub(crate) sample: Option<Sample>,
     pub(crate) until: Option<Now>,
 }
 

@@ -20,7 +20,7 @@ use crate::arena::Extents;
 use crate::budget::{Budget, Usage};
 use crate::effect::Effect;
 use crate::entry::{Entries, SharedBudget};
-use crate::event::{Event, Pin, Term};
+use crate::event::{ContractId, Event, Pin, Term};
 use crate::forest::{BlockId, Forest};
 use crate::key::BlockKey;
 use crate::lease::{AllocationId, Leases};
@@ -34,6 +34,7 @@ use crate::time::Now;
 
 mod adopt;
 mod capacity;
+mod chunks;
 mod demote;
 mod entries;
 mod holds;
@@ -46,11 +47,14 @@ mod quota;
 mod ranking;
 mod recast;
 mod restart;
+mod samples;
 mod sharing;
 mod status;
 mod store;
 mod upkeep;
 
+#[doc(hidden)]
+pub use chunks::CHUNK_BYTES;
 pub use demote::{Demoted, Demotion};
 pub use entries::EntryTable;
 #[doc(hidden)]
@@ -180,7 +184,9 @@ pub struct Shard {
     /// The part of its arena in which a new block should lie.
     preferred_part: Option<u8>,
     backing: Backing,
+    chunks: chunks::Chunks,
     unverified: restart::Unverified,
+    samples: samples::Samples,
     leases: Leases,
     /// Pages of blocks that were removed while leased; freed by the last release.
     remains: BTreeMap<AllocationId, Remains>,
@@ -206,6 +212,8 @@ pub struct Shard {
     is_under_pressure: bool,
     /// Cost of reading one byte of a re-encoded block, as last configured; `None` while re-encoding is off.
     shrink_cost: Option<f32>,
+    /// The quality contract whose blocks are not shrunk.
+    suspended_contract: ContractId,
     /// The block id last considered for re-encoding.
     shrink_at: u32,
     /// Bytes of the payloads of all blocks in the table.
@@ -218,7 +226,7 @@ pub struct Shard {
 enum Backing {
     /// Memory that is taken and returned by the page.
     Sparse,
-    /// As `Sparse`, but a device has pinned some of it. Pages are discarded only to meet the budget, or on request.
+    /// Memory that a device pins, and that is taken and returned by the [chunk](chunks). Other pages are discarded only on request.
     Pinned,
     /// Memory that is allocated as a whole. Pages are discarded only on request.
     Fixed,
@@ -252,7 +260,9 @@ impl Shard {
             arena_parts: 1,
             preferred_part: None,
             backing: Backing::Sparse,
+            chunks: chunks::Chunks::default(),
             unverified: restart::Unverified::default(),
+            samples: samples::Samples::default(),
             leases: Leases::default(),
             remains: BTreeMap::new(),
             demoting: demote::Demoting::default(),
@@ -270,6 +280,7 @@ impl Shard {
             changes: Vec::new(),
             is_under_pressure: false,
             shrink_cost: None,
+            suspended_contract: ContractId::NONE,
             shrink_at: 0,
             payload_bytes: 0,
             counters: ShardStats::default(),
@@ -398,6 +409,10 @@ impl Shard {
     fn settle(&mut self, is_tick: bool, effects: &mut Vec<Effect>) {
         effects.append(&mut self.changes);
         self.close_retired(effects);
+        self.follow_budget_in_chunks();
+        if is_tick {
+            self.release_empty_chunks(effects);
+        }
         self.discard_excess(effects);
         effects.append(&mut self.changes);
         let over = |used: u64, max: u64, watermark: u16| used.saturating_sub(part(max, watermark));

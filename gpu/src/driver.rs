@@ -5,17 +5,22 @@
 
 #![expect(unsafe_code, reason = "the CUDA driver is a C library")]
 
-use std::cell::Cell;
+mod optional;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::Range;
+use std::path::Path;
 use std::ptr::{self, null_mut};
 
 use cudarc::driver::sys::{self, CUresult};
 use thiserror::Error;
 use ultrakv_base::{to_u64, to_usize};
 
+use crate::rectangle::{Direction, Rectangle};
 use crate::step::Move;
-use crate::{GpuInfo, Unavailable, Uuid};
+use crate::{Fallback, GpuInfo, Unavailable, Uuid};
 
 /// Imports CUDA driver functions from cudarc and lists their names, so that [`discover`] can check that the library has them all: cudarc
 /// panics at the first call of a missing one.
@@ -211,6 +216,11 @@ pub(crate) struct Context {
     module: sys::CUmodule,
     functions: [sys::CUfunction; 2],
     copy_batch: Cell<Option<CopyBatch>>,
+    has_pitched_copies: Cell<bool>,
+    /// The features that the driver has refused since [`Self::take_refusals`], each with the reason.
+    refusals: RefCell<Vec<(Fallback, String)>>,
+    /// The length of each mapping of physical memory, by its address.
+    mappings: BTreeMap<u64, u64>,
     streams: Vec<sys::CUstream>,
     events: Vec<sys::CUevent>,
     allocations: Vec<u64>,
@@ -245,6 +255,12 @@ impl Context {
             // SAFETY: the module is loaded, and the name ends in a zero byte.
             unsafe { call!(cuModuleGetFunction(function, module, name.as_ptr())) }?;
         }
+        this.has_pitched_copies.set(true);
+        // WSL reaches its GPUs through this device. There, a batch that reads registered memory ends the context with a fault.
+        if Path::new("/dev/dxg").exists() {
+            this.refuse(Fallback::Batches, &"batches are not safe under WSL");
+            return Ok(this);
+        }
         // SAFETY: the library is loaded.
         let library = unsafe { sys::culib() };
         // SAFETY: this is the function's type, and the library is never unloaded.
@@ -261,6 +277,38 @@ impl Context {
 
     pub(crate) fn has_batches(&self) -> bool {
         self.copy_batch.get().is_some()
+    }
+
+    fn refuse(&self, feature: Fallback, reason: &dyn ToString) {
+        self.refusals
+            .borrow_mut()
+            .push((feature, reason.to_string()));
+    }
+
+    pub(crate) fn take_refusals(&self) -> Vec<(Fallback, String)> {
+        self.refusals.take()
+    }
+
+    /// Queues copies between the host and the device: one for each tall rectangle, and a batch of all other rows.
+    pub(crate) fn copy_rectangles(
+        &self,
+        stream: Stream,
+        rectangles: &[Rectangle],
+        direction: Direction,
+    ) -> Result<(), Failure> {
+        let mut moves = Vec::new();
+        for rectangle in rectangles {
+            if rectangle.is_tall() && self.has_pitched_copies.get() {
+                let Err(failure) = self.copy_rectangle(stream, rectangle, direction) else {
+                    continue;
+                };
+                // A failure of the GPU itself shows in the plain copies too.
+                self.has_pitched_copies.set(false);
+                self.refuse(Fallback::PitchedCopies, &failure);
+            }
+            moves.extend(rectangle.moves(direction));
+        }
+        self.copy(stream, &moves)
     }
 
     /// Pins mapped memory for all GPUs.
@@ -303,11 +351,12 @@ impl Context {
                     stream.0,
                 )
             };
-            if check("cuMemcpyBatchAsync", result).is_ok() {
+            let Err(failure) = check("cuMemcpyBatchAsync", result) else {
                 return Ok(());
-            }
+            };
             // Some platforms have the function and refuse it. A real failure shows in the single copies too.
             self.copy_batch.set(None);
+            self.refuse(Fallback::Batches, &failure);
         }
         moves.iter().try_for_each(|it| {
             // SAFETY: the memory is left alone until the copy ends.
@@ -359,7 +408,7 @@ impl Context {
     }
 
     /// Maps another process's allocation.
-    pub(crate) fn import(&self, handle: [u8; HANDLE_BYTES]) -> Result<Range<u64>, Failure> {
+    pub(crate) fn import(&mut self, handle: [u8; HANDLE_BYTES]) -> Result<Range<u64>, Failure> {
         let reserved = handle.map(|byte| c_char::from_ne_bytes([byte]));
         let handle = sys::CUipcMemHandle { reserved };
         let flags = IPC_LAZY_ENABLE_PEER_ACCESS;
@@ -382,7 +431,10 @@ impl Context {
     }
 
     /// Unmaps an import that no queued work uses.
-    pub(crate) fn close(&self, address: u64) -> Result<(), Failure> {
+    pub(crate) fn close(&mut self, address: u64) -> Result<(), Failure> {
+        if let Some(bytes) = self.mappings.remove(&address) {
+            return self.unmap(address, bytes);
+        }
         // SAFETY: takes no host pointer.
         unsafe { call!(cuIpcCloseMemHandle(address)) }
     }
@@ -414,6 +466,9 @@ impl Context {
             unsafe { pinned.cast::<u8>().write_bytes(0, bytes) };
             pinned.cast()
         } else {
+            if pin {
+                self.refuse(Fallback::Pinning, &"cuMemHostAlloc failed");
+            }
             let mut memory = vec![0; bytes];
             let host = memory.as_mut_ptr();
             self.unpinned.push(memory);
@@ -464,6 +519,9 @@ impl Drop for Context {
         for stream in &self.streams {
             // SAFETY: created by `stream`, and destroyed once.
             unsafe { cuStreamDestroy_v2(*stream) };
+        }
+        for (address, bytes) in &self.mappings {
+            self.unmap(*address, *bytes).ok();
         }
         for address in &self.allocations {
             // SAFETY: takes no host pointer.

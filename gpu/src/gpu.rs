@@ -1,5 +1,7 @@
 //! The handle to an open GPU.
 
+use std::ops::Range;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
@@ -19,7 +21,8 @@ use crate::step::{self, Step};
 use crate::transfer_queue::Job;
 use crate::worker::{self, Command, Shared, Track};
 use crate::{
-    Buffer, DeviceRanges, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import, Unavailable,
+    Buffer, DeviceRanges, Fallback, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import,
+    Unavailable,
 };
 
 /// The most bytes of one download from the GPU, or of a block to encode or decode.
@@ -107,6 +110,24 @@ impl Gpu {
     /// Returns whether every request to pin host memory has succeeded.
     pub fn is_pinned(&self) -> bool {
         self.shared().is_pinned.load(Relaxed)
+    }
+
+    /// The features that the GPU does without, each with the reason.
+    #[doc(hidden)]
+    pub fn fallbacks(&self) -> Vec<(Fallback, String)> {
+        self.shared().fallbacks.lock().clone().into_iter().collect()
+    }
+
+    /// Says how much of the GPU's free memory its engine has yet to use. Buffers and pins take none of that.
+    #[doc(hidden)]
+    pub fn leave_to_engine(&self, bytes: u64) {
+        self.shared().engine_bytes.store(bytes, Relaxed);
+    }
+
+    /// The bytes that have crossed the bus through a staging buffer, because their host memory was not pinned.
+    #[doc(hidden)]
+    pub fn staged_bytes(&self) -> u64 {
+        self.shared().staged_bytes.load(Relaxed)
     }
 
     /// The bytes of GPU memory that buffers may take. Shrinks on [`GpuError::OutOfMemory`].
@@ -197,16 +218,20 @@ impl Gpu {
                 Ok(Taken::Pages(pages)) => return Ok(Ok(Buffer::new(self, pages, len))),
                 Err(error) => return Ok(Err(error)),
             };
-            let allocated = context.allocate(bytes);
-            let mut pool = self.shared().pool.lock();
-            match allocated {
-                Ok(address) => pool.add_chunk(address, bytes),
-                Err(failure) if failure.is_out_of_memory() => {
-                    pool.budget = pool.held;
-                    return Ok(Err(GpuError::OutOfMemory));
+            let mut address = None;
+            if self.shared().has_spare(context, bytes)? {
+                match context.allocate(bytes) {
+                    Ok(allocated) => address = Some(allocated),
+                    Err(failure) if failure.is_out_of_memory() => {}
+                    Err(failure) => return Err(failure),
                 }
-                Err(failure) => return Err(failure),
             }
+            let mut pool = self.shared().pool.lock();
+            let Some(address) = address else {
+                pool.budget = pool.held;
+                return Ok(Err(GpuError::OutOfMemory));
+            };
+            pool.add_chunk(address, bytes);
         }
     }
 
@@ -225,6 +250,19 @@ impl Gpu {
         .await
     }
 
+    /// As [`Self::export`], with a file descriptor. `len` is a multiple of the driver's granularity, which is usually 2 MiB.
+    ///
+    /// # Errors
+    /// [`GpuError::Import`] if the driver cannot do that, or [`GpuError::Lost`].
+    #[doc(hidden)]
+    pub async fn export_descriptor(&self, len: u64) -> Result<(Import, OwnedFd), GpuError> {
+        self.call(move |gpu, context| match context.export_descriptor(len) {
+            Ok((range, descriptor)) => Ok(Ok((Import::new(gpu, range, None), descriptor))),
+            Err(failure) => refusal(context, failure).map(Err),
+        })
+        .await?
+    }
+
     /// Benchmarks the raw driver: returns the best time of `rounds` for uploading `len` bytes from pinned memory, and for downloading them.
     /// The memory for this is kept for the lifetime of this GPU's context.
     ///
@@ -240,15 +278,52 @@ impl Gpu {
     /// # Errors
     /// [`GpuError::Import`] or [`GpuError::Lost`].
     pub async fn import(&self, handle: [u8; HANDLE_BYTES]) -> Result<Import, GpuError> {
+        self.import_with(move |context| context.import(handle))
+            .await
+    }
+
+    /// Maps the allocation of `len` bytes that another process exported with `cuMemExportToShareableHandle`.
+    ///
+    /// # Errors
+    /// [`GpuError::Range`] for a length that no allocation can have, [`GpuError::Import`] or [`GpuError::Lost`].
+    #[doc(hidden)]
+    pub async fn import_descriptor(
+        &self,
+        descriptor: OwnedFd,
+        len: u64,
+    ) -> Result<Import, GpuError> {
+        if !(1..=self.info().total_bytes).contains(&len) {
+            return Err(GpuError::Range);
+        }
+        let imported = self
+            .import_with(move |context| context.import_descriptor(descriptor.as_fd(), len))
+            .await;
+        match &imported {
+            Ok(_) => {
+                _ = self
+                    .shared()
+                    .fallbacks
+                    .lock()
+                    .remove(&Fallback::Descriptors)
+            }
+            Err(GpuError::Import(reason)) => self
+                .shared()
+                .fall_back(Fallback::Descriptors, reason.clone()),
+            Err(_) => {}
+        }
+        imported
+    }
+
+    async fn import_with(
+        &self,
+        map: impl FnOnce(&mut Context) -> Result<Range<u64>, Failure> + Send + 'static,
+    ) -> Result<Import, GpuError> {
         let permit = Arc::clone(&self.0.imports)
             .try_acquire_owned()
             .map_err(|_| GpuError::Import(format!("{IMPORTS_MAX} handles are already open")))?;
-        self.call(move |gpu, context| match context.import(handle) {
+        self.call(move |gpu, context| match map(context) {
             Ok(range) => Ok(Ok(Import::new(gpu, range, Some(permit)))),
-            Err(failure) => {
-                context.probe()?;
-                Ok(Err(GpuError::Import(failure.to_string())))
-            }
+            Err(failure) => refusal(context, failure).map(Err),
         })
         .await?
     }
@@ -405,4 +480,10 @@ impl Gpu {
         }
         self.shared().lose(format!("no progress for {limit:?}"));
     }
+}
+
+/// The error for a failure to share memory, unless the GPU itself has failed.
+fn refusal(context: &Context, failure: Failure) -> Result<GpuError, Failure> {
+    context.probe()?;
+    Ok(GpuError::Import(failure.to_string()))
 }

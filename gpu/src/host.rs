@@ -1,10 +1,12 @@
-//! Host memory that copies read and write. Arenas are pinned chunk by chunk at first use, so that a GPU or a network card
-//! reaches them directly.
+//! Host memory that copies read and write. Arenas are pinned chunk by chunk, in the background or else at first use, so that a GPU or
+//! a network card reaches them directly.
 //!
 //! A pinned chunk keeps its physical pages. Once its arena has returned some of those to the kernel, a GPU would go on using the
 //! old ones, so the chunk is *stale*: its copies are staged until those in flight have ended and it is unpinned.
 
 #![expect(unsafe_code, reason = "a GPU copies between addresses")]
+
+mod ahead;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -13,25 +15,32 @@ use std::mem::ManuallyDrop;
 use std::ops::Range;
 use std::ptr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use ultrakv_base::to_u64;
 
-use crate::Gpu;
+use self::ahead::Ahead;
+pub use self::ahead::Pinning;
 use crate::driver::Context;
-use crate::step::Move;
+use crate::rectangle::Row;
+use crate::step::Copies;
+use crate::worker::Shared;
+use crate::{Fallback, Gpu};
 
 /// Arenas are pinned in chunks of this size.
-pub const PIN_BYTES: usize = 16 << 20;
+pub const PIN_BYTES: usize = ultrakv_cache::CHUNK_BYTES;
 /// How long a transfer waits for its memory to be pinned. It is staged after that.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The registered arenas, by start address. Pinning applies to the whole process.
 static ARENAS: Mutex<BTreeMap<usize, Arc<Arena>>> = Mutex::new(BTreeMap::new());
+
+/// The bytes that GPUs have pinned.
+static PINNED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Host memory that a download from the GPU fills.
 pub trait Target: Send + 'static {
@@ -107,6 +116,26 @@ struct Arena {
     may_pin: MayPin,
     /// Pinned chunks by number; `None` for a stale chunk.
     chunks: Mutex<BTreeMap<usize, Option<Arc<Pin>>>>,
+    /// Locked before `chunks`.
+    ahead: Mutex<Ahead>,
+}
+
+impl Arena {
+    /// Marks the pinned chunks at these offsets stale.
+    fn make_stale(&self, offsets: &Range<usize>) {
+        let mut chunks = self.chunks.lock();
+        let touched = chunks.range_mut(offsets.start / PIN_BYTES..offsets.end.div_ceil(PIN_BYTES));
+        let pins: Vec<_> = touched.filter_map(|(_, pin)| pin.take()).collect();
+        // Dropping a pin can take the lock.
+        drop(chunks);
+        drop(pins);
+    }
+
+    /// Lets a chunk that is no longer pinned be pinned again.
+    fn forget(&self, number: usize) {
+        self.chunks.lock().remove(&number);
+        self.ahead.lock().go_back_to(number);
+    }
 }
 
 /// A memory mapping that GPUs may pin for as long as this value exists.
@@ -123,6 +152,7 @@ impl HostArena {
             addresses,
             may_pin: Box::new(may_pin),
             chunks: Mutex::default(),
+            ahead: Mutex::default(),
         });
         ARENAS
             .lock()
@@ -138,18 +168,14 @@ impl HostArena {
 
     /// Marks the pinned chunks at these offsets stale. Call it after their pages were returned to the kernel, and before they are reused.
     pub fn released(&self, offsets: Range<usize>) {
-        let mut chunks = self.0.chunks.lock();
-        let touched = chunks.range_mut(offsets.start / PIN_BYTES..offsets.end.div_ceil(PIN_BYTES));
-        let pins: Vec<_> = touched.filter_map(|(_, pin)| pin.take()).collect();
-        // Dropping a pin can take the lock.
-        drop(chunks);
-        drop(pins);
+        self.0.make_stale(&offsets);
     }
 }
 
 impl Drop for HostArena {
     fn drop(&mut self) {
         ARENAS.lock().remove(&self.0.addresses.start);
+        self.pin_ahead(0, None);
         self.released(0..self.0.addresses.len());
     }
 }
@@ -229,33 +255,58 @@ impl Pin {
         Some(pin)
     }
 
-    /// Pins the chunk for all GPUs, unless it has become stale, in which case pinning would bring released pages back.
-    fn register(&self, gpu: Gpu, context: Option<&Context>) {
+    /// Pins the chunk for all GPUs, and returns whether it did. A chunk is requested only once.
+    fn register(&self, gpu: Gpu, context: Option<&Context>) -> bool {
+        // Pinning a stale chunk would bring its released pages back.
         let is_stale = matches!(self.arena.chunks.lock().get(&self.number), Some(None));
-        let is_pinned = !is_stale && context.is_some_and(|it| it.pin(&self.addresses).is_ok());
-        if !is_pinned && !is_stale {
-            gpu.shared().is_pinned.store(false, Relaxed);
-        }
-        // A chunk is requested only once.
+        let is_pinned = !is_stale && self.try_pin(&gpu, context);
         drop(self.pinned_by.set(is_pinned.then_some(gpu)));
+        is_pinned
+    }
+
+    fn try_pin(&self, gpu: &Gpu, context: Option<&Context>) -> bool {
+        let shared = gpu.shared();
+        // A pin's page tables may lie in the memory of every GPU. Those of a few transfer buffers do not matter.
+        let is_in_pool = self.arena.ahead.lock().is_wanted();
+        if is_in_pool && let Some(full) = Shared::any_full() {
+            full.fall_back(
+                Fallback::LowMemory,
+                "too little of its memory is free to pin more host memory".to_owned(),
+            );
+            // A later request tries again.
+            let offset = self.number * PIN_BYTES;
+            self.arena.make_stale(&(offset..offset + 1));
+            return false;
+        }
+        let reason = match context.map(|it| it.pin(&self.addresses)) {
+            Some(Ok(())) => {
+                PINNED_BYTES.fetch_add(to_u64(self.addresses.len()), Relaxed);
+                return true;
+            }
+            Some(Err(failure)) => failure.to_string(),
+            None => "the pinning thread has no context".to_owned(),
+        };
+        shared.is_pinned.store(false, Relaxed);
+        shared.fall_back(Fallback::Pinning, reason);
+        false
     }
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
         let number = self.number;
-        let address = self.addresses.start;
+        let addresses = self.addresses.clone();
         let gpu = std::mem::take(&mut self.pinned_by).into_inner().flatten();
         let Some(pinner) = gpu.as_ref().and_then(Gpu::pinner) else {
-            self.arena.chunks.lock().remove(&number);
+            self.arena.forget(number);
             return;
         };
         // If the driver fails, the chunk stays stale and its addresses are never mapped anew.
         let arena = ManuallyDrop::new(Arc::clone(&self.arena));
         pinner.run(move |context| {
-            if context.is_some_and(|it| it.unpin(address).is_ok()) {
-                let arena = ManuallyDrop::into_inner(arena);
-                arena.chunks.lock().remove(&number);
+            if context.is_some_and(|it| it.unpin(addresses.start).is_ok()) {
+                PINNED_BYTES.fetch_sub(to_u64(addresses.len()), Relaxed);
+                ManuallyDrop::into_inner(arena).forget(number);
             }
         });
     }
@@ -278,7 +329,7 @@ pub(crate) async fn pin(spans: &[Span], gpu: &Gpu) {
                 if !pin.is_requested.swap(true, Relaxed) {
                     let pin = Arc::clone(&pin);
                     let gpu = gpu.clone();
-                    pinner.run(move |context| pin.register(gpu, context));
+                    pinner.run(move |context| _ = pin.register(gpu, context));
                 }
                 if !pin.pinned_by.initialized() {
                     pending.push(pin);
@@ -295,24 +346,37 @@ pub(crate) async fn pin(spans: &[Span], gpu: &Gpu) {
     let _staged = tokio::time::timeout(PIN_TIMEOUT, pinned).await;
 }
 
-/// Returns host-to-device moves that need no staging, and the pins to hold while they run. `None` unless all memory is pinned.
-pub(crate) fn direct(copies: &[(Span, u64)]) -> Option<(Vec<Move>, Vec<Arc<Pin>>)> {
-    let mut moves = Vec::with_capacity(copies.len());
-    let mut pins = Vec::<Arc<Pin>>::new();
-    for (mut span, mut to) in copies.iter().copied() {
+/// Takes the parts that lie in pinned memory out of `copies`, and adds the pins to hold while they run to `pins`.
+pub(crate) fn take_pinned(copies: &mut Copies, pins: &mut Vec<Arc<Pin>>) -> Vec<Row> {
+    let mut rows = Vec::with_capacity(copies.len());
+    for (mut span, mut device) in std::mem::take(copies) {
         while span.len > 0 {
-            if !(pins.last()).is_some_and(|pin| pin.addresses.contains(&span.address)) {
-                let pin = Pin::around(span.address)?;
-                pin.pinned_by.get()?.as_ref()?;
-                pins.push(pin);
+            if !pins
+                .last()
+                .is_some_and(|pin| pin.addresses.contains(&span.address))
+            {
+                pins.extend(Pin::around(span.address));
             }
+            let Some(pin) = pins
+                .last()
+                .filter(|pin| pin.addresses.contains(&span.address))
+            else {
+                copies.push((span, device));
+                break;
+            };
             // One copy must not span two pinned ranges.
-            let part = span.split_front(pins.last()?.addresses.end - span.address);
-            let from = to_u64(part.address);
-            let len = to_u64(part.len);
-            moves.push(Move { from, to, len });
-            to += len;
+            let part = span.split_front(pin.addresses.end - span.address);
+            let piece = device.split_front(to_u64(part.len));
+            if matches!(pin.pinned_by.get(), Some(Some(_))) {
+                rows.push(Row {
+                    host: to_u64(part.address),
+                    host_range: pin.addresses.start,
+                    device: piece,
+                });
+            } else {
+                copies.push((part, piece));
+            }
         }
     }
-    Some((moves, pins))
+    rows
 }

@@ -7,6 +7,7 @@
 mod codec;
 mod driver;
 mod error;
+mod fallback;
 mod gpu;
 mod host;
 mod info;
@@ -14,6 +15,7 @@ mod memory;
 mod numa;
 mod pinner;
 mod pool;
+mod rectangle;
 mod self_test;
 mod step;
 mod transfer_queue;
@@ -21,7 +23,11 @@ mod worker;
 
 pub use driver::{HANDLE_BYTES, discover, is_exclusive};
 pub use error::{GpuError, Unavailable};
+#[doc(hidden)]
+pub use fallback::Fallback;
 pub use gpu::{Gpu, TRANSFER_BYTES_MAX};
+#[doc(hidden)]
+pub use host::Pinning;
 pub use host::{HostArena, HostChunk, PIN_BYTES, Target};
 pub use info::{GpuInfo, Uuid};
 pub use memory::{Buffer, DeviceRanges, IMPORTS_MAX, Import, PIECES_MAX};

@@ -31,6 +31,10 @@ impl Piece {
         }
     }
 
+    pub(crate) const fn shares_allocation(self, other: Self) -> bool {
+        self.base == other.base
+    }
+
     /// Splits off and returns the first `len` bytes of the device range, or all of it if it is shorter.
     pub(crate) fn split_front(&mut self, len: u64) -> Self {
         let len = len.min(self.len);
@@ -42,7 +46,7 @@ impl Piece {
 
     /// Extends this range by `next` if that directly follows it in the same allocation, and returns whether it did.
     pub(crate) fn absorb(&mut self, next: Self) -> bool {
-        let follows = self.base == next.base && self.address + self.len == next.address;
+        let follows = self.shares_allocation(next) && self.address + self.len == next.address;
         if follows {
             self.len += next.len;
         }

@@ -10,7 +10,7 @@ use crate::driver::Context;
 /// Work for the thread. It gets no context if the driver refused one.
 type Task = Box<dyn FnOnce(Option<&Context>) + Send>;
 
-/// A handle to the thread, which ends when this is dropped. Its queue holds at most one task for each chunk.
+/// A handle to the thread, which ends when this is dropped. Its queue holds at most one task for each chunk and arena.
 #[derive(Debug)]
 pub(crate) struct Pinner(mpsc::Sender<Task>);
 

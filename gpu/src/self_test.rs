@@ -10,7 +10,7 @@ use ultrakv_cache::layout::{BlockKind, BlockLayout, Dtype};
 
 use crate::driver::{Context, Failure};
 use crate::step::Move;
-use crate::{DeviceRanges, Gpu, GpuError, Import};
+use crate::{DeviceRanges, Gpu, GpuError, HostArena, Import};
 
 type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
 
@@ -40,6 +40,7 @@ pub(crate) async fn run(gpu: &Gpu) -> Outcome {
     });
     let block: Bytes = numbers.collect();
     copies(gpu, &memory, &block).await?;
+    copies_from_an_arena(gpu, &memory, &block).await?;
     for codec in [Codec::Int8, Codec::Fp8] {
         codecs(gpu, range(&memory, 0, BLOCK_BYTES)?, codec, &block).await?;
     }
@@ -79,6 +80,50 @@ async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
     gpu.copy(front, pieces.clone()).await?;
     compare("scatter", &gpu.download(whole).await?, &expected)?;
     compare("gather", &gpu.download(pieces).await?, block)
+}
+
+/// Loads use registered memory, which a driver treats differently from its own. Pieces at a constant distance make a pitched copy, and
+/// the same pieces backwards a batch.
+async fn copies_from_an_arena(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
+    let (_arena, source) = in_arena(block);
+    let len = BLOCK_BYTES / PIECES;
+    let forwards = Vec::from_iter((0..PIECES).map(|index| index * 2 * len));
+    let backwards = Vec::from_iter(forwards.iter().rev().map(|offset| offset + len));
+    for (operation, offsets) in [("a pitched copy", forwards), ("a batch", backwards)] {
+        let mut pieces = DeviceRanges::new();
+        for offset in &offsets {
+            pieces.push(memory, *offset, len)?;
+        }
+        gpu.upload(vec![source.clone()], pieces.clone()).await?;
+        let whole = gpu.download(range(memory, 0, memory.len())?).await?;
+        let found = offsets
+            .iter()
+            .map(|offset| whole.slice(to_usize(*offset)..to_usize(offset + len)));
+        compare(operation, &Vec::from_iter(found).concat(), block)?;
+        compare(operation, &gpu.download(pieces).await?, block)?;
+    }
+    Ok(())
+}
+
+/// Copies bytes to memory that a GPU may pin while the arena exists.
+fn in_arena(bytes: &[u8]) -> (HostArena, Bytes) {
+    // The largest page size of a supported system.
+    const PAGE_BYTES: usize = 64 << 10;
+    let mut memory = vec![0; 2 * PAGE_BYTES];
+    let start = memory.as_ptr().align_offset(PAGE_BYTES);
+    let (_, page) = memory.split_at_mut(start);
+    page.split_at_mut(bytes.len()).0.copy_from_slice(bytes);
+    let page = Bytes::from_owner(memory).slice(start..start + PAGE_BYTES);
+    let address = page.as_ptr().addr();
+    let source = page.slice(..bytes.len());
+    let may_pin = move |_| {
+        let _owned = &page;
+        true
+    };
+    (
+        HostArena::new(address..address + PAGE_BYTES, may_pin),
+        source,
+    )
 }
 
 async fn codecs(gpu: &Gpu, ranges: DeviceRanges, codec: Codec, block: &Bytes) -> Outcome {

@@ -55,8 +55,8 @@ impl Tiles {
     }
 }
 
-/// Host memory, each part with its address on the device.
-type Copies = Vec<(Span, u64)>;
+/// Host memory, each part with its range on the device.
+pub(crate) type Copies = Vec<(Span, Piece)>;
 
 pub(crate) enum Step {
     Upload(Copies),
@@ -102,7 +102,7 @@ pub(crate) fn pair(
     for mut span in spans {
         while span.len > 0 {
             let piece = remaining.next(free_bytes.min(to_u64(span.len)))?;
-            copies.push((span.split_front(to_usize(piece.len)), piece.address));
+            copies.push((span.split_front(to_usize(piece.len)), piece));
             free_bytes -= piece.len;
             if free_bytes == 0 || copies.len() == MOVES_MAX {
                 steps.push(step(std::mem::take(&mut copies)));

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
 
@@ -10,15 +11,14 @@ use crate::Gpu;
 use crate::driver::{Context, Failure, Kernel, Slot, Stream};
 use crate::host::{self, Pin, Span};
 use crate::memory::Piece;
-use crate::step::{MOVES_MAX, Move, STEP_BYTES, Step, Tiles};
+use crate::rectangle::{self, Direction, Row, SMALL_BYTES};
+use crate::step::{Copies, MOVES_MAX, Move, STEP_BYTES, Step, Tiles};
 use crate::worker::Track;
 
 /// Steps in flight on a stream: the host prepares one while the GPU works on the other.
 const SLOTS: usize = 2;
-/// The size below which a piece of a device-to-device copy is small. A kernel copies [`SMALL_PIECES_MIN`] or more small pieces.
-/// vLLM measured this limit for uploads to an H100; it has not been measured within a GPU.
+/// A kernel copies this many or more small pieces within the device, where the limit of [`SMALL_BYTES`] has not been measured.
 /// Copies over the bus never use a kernel, because it would interrupt the engine's.
-const SMALL_BYTES: u64 = 28 << 10;
 const SMALL_PIECES_MIN: usize = 16;
 /// The size in bytes of one `Move` descriptor in the gather and scatter kernel's table.
 const MOVE_BYTES: usize = 24;
@@ -42,7 +42,8 @@ pub(crate) struct Job {
 struct Queued {
     /// Host memory that receives the staging buffer's data when the step has finished.
     staged_for: Vec<Span>,
-    _pins: Vec<Arc<Pin>>,
+    staged_bytes: u64,
+    pins: Vec<Arc<Pin>>,
 }
 
 struct InFlightStep {
@@ -93,8 +94,8 @@ impl TransferQueue {
         self.jobs.is_empty()
     }
 
-    /// Completes the oldest step, if the GPU has finished it.
-    pub(crate) fn finish_step(&mut self) -> Result<bool, Failure> {
+    /// Completes the oldest step, if the GPU has finished it, and counts the bytes that it staged.
+    pub(crate) fn finish_step(&mut self, staged_bytes: &AtomicU64) -> Result<bool, Failure> {
         let Some(step) = self.in_flight.front_mut() else {
             return Ok(false);
         };
@@ -106,6 +107,7 @@ impl TransferQueue {
             span.write(step.slot.bytes(data(at, span.len))?);
             at += span.len;
         }
+        staged_bytes.fetch_add(step.queued.staged_bytes, Relaxed);
         let is_last = step.is_last;
         let freed = self.in_flight.pop_front();
         self.idle.extend(freed.map(|step| step.slot));
@@ -135,31 +137,12 @@ impl TransferQueue {
     }
 
     fn queue(&self, context: &Context, slot: &mut Slot, step: Step) -> Result<Queued, Failure> {
-        let direct = |copies: &[(Span, u64)]| self.may_pin.then(|| host::direct(copies))?;
-        let mut staged_for = Vec::new();
-        let mut pins = Vec::new();
-        let moves;
         match step {
             Step::Upload(copies) => {
-                (moves, pins) = match direct(&copies) {
-                    Some(direct) => direct,
-                    None => {
-                        stage(slot, copies.iter().map(|(span, _)| *span))?;
-                        (staged(slot, &copies)?, pins)
-                    }
-                };
-                context.copy(self.stream, &moves)?;
+                return self.cross_bus(context, slot, copies, Direction::Upload);
             }
             Step::Download(copies) => {
-                (moves, pins) = match direct(&copies) {
-                    Some(direct) => direct,
-                    None => {
-                        staged_for.extend(copies.iter().map(|(span, _)| *span));
-                        (staged(slot, &copies)?, pins)
-                    }
-                };
-                let reversed: Vec<_> = moves.into_iter().map(Move::reversed).collect();
-                context.copy(self.stream, &reversed)?;
+                return self.cross_bus(context, slot, copies, Direction::Download);
             }
             Step::Copy(moves) => {
                 let moves = Moves::stage(slot, moves)?;
@@ -168,10 +151,31 @@ impl TransferQueue {
             }
             Step::Decode(tiles) => self.decode(context, slot, &tiles)?,
         }
-        Ok(Queued {
-            staged_for,
-            _pins: pins,
-        })
+        Ok(Queued::default())
+    }
+
+    /// Queues copies between the host and the device. Only those whose memory is not pinned go through the staging buffer.
+    fn cross_bus(
+        &self,
+        context: &Context,
+        slot: &mut Slot,
+        mut copies: Copies,
+        direction: Direction,
+    ) -> Result<Queued, Failure> {
+        let mut queued = Queued::default();
+        let mut rows = Vec::new();
+        if self.may_pin {
+            rows = host::take_pinned(&mut copies, &mut queued.pins);
+        }
+        let unpinned = copies.iter().map(|(span, _)| *span);
+        queued.staged_bytes = unpinned.clone().map(|span| to_u64(span.len)).sum();
+        match direction {
+            Direction::Upload => _ = stage(slot, unpinned)?,
+            Direction::Download => queued.staged_for.extend(unpinned),
+        }
+        rows.extend(staged(slot, &copies)?);
+        context.copy_rectangles(self.stream, &rectangle::join(rows), direction)?;
+        Ok(queued)
     }
 
     fn decode(&self, context: &Context, slot: &mut Slot, tiles: &Tiles) -> Result<(), Failure> {
@@ -271,16 +275,18 @@ fn stage(slot: &mut Slot, spans: impl Iterator<Item = Span>) -> Result<usize, Fa
     Ok(at)
 }
 
-/// Returns the host-to-device moves from a staging buffer that holds the spans back to back.
-fn staged(slot: &mut Slot, copies: &[(Span, u64)]) -> Result<Vec<Move>, Failure> {
+/// Returns the copies between the device and a staging buffer that has the spans back to back.
+fn staged(slot: &mut Slot, copies: &Copies) -> Result<Vec<Row>, Failure> {
+    let mut rows = Vec::with_capacity(copies.len());
     let mut at = 0;
-    let moves = copies.iter().map(|(span, to)| {
+    for (span, device) in copies {
+        rows.push(Row {
+            host: slot.lend(&data(at, span.len))?,
+            // No chunk has this address.
+            host_range: 0,
+            device: *device,
+        });
         at += span.len;
-        Ok(Move {
-            from: slot.lend(&data(at - span.len, span.len))?,
-            to: *to,
-            len: to_u64(span.len),
-        })
-    });
-    moves.collect()
+    }
+    Ok(rows)
 }

@@ -1,7 +1,9 @@
 //! The thread that makes the driver calls of one GPU, except those that pin memory.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -10,7 +12,7 @@ use tokio::sync::{oneshot, watch};
 use crate::driver::{Context, Failure};
 use crate::pool::Pool;
 use crate::transfer_queue::{Job, TransferQueue};
-use crate::{GpuError, GpuInfo, Unavailable};
+use crate::{Fallback, GpuError, GpuInfo, Unavailable};
 
 /// The pause between polls of unfinished work doubles from `POLL_MIN` to `POLL_MAX`.
 const POLL_MIN: Duration = Duration::from_micros(20);
@@ -19,6 +21,13 @@ const POLL_MAX: Duration = Duration::from_millis(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the streams of a lost GPU are polled until they have stopped.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The node leaves this much of a GPU's memory free beyond what its engine asks for, or a 256th of a small GPU. vLLM keeps twice as much
+/// for allocations outside torch.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// The GPUs that have a context in this process.
+static STARTED: Mutex<Vec<Weak<Shared>>> = Mutex::new(Vec::new());
 
 /// The kinds of GPU work that make progress independently.
 #[derive(Clone, Copy)]
@@ -48,6 +57,11 @@ pub(crate) struct Shared {
     pub(crate) is_pinned: AtomicBool,
     pub(crate) has_batches: AtomicBool,
     pub(crate) free_bytes: AtomicU64,
+    /// The part of the free memory that the engine has yet to use.
+    pub(crate) engine_bytes: AtomicU64,
+    pub(crate) staged_bytes: AtomicU64,
+    /// The features that the GPU does without, each with the first reason.
+    pub(crate) fallbacks: Mutex<BTreeMap<Fallback, String>>,
     progress: [AtomicU64; 4],
 }
 
@@ -61,6 +75,9 @@ impl Shared {
             is_pinned: AtomicBool::new(false),
             has_batches: AtomicBool::new(false),
             free_bytes: AtomicU64::new(0),
+            engine_bytes: AtomicU64::new(0),
+            staged_bytes: AtomicU64::new(0),
+            fallbacks: Mutex::default(),
             progress: Default::default(),
         }
     }
@@ -74,6 +91,39 @@ impl Shared {
             Track::Within => within,
             Track::Calls => calls,
         }
+    }
+
+    /// Whether the node may take `bytes` more of the GPU's memory without running an engine out of it.
+    pub(crate) fn has_spare(&self, context: &Context, bytes: u64) -> Result<bool, Failure> {
+        Ok(context.free_bytes()? >= self.free_bytes_min().saturating_add(bytes))
+    }
+
+    fn free_bytes_min(&self) -> u64 {
+        let margin = FREE_BYTES_MIN.min(self.info.total_bytes / 256);
+        margin.saturating_add(self.engine_bytes.load(Relaxed))
+    }
+
+    /// A GPU of this process that had no memory to spare when it was last probed.
+    pub(crate) fn any_full() -> Option<Arc<Self>> {
+        let is_full = |it: &Arc<Self>| {
+            it.loss.borrow().is_none() && it.free_bytes.load(Relaxed) < it.free_bytes_min()
+        };
+        STARTED
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find(is_full)
+    }
+
+    /// Records that the GPU does without a feature, and logs that once.
+    pub(crate) fn fall_back(&self, feature: Fallback, detail: String) {
+        let mut fallbacks = self.fallbacks.lock();
+        if fallbacks.contains_key(&feature) {
+            return;
+        }
+        let gpu = self.info.uuid;
+        tracing::warn!(%gpu, code = feature.code(), detail, hint = feature.hint(), "a GPU uses a slower path");
+        fallbacks.insert(feature, detail);
     }
 
     /// Marks the GPU lost. The first reason stays.
@@ -92,7 +142,7 @@ struct Worker<'a> {
 
 /// Serves commands until every handle is dropped or the GPU is lost.
 pub(crate) fn run(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     pin: bool,
     commands: &Receiver<Command>,
     started: oneshot::Sender<Result<(), Unavailable>>,
@@ -101,6 +151,8 @@ pub(crate) fn run(
         Ok(worker) => worker,
         Err(reason) => return drop(started.send(Err(reason))),
     };
+    STARTED.lock().retain(|it| it.strong_count() > 0);
+    STARTED.lock().push(Arc::downgrade(shared));
     drop(started.send(Ok(())));
     if let Err(failure) = worker.serve(commands) {
         shared.lose(failure.to_string());
@@ -149,6 +201,11 @@ impl<'a> Worker<'a> {
                 TransferQueue::new(&mut context, Track::Within, pin)?,
             ),
         ];
+        if !shared.has_spare(&context, 0)? {
+            return Err(Unavailable::InitFailed(
+                "a context would leave too little memory to the engine".to_owned(),
+            ));
+        }
         shared.is_pinned.store(context.is_pinned(), Relaxed);
         shared.free_bytes.store(context.free_bytes()?, Relaxed);
         Ok(Self {
@@ -211,13 +268,16 @@ impl<'a> Worker<'a> {
     fn advance(&mut self) -> Result<bool, Failure> {
         let mut has_advanced = false;
         for (track, queue) in &mut self.queues {
-            if queue.finish_step()? {
+            if queue.finish_step(&self.shared.staged_bytes)? {
                 self.shared.progress(*track).fetch_add(1, Relaxed);
                 let has_batches = self.context.has_batches();
                 self.shared.has_batches.store(has_batches, Relaxed);
                 has_advanced = true;
             }
             has_advanced |= queue.start_step(&self.context)?;
+        }
+        for (feature, reason) in self.context.take_refusals() {
+            self.shared.fall_back(feature, reason);
         }
         Ok(has_advanced)
     }

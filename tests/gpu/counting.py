@@ -63,7 +63,7 @@ def counted(node, size, transfer):
     return Stats(size, crossings, cpu_copies, more["kernels"], more["calls"], more["pieces"], other_contexts, time.monotonic() - began)
 
 
-def measure(binary, model, count, spans_layers, strategy="adaptive"):
+def measure(binary, model, count, spans_layers, strategy="adaptive", faults=()):
     """The stats of a save of `count` pages into an empty node, and of their load. A codec is given the layout."""
     (layers, page_bytes), size, base = MODELS[model], count * block_bytes(model), ctypes.c_uint64()
     gpulib.use_gpu(RANK)
@@ -72,10 +72,15 @@ def measure(binary, model, count, spans_layers, strategy="adaptive"):
     tensors = [GpuTensor(base.value + layer * layer_stride, page_bytes, page_stride) for layer in range(layers)]
     layout = {"dtype": "bfloat16", "layers": layers, "heads": page_bytes // 2048, "head_size": 32, "tokens": 16}
     keys, pages = testbed.chain(count), random.Random(1).sample(range(count), count)
-    settings = {"cache": {"bytes_max": max(2 * size, 2048 * MIB), "strategy": strategy}}
-    with gpulib.Node(binary, json.dumps(settings)) as node, node.client() as client, client.gpu_pages(RANK, tensors, count) as gpu:
+    settings = {"cache": {"bytes_max": max(size + size // 4, 512 * MIB), "strategy": strategy}}
+    with (
+        gpulib.Node(binary, json.dumps(settings), faults=faults) as node,
+        node.client() as client,
+        client.gpu_pages(RANK, tensors, count) as gpu,
+    ):
         cache, moved = client.namespace(model, None if strategy == "adaptive" else layout, tokens=16), []
         gpu.connect()
+        testbed.wait_until(lambda: not node.report()["unpinned_bytes"], "the memory to be pinned", 300)
         write(base, size, 1)
         stats = {"save": counted(node, size, lambda: moved.append(cache.store_pages(keys, gpu, pages)))}
         write(base, size, 2)

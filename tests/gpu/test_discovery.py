@@ -70,12 +70,16 @@ def test_a_mig_instance_is_selected_by_its_uuid(binary):
 
 
 def test_doctor_tests_each_gpu_with_a_second_process(binary, tmp_path):
-    for fault in ("no-ipc-1", "exclusive-2", "corrupt-large-3"):
+    for fault in ("no-ipc-1", "exclusive-2", "corrupt-large-3", "no-export-4", "no-pitch-4", "batch-fault-5"):
         (tmp_path / fault).touch()
-    environment = os.environ | {"ULTRAKV_TEST_GPUS": "4", "ULTRAKV_TEST_GPU_CONTROL": str(tmp_path)}
+    environment = os.environ | {"ULTRAKV_TEST_GPUS": "6", "ULTRAKV_TEST_GPU_CONTROL": str(tmp_path)}
     result = subprocess.run([binary, "doctor", "--gpu", "--json"], env=environment, capture_output=True)
-    working, without_ipc, exclusive, corrupting = json.loads(result.stdout)["gpus"]
-    assert (result.returncode, working["problem"], working["batches"], len(working["rates"])) == (5, None, True, 4)
+    working, without_ipc, exclusive, corrupting, limited, faulting = json.loads(result.stdout)["gpus"]
+    assert (result.returncode, working["problem"], working["batches"], len(working["rates"])) == (5, None, True, 5)
+    assert (working["descriptors"], working["pitched_copies"], working["warnings"]) == (True, True, [])
+    assert (limited["problem"], limited["descriptors"], limited["pitched_copies"]) == (None, False, False)
+    assert [warning["code"] for warning in limited["warnings"]] == ["gpu_descriptors_refused", "gpu_pitched_copies_refused"]
+    assert faulting["problem"]["code"] == "gpu_self_test_failed"
     assert "cuIpcOpenMemHandle" in without_ipc["problem"]["detail"] and "MPS" in exclusive["problem"]["hint"]
     assert corrupting["problem"]["code"] == "gpu_self_test_failed" and "a save gave wrong bytes" in corrupting["problem"]["detail"]
     result = subprocess.run([binary, "doctor", "--gpu"], env=environment | {"ULTRAKV_TEST_GPUS": "0"}, capture_output=True, text=True)

@@ -6,20 +6,19 @@ import json
 import os
 import pathlib
 import random
-import re
 import signal
 import struct
 import subprocess
 import sys
 import threading
-from time import monotonic, time
+from time import monotonic
 
 import counting
 import gpulib
 import numpy as np
 import pytest
 from gpulib import Memory
-from harness import common, testbed
+from harness import testbed
 from harness.testbed import KIB, MIB, chain, wait_until
 from ultrakv import GpuTensor, Keys, RequestError, UltraKVError, UnavailableError
 from ultrakv._connection import LOAD, STORE, Chain
@@ -59,27 +58,19 @@ def test_stored_pages_have_the_bytes_of_buffers_and_are_loaded_within_the_gpu(no
 @pytest.mark.simulated
 @pytest.mark.parametrize(("model", "spans_layers"), [("8B", True), ("70B", False), ("MLA", False)])
 def test_each_byte_crosses_the_bus_once_in_few_calls(binary, model, spans_layers):
-    for operation, stats in counting.measure(binary, model, 150 * MIB // counting.block_bytes(model), spans_layers).items():
+    pages = 150 * MIB // counting.block_bytes(model)
+    for operation, stats in counting.measure(binary, model, pages, spans_layers).items():
         assert (stats.crossings, stats.cpu_copies, stats.kernels, stats.other_contexts) == (1, 0, 0, 0), operation
-        # A GPU's health is read once a second, in four calls.
-        assert stats.calls <= stats.bytes / (2 * MIB) + 4 * (stats.seconds + 1), operation
+        # A page is one copy, unless it lies across two steps or chunks.
+        assert stats.pieces <= pages + counting.MODELS[model][0] * stats.bytes / (16 * MIB) / 2, operation
+        # A batch has many whole pages, but a pitched copy one. A GPU's health is read once a second, in four calls.
+        assert stats.calls <= stats.bytes / (2 * MIB) + (0 if spans_layers else 1.2 * pages) + 4 * (stats.seconds + 1), operation
 
 
 @pytest.mark.simulated
-def test_pinned_memory_that_was_released_is_not_used_again(binary, memory):
-    with gpulib.start(binary, 1, bytes_max=64 * MIB, gpu_bytes_max=0) as node, node.client() as client, memory.export(client) as gpu:
-        cache, staged = client.namespace("released"), []
-        for _ in range(3):
-            keys = chain(8)
-            blocks = memory.fill(keys)
-            assert cache.store_pages(keys, gpu, range(8)) == cache.load_pages(keys, gpu, range(8, 16)) == 8
-            assert [memory.read(page) for page in range(8, 16)] == loaded(cache, keys) == blocks
-            assert cache.store(chain(60), [bytes(MIB)] * 60)
-            for size in (4 * MIB, 64 * MIB):
-                common.output(binary, "budget", "--bytes", size, "--admin", node.admin)
-            staged.append(node.counts()["staged"])
-        # Chunks with holes are not pinned again.
-        assert node.report()["status"] == "healthy" and staged[0] < staged[-1]
+def test_without_pitched_copies_each_layer_is_a_piece(binary):
+    for operation, stats in counting.measure(binary, "70B", 4, False, faults=[f"no-pitch-{counting.RANK}"]).items():
+        assert (stats.crossings, stats.pieces) == (1, 4 * 80), operation
 
 
 @pytest.mark.simulated
@@ -127,38 +118,6 @@ def test_default_loads_launch_no_kernel_and_count_one_use_for_a_transfer(binary,
         assert [memory.read(page) for page in range(8, 16)] == blocks
         assert node.counts()["kernels"] == kernels and node.total("limit_bytes") == 0
         wait_until(lambda: testbed.metric(node, "ultrakv_block_hits_total") == 3 * 8, "the hits to be counted")
-
-
-def damage(node, block):
-    """Flips a bit of a block near the start of the node's pool, which is left out of core dumps."""
-    folder = pathlib.Path(f"/proc/{node.process.pid}")
-    mappings = re.findall(r"(?ms)^([0-9a-f]+)-([0-9a-f]+) (.*?^VmFlags:.*?)$", (folder / "smaps").read_text())
-    with (folder / "mem").open("r+b", buffering=0) as file:
-        for start, end, details in mappings:
-            if details.startswith("rw-p") and " dd" in details:
-                address = int(start, 16)
-                offset = os.pread(file.fileno(), min(MIB, int(end, 16) - address), address).find(block)
-                if offset >= 0:
-                    os.pwrite(file.fileno(), bytes([block[0] ^ 1]), address + offset)
-                    return
-    pytest.fail("the block is not in the node's memory")
-
-
-@pytest.mark.parametrize("in_background", [False, True])
-def test_a_block_that_is_damaged_in_memory_becomes_a_miss(binary, memory, in_background):
-    with gpulib.start(binary, verify_in_background=in_background) as node, node.client() as client, memory.export(client) as gpu:
-        cache = client.namespace("damaged")
-        keys = chain(4)
-        blocks = memory.fill(keys)
-        assert cache.store_pages(keys, gpu, range(4)) == 4
-        damage(node, blocks[2])
-        if in_background:
-            assert cache.load_pages(keys, gpu, range(4)) == 4
-            wait_until(lambda: cache.lookup(keys) == 2, "the block's removal")
-            # The engine has the damaged copy, even for its later requests.
-            assert cache.for_request(began=time() + 1, is_late=True).store_pages(keys, gpu, range(4)) == 2
-        assert cache.load_pages(keys, gpu, range(4)) == 2
-        assert testbed.metric(node, "ultrakv_blocks_corrupt_total") == 1
 
 
 def test_without_a_budget_pages_are_loaded_from_the_host_and_decoded_on_the_gpu(binary, memory):

@@ -3,9 +3,14 @@
 //! Parsing borrows from the frame and checks every count against the bytes that are there, so a frame cannot cost more
 //! memory than its own length.
 
+mod gpu_step;
+
 use bytes::{Buf as _, BufMut as _};
 use thiserror::Error;
 use ultrakv_base::to_usize;
+
+#[doc(hidden)]
+pub use self::gpu_step::{GPU_PAGES_VERSION, GpuStep};
 
 /// The first version of the binary client protocol, which every build supports.
 pub const VERSION: u32 = 1;
@@ -130,6 +135,9 @@ pub enum Malformed {
         "GPU pages need a region number, at least one page, 1 to {GPU_TENSORS_MAX} handles and tensors, and 1 <= page_bytes <= page_stride"
     )]
     GpuPages,
+    /// A step of the registration of GPU pages has an unknown version or number.
+    #[error("this node knows steps 1 to 4 of version {GPU_PAGES_VERSION} of GPU pages")]
+    GpuStep,
 }
 
 impl From<bytes::TryGetError> for Malformed {
@@ -356,25 +364,10 @@ impl GpuPages {
             return Err(Malformed::GpuPages);
         }
         let mut handles = Vec::new();
-        let mut tensors = Vec::new();
         for _ in 0..handle_count {
             handles.push(array(body)?);
         }
-        for _ in 0..tensor_count {
-            let tensor = GpuTensor {
-                handle: count(body)?,
-                offset: body.try_get_u64_le()?,
-                page_bytes: body.try_get_u64_le()?,
-                page_stride: body.try_get_u64_le()?,
-            };
-            if !(1..=tensor.page_stride).contains(&tensor.page_bytes) {
-                return Err(Malformed::GpuPages);
-            }
-            tensors.push(tensor);
-        }
-        if !body.is_empty() {
-            return Err(Malformed::Length);
-        }
+        let tensors = parse_tensors(body, tensor_count)?;
         Ok(Self {
             region,
             gpu,
@@ -383,6 +376,27 @@ impl GpuPages {
             tensors,
         })
     }
+}
+
+/// Parses the tensors with which a body ends.
+fn parse_tensors(body: &mut &[u8], tensor_count: usize) -> Result<Vec<GpuTensor>, Malformed> {
+    let mut tensors = Vec::new();
+    for _ in 0..tensor_count {
+        let tensor = GpuTensor {
+            handle: count(body)?,
+            offset: body.try_get_u64_le()?,
+            page_bytes: body.try_get_u64_le()?,
+            page_stride: body.try_get_u64_le()?,
+        };
+        if !(1..=tensor.page_stride).contains(&tensor.page_bytes) {
+            return Err(Malformed::GpuPages);
+        }
+        tensors.push(tensor);
+    }
+    if !body.is_empty() {
+        return Err(Malformed::Length);
+    }
+    Ok(tensors)
 }
 
 fn array<const N: usize>(body: &mut &[u8]) -> Result<[u8; N], Malformed> {

@@ -99,6 +99,9 @@ impl AsRef<[u8]> for Decoded {
     }
 }
 
+/// The first quality contract, under which blocks shrink if their service has not asked for a codec.
+pub(crate) const LOSSLESS_CONTRACT: ContractId = ContractId::numbered(1);
+
 impl Coder {
     /// Creates a coder for shards with this page size; a block that would save no page stays raw. It uses at most half of the
     /// cores, leaving the rest for other work.

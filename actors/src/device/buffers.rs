@@ -29,7 +29,9 @@ struct Idle {
 
 struct Pages {
     bytes: MappedSlice,
-    _pins: HostArena,
+    pins: HostArena,
+    /// Whether the pages have been zeroed since their last use.
+    is_zeroed: bool,
 }
 
 impl Pages {
@@ -42,7 +44,11 @@ impl Pages {
             let _owned = &mapping;
             true
         });
-        Ok(Self { bytes, _pins: pins })
+        Ok(Self {
+            bytes,
+            pins,
+            is_zeroed: true,
+        })
     }
 
     fn capacity(&self) -> usize {
@@ -62,7 +68,7 @@ impl BufferPool {
         };
         let mut idle = self.0.lock();
         let fits = |it: &Pages| (capacity..=2 * capacity).contains(&it.capacity());
-        let pages = if let Some(index) = idle.buffers.iter().rposition(fits) {
+        let mut pages = if let Some(index) = idle.buffers.iter().rposition(fits) {
             idle.unused -= usize::from(index < idle.unused);
             idle.buffers.remove(index)
         } else {
@@ -77,6 +83,7 @@ impl BufferPool {
             drop((idle, replaced));
             Pages::new(capacity)?
         };
+        pages.is_zeroed = false;
         Ok(Buffer {
             pages: Some(pages),
             len,
@@ -85,12 +92,23 @@ impl BufferPool {
     }
 
     /// Frees the buffers that have not been used since the previous call.
+    ///
+    /// Pinned ones stay, since a load would wait for their successors. They are zeroed instead, because no erasure reaches them.
     pub fn release_unused(&self) {
         let mut idle = self.0.lock();
         let count = idle.unused;
-        let released: Vec<_> = idle.buffers.drain(..count).collect();
+        let needs_work = |it: &mut Pages| !(it.is_zeroed && it.pins.is_pinned());
+        let mut unused: Vec<_> = idle.buffers.extract_if(..count, needs_work).collect();
         idle.unused = idle.buffers.len();
-        drop((idle, released));
+        drop(idle);
+        unused.retain(|it| it.pins.is_pinned());
+        for mut pages in unused {
+            pages.bytes.as_mut().fill(0);
+            pages.is_zeroed = true;
+            let mut idle = self.0.lock();
+            idle.buffers.insert(0, pages);
+            idle.unused += 1;
+        }
     }
 }
 
@@ -158,5 +176,18 @@ mod tests {
         drop(pool.take(8 << 20).unwrap());
         pool.release_unused();
         assert_eq!(idle_mib(&pool), [8]);
+    }
+
+    #[test]
+    fn a_pinned_buffer_outlasts_a_pause_and_its_bytes_do_not() {
+        let pool = BufferPool::default();
+        let mut buffers = [2, 6].map(|mib| pool.take(mib << 20).unwrap());
+        buffers[1].as_mut().fill(7);
+        ultrakv_gpu::HostChunk::around(buffers[1].as_ref().as_ptr().addr()).unwrap();
+        drop(buffers);
+        pool.release_unused();
+        pool.release_unused();
+        assert_eq!(idle_mib(&pool), [6]);
+        assert!(!pool.take(6 << 20).unwrap().as_ref().contains(&7));
     }
 }

@@ -144,6 +144,10 @@ impl Memory for FileMemory {
         self.written_bytes.fetch_max(end, Ordering::Relaxed);
     }
 
+    fn pins(&self) -> Option<&HostArena> {
+        Some(&self.pins)
+    }
+
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {
         let range = self.mapping.range(offset, len)?;
         if self.is_released.load(Ordering::SeqCst) {

@@ -2,16 +2,15 @@
 //!
 //! A huge page is several times faster to touch first and to copy, but becomes resident as a whole. An arena fills from its start,
 //! so only the huge page at the end of what was written is partly unused. Huge pages are therefore requested only ahead of that
-//! point: among discarded pages, the kernel would fill the holes again. For the same reason, a GPU pins no chunk with such holes.
+//! point: among discarded pages, the kernel would fill the holes again. A chunk that is pinned has no holes, and gets them again.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use ultrakv_base::{to_u64, to_usize};
-use ultrakv_gpu::{HostArena, PIN_BYTES};
+use ultrakv_gpu::HostArena;
 
 use super::mapping::{MappedSlice, Mapping, huge_page_bytes, system_page_bytes};
 use super::{Device, Memory, TierError};
@@ -65,9 +64,11 @@ impl Device for HostDevice {
             ..Residency::default()
         }));
         let shared = (Arc::clone(&mapping), Arc::clone(&residency));
-        let may_pin = move |bytes| {
-            let (_mapping, residency) = &shared;
-            residency.lock().pin(&bytes, page_bytes)
+        let may_pin = move |bytes: Range<usize>| {
+            let (mapping, residency) = &shared;
+            mapping.advise_huge(bytes.clone(), true);
+            residency.lock().pin(&bytes, page_bytes);
+            true
         };
         Ok(Arc::new(HostMemory {
             pins: HostArena::new(mapping.addresses(), may_pin),
@@ -101,29 +102,21 @@ struct Residency {
     expected: usize,
     /// Where the last huge page that was written ends.
     huge_written: usize,
-    /// The chunks of [`PIN_BYTES`] in which pages were ever discarded.
-    discarded: BTreeSet<usize>,
+    /// Whether pages were ever discarded.
+    has_discarded: bool,
     /// Set if the kernel refused a NUMA policy, as in most containers. A page then lies with the thread that first touches it, which
     /// should be its GPU's.
     is_placed_by_touch: bool,
 }
 
 impl Residency {
-    /// Counts a chunk that is to be pinned as resident. Returns `false` instead if pinning it would bring discarded pages back.
-    fn pin(&mut self, bytes: &Range<usize>, page_bytes: usize) -> bool {
-        let pages = bytes.start / page_bytes..bytes.end.div_ceil(page_bytes);
-        let is_resident = |page: usize| {
-            self.bits
-                .get(page / 64)
-                .is_some_and(|word| word & (1 << (page % 64)) != 0)
-        };
-        let may_pin =
-            !self.discarded.contains(&(bytes.start / PIN_BYTES)) || pages.clone().all(is_resident);
-        if may_pin {
-            self.huge_written = self.huge_written.max(bytes.end.min(self.huge.end));
-            self.set(pages, true);
-        }
-        may_pin
+    /// Counts a chunk that is to be pinned as resident.
+    fn pin(&mut self, bytes: &Range<usize>, page_bytes: usize) {
+        self.huge_written = self.huge_written.max(bytes.end.min(self.huge.end));
+        self.set(
+            bytes.start / page_bytes..bytes.end.div_ceil(page_bytes),
+            true,
+        );
     }
 
     fn set(&mut self, mut pages: Range<usize>, is_resident: bool) {
@@ -243,7 +236,7 @@ impl Memory for HostMemory {
         let mut residency = self.residency.lock();
         let end = to_usize(end).min(residency.huge.start);
         let whole = residency.expected..end - end % self.huge_bytes;
-        if !whole.is_empty() && residency.discarded.is_empty() {
+        if !whole.is_empty() && !residency.has_discarded {
             residency.expected = whole.end;
             self.mapping.advise_huge(whole, true);
         }
@@ -251,6 +244,14 @@ impl Memory for HostMemory {
 
     fn is_pinned(&self) -> bool {
         self.pins.is_pinned()
+    }
+
+    fn pins(&self) -> Option<&HostArena> {
+        Some(&self.pins)
+    }
+
+    fn is_placed_by_touch(&self) -> bool {
+        self.residency.lock().is_placed_by_touch
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError> {
@@ -272,9 +273,7 @@ impl Memory for HostMemory {
             residency.huge.start = written.end;
         }
         residency.set(first / self.page_bytes..end / self.page_bytes, false);
-        residency
-            .discarded
-            .extend(first / PIN_BYTES..end.div_ceil(PIN_BYTES));
+        residency.has_discarded = true;
         drop(residency);
         let released = self.mapping.release(first..end);
         self.pins.released(first..end);

@@ -17,6 +17,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ultrakv_gpu::HostArena;
 
 pub use buffers::{Buffer, BufferPool};
 pub use fake::FakeDevice;
@@ -147,6 +148,18 @@ pub trait Memory: Send + Sync + fmt::Debug {
 
     /// Whether a GPU or a network card has pinned some of the memory, which a discard would undo.
     fn is_pinned(&self) -> bool {
+        false
+    }
+
+    /// The mapping as devices pin it, if they can.
+    #[doc(hidden)]
+    fn pins(&self) -> Option<&HostArena> {
+        None
+    }
+
+    /// Whether a page lies on the NUMA node of the thread that first touches it.
+    #[doc(hidden)]
+    fn is_placed_by_touch(&self) -> bool {
         false
     }
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use ultrakv_base::to_usize;
+use ultrakv_gpu::Gpu;
 
 use super::{Memory, TierError};
 
@@ -88,6 +89,19 @@ impl Region {
         self.parts.iter().any(|it| it.is_pinned())
     }
 
+    /// Has the first `bytes` of each part pinned in the background, by the GPU that `pinner` gives for the part and its index.
+    pub(crate) fn pin_ahead<'a>(
+        &self,
+        bytes: u64,
+        pinner: impl Fn(&dyn Memory, usize) -> Option<&'a Gpu>,
+    ) {
+        for (index, memory) in self.parts.iter().enumerate() {
+            if let Some(pins) = memory.pins() {
+                pins.pin_ahead(bytes, pinner(&**memory, index));
+            }
+        }
+    }
+
     /// The pages of the part that has this one.
     pub(crate) const fn part_around(&self, page: u32) -> Range<u32> {
         let start = page - page % self.part_pages;
@@ -129,6 +143,33 @@ impl Region {
         self.discard_unchecked(pages)
     }
 
+    /// As [`Self::discard`], but the pages within the first `kept_bytes` of their part are only zeroed, and so stay pinned.
+    pub(crate) fn discard_beyond(
+        &self,
+        pages: Range<u32>,
+        kept_bytes: u64,
+    ) -> Result<(), TierError> {
+        let kept_pages = u32::try_from(kept_bytes / u64::from(self.page_bytes)).unwrap_or(u32::MAX);
+        let border = self
+            .part_around(pages.start)
+            .start
+            .saturating_add(kept_pages)
+            .clamp(pages.start, pages.end);
+        if pages.start < border {
+            let is_claimed = self.claims.lock().overlaps(&(pages.start..border));
+            assert!(!is_claimed, "pages {pages:?} are zeroed while claimed");
+            let (memory, offset, len) = self.locate(&(pages.start..border));
+            memory.write_with(offset, to_usize(len), &mut |bytes| {
+                bytes.fill(0);
+                bytes.len()
+            })?;
+        }
+        if border < pages.end {
+            self.discard(border..pages.end)?;
+        }
+        Ok(())
+    }
+
     /// Admits no further readers, and leaves the memory as it is.
     pub(crate) fn close(&self) {
         self.claims.lock().phase = Phase::Closed;
@@ -136,6 +177,7 @@ impl Region {
 
     /// Retires the arena: nothing new will be claimed, and each page is released once it is unclaimed.
     pub(crate) fn retire(&self) {
+        self.pin_ahead(0, |_, _| None);
         let mut claims = self.claims.lock();
         claims.phase = Phase::Retired;
         let claimed = claims.extents.clone();

@@ -49,7 +49,15 @@ impl Actor for GpuActor {
     ) -> Result<Promotions, ActorProcessingErr> {
         self.0.begin(incarnation, myself.clone());
         myself.send_message(GpuMsg::Tick)?;
-        Ok(Promotions::default())
+        let mut promotions = Promotions::default();
+        if self.0.gpu.takes_blocks() {
+            // An engine that starts later then finds the context when it measures the free memory.
+            let shard = Arc::clone(&self.0);
+            promotions
+                .tasks
+                .spawn(async move { _ = shard.gpu.open().await });
+        }
+        Ok(promotions)
     }
 
     async fn handle(

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_cache::{ArenaId, BlockKey};
-use ultrakv_gpu::Uuid;
+use ultrakv_gpu::{Gpu, Uuid};
 
 pub(crate) use actor::{GpuActor, Promotion};
 pub(crate) use index::GpuBlock;
@@ -102,6 +102,24 @@ impl GpuTier {
     pub(crate) fn nearest_part(&self, uuid: Uuid) -> Option<u8> {
         let node = self.named(uuid)?.gpu.numa_node?;
         u8::try_from(self.numa_nodes.binary_search(&node).ok()?).ok()
+    }
+
+    /// The GPUs that are open and not lost, each with its NUMA node.
+    pub(crate) fn open(&self) -> impl Iterator<Item = (&Gpu, Option<u16>)> {
+        let open = self
+            .shards
+            .iter()
+            .filter_map(|shard| Some((shard.gpu.get()?, shard.gpu.numa_node)));
+        open.filter(|(gpu, _)| gpu.loss().is_none())
+    }
+
+    /// An open GPU that can pin memory; with `part`, one that is nearest to that part of an arena.
+    pub(crate) fn pinning(&self, part: Option<usize>) -> Option<&Gpu> {
+        let wanted = part.and_then(|part| self.numa_nodes.get(part).copied());
+        let found = self
+            .open()
+            .find(|(gpu, node)| gpu.is_pinned() && (wanted.is_none() || wanted == *node));
+        found.map(|(gpu, _)| gpu)
     }
 
     pub(crate) fn numbered(&self, part: usize) -> Option<&Arc<GpuShard>> {

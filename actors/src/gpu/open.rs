@@ -1,4 +1,4 @@
-//! Finds the GPUs that the settings select, and opens each when it is first needed: a context takes memory from the engine.
+//! Finds the GPUs that the settings select, and opens those that the settings or an engine name: a context takes memory from the engine.
 
 use std::path::Path;
 
@@ -6,7 +6,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 use ultrakv_config::CacheSettings;
-use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
+use ultrakv_gpu::{Gpu, GpuInfo, Pinning, Unavailable};
+
+/// What a context and the node's scratch buffers are taken to need. It has not been measured.
+const CONTEXT_BYTES: u64 = 640 << 20;
+/// Pinned bytes for each byte of GPU memory that their page tables may take: 8 bytes for a page of 4 KiB.
+const PINNED_PER_GPU_BYTE: u64 = 512;
 
 /// Why a node does not use one GPU, or any GPU.
 #[derive(Clone, Debug, Serialize)]
@@ -30,7 +35,7 @@ pub(crate) struct SelectedGpu {
     pub(super) budget: u64,
     pub(super) numa_node: Option<u16>,
     pin_memory: bool,
-    is_exclusive: bool,
+    pub(crate) is_exclusive: bool,
     /// Whether the settings request this GPU explicitly. Otherwise the node opens it only for an engine that runs on it.
     is_requested: bool,
     opened: OnceCell<Gpu>,
@@ -47,6 +52,19 @@ impl SelectedGpu {
     pub(crate) fn takes_blocks(&self) -> bool {
         self.get().is_some()
             || self.is_requested && !self.is_exclusive && self.problem.lock().is_none()
+    }
+
+    /// The GPU memory that the node may still take, and that an engine should therefore leave free.
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        let Some(gpu) = self.get() else {
+            return CONTEXT_BYTES + self.budget;
+        };
+        let unpinned = if gpu.is_pinned() {
+            Pinning::now().pending_bytes
+        } else {
+            0
+        };
+        gpu.budget().saturating_sub(gpu.held()) + unpinned / PINNED_PER_GPU_BYTE
     }
 
     /// Opens and self-tests the GPU, unless it is already open. After a failure, the next call tries again.

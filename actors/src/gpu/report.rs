@@ -1,6 +1,7 @@
 //! Status reports of the GPU tier.
 
 use serde::Serialize;
+use ultrakv_gpu::{Fallback, Pinning};
 
 use super::{GpuProblem, GpuTier};
 
@@ -14,6 +15,12 @@ pub struct GpuReport {
     pub problems: Vec<GpuProblem>,
     /// The report of each GPU shard.
     pub devices: Vec<GpuShardReport>,
+    /// The slower paths that open GPUs use, and why.
+    pub fallbacks: Vec<GpuProblem>,
+    /// The host memory that is pinned for GPUs, in bytes.
+    pub pinned_bytes: u64,
+    /// The host memory that has yet to be pinned in the background, in bytes.
+    pub unpinned_bytes: u64,
 }
 
 /// A status report on one GPU shard. Its counters run from the node's start.
@@ -30,7 +37,7 @@ pub struct GpuShardReport {
     pub status: &'static str,
     /// Why the GPU was lost, or failed to open.
     pub error: Option<String>,
-    /// Whether the node has created a context on the GPU, which it does on first use.
+    /// Whether the node has created a context on the GPU, which it does once its settings or an engine name the GPU.
     pub open: bool,
     /// Whether copies go through pinned host memory.
     pub pinned: bool,
@@ -56,6 +63,8 @@ pub struct GpuShardReport {
     pub damaged: u64,
     /// The number of allocations that the GPU driver refused for lack of memory.
     pub out_of_memory: u64,
+    /// The bytes that the node has copied through a staging buffer, because their host memory was not pinned.
+    pub staged_bytes: u64,
 }
 
 impl GpuTier {
@@ -75,10 +84,28 @@ impl GpuTier {
         } else {
             "healthy"
         };
+        let pinning = Pinning::now();
+        let mut fallbacks = Vec::new();
+        for (gpu, _) in self.open() {
+            for (feature, reason) in gpu.fallbacks() {
+                let has_recovered = feature == Fallback::LowMemory && pinning.pending_bytes == 0;
+                if !has_recovered {
+                    fallbacks.push(GpuProblem {
+                        code: feature.code(),
+                        detail: format!("GPU {}: {reason}", gpu.info().ordinal),
+                        hint: feature.hint(),
+                        is_warning: true,
+                    });
+                }
+            }
+        }
         GpuReport {
             status,
             problems,
             devices,
+            fallbacks,
+            pinned_bytes: pinning.pinned_bytes,
+            unpinned_bytes: pinning.pending_bytes,
         }
     }
 }

@@ -243,6 +243,7 @@ impl GpuShard {
             pinned: self.gpu.get().is_some_and(Gpu::is_pinned),
             total_bytes: info.total_bytes,
             free_bytes: self.gpu.get().map_or(0, Gpu::free_bytes),
+            staged_bytes: self.gpu.get().map_or(0, Gpu::staged_bytes),
             limit_bytes,
             used_bytes: index.bytes,
             blocks: to_u64(index.len()),

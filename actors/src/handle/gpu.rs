@@ -13,7 +13,7 @@ use crate::clock::Deadline;
 use crate::gpu::{GpuBlock, GpuProblem, GpuReport, GpuShard, Promotion};
 use crate::placement::Placement;
 use crate::shard::{Condition, ShardMsg};
-use crate::{Disk, Domain, RequestError};
+use crate::{Disk, Domain, Encoding, RequestError};
 
 /// The most blocks that one use promotes to one GPU.
 const PROMOTION_BLOCKS_MAX: usize = 4_096;
@@ -48,13 +48,42 @@ impl CacheHandle {
 
     /// Opens a GPU for an engine that runs on it. `None` if the node does not use it.
     pub async fn open_gpu(&self, gpu: Uuid) -> Option<Result<Gpu, GpuProblem>> {
-        Some(self.inner.gpus.named(gpu)?.gpu.open().await.cloned())
+        let selected = &self.inner.gpus.named(gpu)?.gpu;
+        let was_open = selected.get().is_some();
+        let opened = selected.open().await.cloned();
+        if opened.is_ok() && !was_open {
+            let deadline = self.block_shard().clock.deadline(HOST_WITHIN);
+            // This begins the pinning. If the shard is busy, its next tick does.
+            let _busy = self.call_block_shard((), deadline, ShardMsg::Resize).await;
+        }
+        Some(opened)
+    }
+
+    /// Opens a GPU whose engine is about to size its cache, unless the GPU is in exclusive mode. Returns whether it is open, and the
+    /// memory that the node may still take on it. `None` if the node does not use it.
+    #[doc(hidden)]
+    pub async fn prepare_gpu(&self, gpu: Uuid) -> Option<Result<(bool, u64), GpuProblem>> {
+        let selected = &self.inner.gpus.named(gpu)?.gpu;
+        if !selected.is_exclusive
+            && let Err(problem) = self.open_gpu(gpu).await?
+        {
+            return Some(Err(problem));
+        }
+        if let Some(gpu) = selected.get() {
+            // An earlier engine's claim has ended with it.
+            gpu.leave_to_engine(0);
+        }
+        Some(Ok((selected.get().is_some(), selected.reserve_bytes())))
     }
 
     /// Returns the domain of a caller on this GPU. The blocks that it brings into host memory lie on the GPU's NUMA node if they can.
+    /// They stay raw on every node, unless the service has asked for a codec.
     #[must_use]
     pub fn near_gpu(&self, mut domain: Domain, gpu: Uuid) -> Domain {
         domain.arena_part = self.inner.gpus.nearest_part(gpu);
+        if domain.encoding() == Encoding::Late(None) {
+            return domain.for_made(Encoding::Raw);
+        }
         domain
     }
 

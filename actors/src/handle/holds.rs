@@ -41,12 +41,6 @@ impl CacheHandle {
         self.call_block_shard(hold, deadline, ShardMsg::Hold).await
     }
 
-    /// Remembers that a block which an engine may have loaded was found damaged.
-    pub fn note_damaged(&self, domain: &Domain, address: &BlockAddress) {
-        let mut times = self.inner.deletion_times.lock();
-        times.damage(domain.arena, address.key, self.unix_ms());
-    }
-
     /// Remembers that any block may have been deleted without this node's knowledge.
     pub fn note_missed_deletions(&self) {
         self.inner.deletion_times.lock().clear_all(self.unix_ms());

@@ -18,6 +18,7 @@ mod put;
 mod quotas;
 mod restart;
 mod retain;
+mod samples;
 mod tiers;
 mod writer;
 

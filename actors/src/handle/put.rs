@@ -247,7 +247,7 @@ impl CacheHandle {
         });
         let blocks: Vec<ReserveBlock> = blocks.collect();
         let reserved = shard
-            .reserve(&permit, &blocks, domain.arena_part, condition, deadline)
+            .reserve(&permit, &blocks, domain, condition, deadline)
             .await?;
         let conditions = std::iter::once(condition).chain(std::iter::repeat(Condition::None));
         let admissions = reserved.into_iter().zip(run).zip(conditions);

@@ -193,13 +193,15 @@ impl CacheHandle {
             if let Some((address, slot)) = addresses.get(at).zip(leases.get_mut(at))
                 && let Some(lease) = slot
             {
+                // Before the hash, which so covers the sampled bytes.
+                let sample = lease.sample();
                 let is_intact = is_intact(&address.key, &lease.header, &lease.extents).await;
                 if !is_intact {
                     metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
                     tracing::error!(key = ?address.key, "a restored block fails its checksum, and is removed");
                     *slot = None;
                 }
-                results.push((address.key, is_intact));
+                results.push((address.key, is_intact.then_some(sample)));
             }
         }
         // If this fails, the next reader verifies them again.

@@ -190,9 +190,11 @@ impl BlockWriter {
         let permit = last.permit.clone();
         let timer = last.timer.take();
         let link = last.link.take();
-        let run = run
-            .into_iter()
-            .map(|it| (it.reservation, it.checksum.finish(), it.condition));
+        let run = run.into_iter().map(|mut writer| {
+            let checksum = writer.checksum.finish();
+            let sample = writer.reservation.sample(checksum, writer.payload_bytes);
+            (writer.reservation, checksum, sample, writer.condition)
+        });
         let reply = Reservation::commit(&incarnation, run, permit)?;
         if let Some(link) = link.clone() {
             link.settle(true);

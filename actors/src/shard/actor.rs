@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::Mutex;
-use ultrakv_cache::{BlockKey, ContractId, Demotion, Effect, Event, Lent, Shrink, Term};
+use ultrakv_cache::{BlockKey, Demotion, Effect, Event, Shrink, Term};
 
 use super::budget::Excess;
 use super::message::{
@@ -19,9 +19,6 @@ use super::reserve::{admit, commit, reserve};
 pub(crate) use super::state::ShardLink;
 use super::state::ShardState;
 use crate::{BootId, RequestError};
-
-/// Scattered blocks compacted per batch. This is enough to keep up, since few blocks are scattered.
-const GATHER_BLOCKS_MAX: u32 = 8;
 
 /// The actor of one shard. Each incarnation is a new actor.
 pub(crate) struct ShardActor;
@@ -135,9 +132,9 @@ fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             respond(state, request, |state, ()| state.shard.chains_by_value())
         }
         ShardMsg::Restore(request) => respond(state, request, ShardState::restore),
-        ShardMsg::Verified(request) => respond(state, request, |state, results| {
-            state.run(|shard, effects| shard.record_verified(&results, effects));
-        }),
+        ShardMsg::Verified(request) => respond(state, request, ShardState::record_verified),
+        ShardMsg::Samples(request) => respond(state, request, ShardState::take_samples),
+        ShardMsg::Unhashed(request) => respond(state, request, ShardState::lend_unhashed),
         ShardMsg::DiscardFree(request) => respond(state, request, ShardState::discard_free),
         ShardMsg::Explain(request) => {
             respond(state, request, |state, key| state.shard.explain(&key));
@@ -398,31 +395,9 @@ fn evict(state: &mut ShardState, step: EvictionStep) -> EvictionOutcome {
     }
     let report = state.report();
     state.meters.publish(report);
-    // Compact only in the first step of a round, so that blocks that could not be moved wait for the next tick.
-    let is_done = outcome.candidates.is_empty() && !outcome.more;
-    if !step.is_continuation && is_done && report.scattered > 0 {
-        outcome.candidates = scattered(state);
+    // Blocks that could not be moved wait for the next tick.
+    if !step.is_continuation && outcome.candidates.is_empty() && !outcome.more {
+        outcome.candidates = state.blocks_to_move(report.scattered);
     }
     outcome
-}
-
-/// Returns blocks in non-contiguous pages that could be made contiguous.
-fn scattered(state: &mut ShardState) -> Vec<Candidate> {
-    let effect = state.call(|ticket| Event::Gather {
-        ticket,
-        blocks_max: GATHER_BLOCKS_MAX,
-    });
-    let Effect::Scattered { blocks, .. } = effect else {
-        unexpected_effect(&effect)
-    };
-    let candidate = |(key, lent): (BlockKey, Lent)| {
-        let arena = lent.arena;
-        Some(Candidate {
-            key,
-            is_first: false,
-            contract_id: ContractId::NONE,
-            block: state.lend(lent, arena)?,
-        })
-    };
-    blocks.into_iter().filter_map(candidate).collect()
 }

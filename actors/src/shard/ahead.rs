@@ -41,6 +41,10 @@ impl ShardState {
             // A folder's pages are all resident, and those ahead may hold restored blocks.
             return region.expect_writes(&(first..end));
         }
+        if self.pinned_since.is_some() {
+            // Pinning touches whole chunks.
+            return;
+        }
         let written = u64::from(end - first) * self.page_bytes();
         let ahead = self.ahead.parts.entry(first).or_default();
         if written > ahead.start {
@@ -95,18 +99,22 @@ impl ShardState {
         let unused = self.budget.bytes_max.saturating_sub(used);
         let ahead = self.ahead.parts.values().map(|it| it.end - it.start);
         unused.checked_sub(ahead.sum()).unwrap_or_else(|| {
-            for (part, ahead) in self.ahead.parts.clone() {
-                let Range { start, end } = self.pages_of(part, &ahead);
-                if start < end {
-                    self.discard(PageRange {
-                        first: start,
-                        pages: end - start,
-                    });
-                }
-                self.ahead.parts.insert(part, ahead.start..ahead.start);
-            }
+            self.release_ahead();
             0
         })
+    }
+
+    pub(super) fn release_ahead(&mut self) {
+        for (part, ahead) in self.ahead.parts.clone() {
+            let Range { start, end } = self.pages_of(part, &ahead);
+            if start < end {
+                self.discard(PageRange {
+                    first: start,
+                    pages: end - start,
+                });
+            }
+            self.ahead.parts.insert(part, ahead.start..ahead.start);
+        }
     }
 
     fn page_bytes(&self) -> u64 {

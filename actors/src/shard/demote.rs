@@ -8,9 +8,9 @@ use ultrakv_cache::{Demoted, Demotion, Effect, Event, Lent, Listed, ReserveBlock
 use super::message::{Condition, Reserve, Reserved, ShardMsg};
 use super::port::ShardPort;
 use super::state::ShardState;
-use crate::RequestError;
 use crate::clock::Deadline;
 use crate::handle::Permit;
+use crate::{Domain, RequestError};
 
 /// The longest time that a writer waits for the disk; also capped at half its remaining time. After that, victims are dropped.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -21,7 +21,7 @@ impl ShardPort {
         &self,
         permit: &Permit,
         blocks: &[ReserveBlock],
-        arena_part: Option<u8>,
+        domain: &Domain,
         condition: Condition,
         deadline: Deadline,
     ) -> Result<Vec<Reserved>, RequestError> {
@@ -33,7 +33,8 @@ impl ShardPort {
             let may_wait = !has_timed_out && !self.is_disk_stalled.load(Ordering::Relaxed);
             let request = Reserve {
                 blocks: blocks.to_vec(),
-                arena_part,
+                arena_part: domain.arena_part,
+                is_late_save: domain.is_late_save,
                 condition,
                 may_wait,
             };

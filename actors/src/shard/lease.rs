@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use ultrakv_cache::{BlockHeader, BlockKey, Checksum, Extents, LeaseId, Lent, ReservationId};
+use ultrakv_cache::{
+    BlockHeader, BlockKey, Checksum, Extents, LeaseId, Lent, ReservationId, Sample,
+};
 
 use super::message::{Commit, Committed, Condition, ShardMsg};
 use super::port::Incarnation;
@@ -148,6 +150,13 @@ impl AsRef<[u8]> for HeldPayload {
 }
 
 impl BlockLease {
+    /// Samples the block's bytes as they are now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sample(&self) -> Sample {
+        Sample::of(self.header.checksum, self.extents.iter().map(AsRef::as_ref))
+    }
+
     /// Converts a lease to a contiguous block that keeps the lease, even if it has several extents.
     pub(crate) fn into_held(self) -> LeasedBlock {
         let extents = self.extents.clone();
@@ -191,15 +200,23 @@ pub(crate) struct Reservation {
     claim: Option<Claim>,
     id: ReservationId,
     incarnation: Arc<Incarnation>,
+    /// Whether a GPU may load the block, which then checks its sample.
+    is_sampled: bool,
     committed: bool,
 }
 
 impl Reservation {
-    pub(crate) fn new(id: ReservationId, claim: Claim, incarnation: Arc<Incarnation>) -> Self {
+    pub(crate) fn new(
+        id: ReservationId,
+        claim: Claim,
+        incarnation: Arc<Incarnation>,
+        is_sampled: bool,
+    ) -> Self {
         Self {
             claim: Some(claim),
             id,
             incarnation,
+            is_sampled,
             committed: false,
         }
     }
@@ -208,6 +225,15 @@ impl Reservation {
     pub(crate) fn pages(&mut self) -> &mut Claim {
         let claim = self.claim.as_mut();
         claim.unwrap_or_else(|| unreachable!("the claim ends only with the reservation"))
+    }
+
+    /// Samples the filled pages, if that is of use. Their first `payload_bytes` have this checksum.
+    pub(crate) fn sample(&mut self, checksum: u64, payload_bytes: u64) -> Option<Sample> {
+        if !self.is_sampled {
+            return None;
+        }
+        let extents = self.pages().extents(payload_bytes).ok()?;
+        Some(Sample::of(checksum, extents.iter().map(AsRef::as_ref)))
     }
 
     pub(super) const fn id(&self) -> ReservationId {
@@ -219,14 +245,14 @@ impl Reservation {
         Arc::clone(&self.incarnation)
     }
 
-    /// Commits blocks that were reserved together, each with its checksum, to make them visible. Returns the receiver of the outcomes.
+    /// Commits blocks that were reserved together, each with its checksum and sample, to make them visible. Returns the receiver of the outcomes.
     pub(crate) fn commit(
         incarnation: &Incarnation,
-        run: impl Iterator<Item = (Self, u64, Condition)>,
+        run: impl Iterator<Item = (Self, u64, Option<Sample>, Condition)>,
         permit: Permit,
     ) -> Result<oneshot::Receiver<Vec<Committed>>, RequestError> {
         // Each writer's claim ends here, before the shard may lend the pages to a reader.
-        let run = run.map(|(mut reservation, checksum, condition)| {
+        let run = run.map(|(mut reservation, checksum, sample, condition)| {
             assert!(
                 std::ptr::eq(&*reservation.incarnation, incarnation),
                 "reserved in another life"
@@ -235,6 +261,7 @@ impl Reservation {
             Commit {
                 reservation: reservation.id,
                 checksum,
+                sample,
                 condition,
             }
         });

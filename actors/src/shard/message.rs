@@ -8,12 +8,13 @@ use tokio::sync::oneshot;
 use ultrakv_cache::{
     ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Hold,
     Listed, Paging, Pin, PinOutcome, PutRefusal, RankedBlock, Recast, ReservationId, ReserveBlock,
-    SavedBlock, Shrink,
+    Sample, SavedBlock, Shrink,
 };
 
 use super::capacity::Capacity;
 use super::lease::{LentBlock, Reservation};
 use super::report::{PolicyReport, ShardReport};
+use super::samples::Unhashed;
 use super::writes::WriteCounts;
 use crate::clock::Deadline;
 use crate::handle::Permit;
@@ -55,8 +56,12 @@ pub(crate) enum ShardMsg {
     Rank(ShardRequest<(), Vec<Vec<RankedBlock>>>),
     /// Takes over blocks from a memory folder's index, and returns the number of all blocks.
     Restore(ShardRequest<Vec<SavedBlock>, u64>),
-    /// Says for restored blocks whether they are intact.
-    Verified(ShardRequest<Vec<(BlockKey, bool)>, ()>),
+    /// Gives restored blocks their samples, or none if they are damaged.
+    Verified(ShardRequest<Vec<(BlockKey, Option<Sample>)>, ()>),
+    /// Returns the samples of the blocks with these keys and checksums, and queues the blocks for a full hash.
+    Samples(ShardRequest<Vec<(BlockKey, u64)>, Vec<Option<Sample>>>),
+    /// Leases the next of those blocks, given a limit in bytes and one in blocks.
+    Unhashed(ShardRequest<(u64, usize), Vec<Unhashed>>),
     /// Lends those of these blocks that are present to the disk tier.
     PersistKeys(ShardRequest<Vec<BlockKey>, ()>),
     /// Discards about this many bytes of the free pages, or all. Returns the bytes that are left.
@@ -137,6 +142,7 @@ impl ShardMsg {
                 | Self::Capacity(_)
                 | Self::Get(_)
                 | Self::Verified(_)
+                | Self::Samples(_)
                 | Self::Reserve(_)
                 | Self::Commit { .. }
                 | Self::Abort { .. }
@@ -175,6 +181,7 @@ pub(crate) struct LentBlocks {
 pub(crate) struct Reserve {
     pub(crate) blocks: Vec<ReserveBlock>,
     pub(crate) arena_part: Option<u8>,
+    pub(crate) is_late_save: bool,
     /// What must hold for the first block to be reserved and committed.
     pub(crate) condition: Condition,
     /// Whether the writer prefers waiting for the disk to having victims dropped.
@@ -185,6 +192,7 @@ pub(crate) struct Reserve {
 pub(crate) struct Commit {
     pub(super) reservation: ReservationId,
     pub(super) checksum: u64,
+    pub(super) sample: Option<Sample>,
     pub(super) condition: Condition,
 }
 
@@ -241,7 +249,7 @@ pub(crate) struct EvictionStep {
     pub(crate) shrink: Shrink,
 }
 
-/// A block to move to other pages: either to shrink it, or to make a scattered block contiguous.
+/// A block to move to other pages: either to shrink it, or to make a scattered block contiguous, or to empty its chunk.
 #[derive(Debug)]
 pub(crate) struct Candidate {
     pub(crate) key: BlockKey,

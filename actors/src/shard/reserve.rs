@@ -61,6 +61,9 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
         match &reserved {
             Reserved::Pages(reservation) => {
                 state.shard.link(reservation.id(), block.parent);
+                if run.is_late_save {
+                    state.shard.mark_late_save(reservation.id());
+                }
                 let now = state.link.port.clock.now();
                 anchor = Some(parent.filter(|parent| state.shard.contains(parent, now)));
             }
@@ -151,7 +154,13 @@ pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Even
             let ends = extents.as_slice().iter().map(PageRange::end);
             state.follow_writer(&region, ends.max().unwrap_or(0));
             let incarnation = std::sync::Arc::clone(&state.incarnation);
-            Reserved::Pages(Reservation::new(reservation, claim, incarnation))
+            let is_sampled = !state.link.gpus.shards.is_empty();
+            Reserved::Pages(Reservation::new(
+                reservation,
+                claim,
+                incarnation,
+                is_sampled,
+            ))
         }
         Err(error) => {
             state
@@ -170,6 +179,7 @@ pub(super) fn commit(state: &mut ShardState, run: Vec<Commit>) -> Vec<Committed>
     let commit = |Commit {
                       reservation,
                       checksum,
+                      sample,
                       condition,
                   }| {
         // The commit then finds no reservation.
@@ -177,6 +187,7 @@ pub(super) fn commit(state: &mut ShardState, run: Vec<Commit>) -> Vec<Committed>
             state.feed(Event::Abort { reservation });
         }
         state.shard.seal(reservation, checksum);
+        state.shard.seal_sample(reservation, sample);
         match state.call(|ticket| Event::Commit {
             ticket,
             reservation,

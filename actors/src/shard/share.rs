@@ -51,7 +51,7 @@ impl EntryShare {
 }
 
 impl ShardState {
-    fn holds_blocks(&self) -> bool {
+    pub(super) fn holds_blocks(&self) -> bool {
         self.link.port.index == BLOCK_SHARD
     }
 
@@ -196,9 +196,8 @@ impl ShardState {
         let wanted = (used + spare_bytes).min(self.budget.bytes_max);
         share.used_bytes.store(used, Ordering::Relaxed);
         let reserved = share.reserved_bytes.swap(wanted, Ordering::Relaxed);
-        let is_signaled = &self.link.block_shard().is_pressure_signaled;
-        if wanted > reserved && !is_signaled.swap(true, Ordering::SeqCst) {
-            self.link.eviction.pressure(BLOCK_SHARD);
+        if wanted > reserved {
+            self.link.eviction.check_again(self.link.block_shard());
         }
     }
 

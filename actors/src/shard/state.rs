@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedMutexGuard, watch};
 use ultrakv_cache::{
-    ArenaId, Budget, Effect, Event, Extents, Fit, Lent, ListPage, PageRange, Shard, ShardConfig,
-    Ticket,
+    ArenaId, Budget, Effect, Event, Extents, Fit, Lent, ListPage, Now, PageRange, Shard,
+    ShardConfig, Ticket,
 };
 
 use super::ahead::Ahead;
@@ -77,6 +77,8 @@ pub(crate) struct ShardState {
     pub(super) timed: TimedLeases,
     pub(super) writes: Writes,
     pub(super) ahead: Ahead,
+    /// When a device began to pin the pool, if one has.
+    pub(super) pinned_since: Option<Now>,
     /// Set during an eviction step, to suppress pressure notifications. Otherwise a shard with nothing to evict would keep the
     /// eviction actor in an endless loop.
     pub(super) is_evicting: bool,
@@ -133,6 +135,7 @@ impl ShardState {
             timed: TimedLeases::new(),
             writes: Writes::default(),
             ahead: Ahead::default(),
+            pinned_since: None,
             is_evicting: false,
             is_ticking: false,
             is_in_step: true,
@@ -188,8 +191,7 @@ impl ShardState {
             event,
             Event::Reserve { .. } | Event::Purge { .. } | Event::Tick
         ) {
-            let is_pinned = self.pool.as_ref().is_some_and(|pool| pool.is_pinned());
-            self.shard.set_memory_pinned(is_pinned);
+            self.follow_pins();
         }
         let now = self.link.port.clock.now();
         self.run(|shard, effects| shard.handle(event, now, effects))
@@ -300,7 +302,9 @@ impl ShardState {
         let Some(pool) = &self.pool else {
             return;
         };
-        if let Err(error) = pool.discard(pages.first..pages.end()) {
+        let kept_bytes = self.shard.pinned_part_bytes().unwrap_or(0);
+        self.stop_pinning_beyond_limit();
+        if let Err(error) = pool.discard_beyond(pages.first..pages.end(), kept_bytes) {
             self.link
                 .port
                 .tier_failed("failed to release pages", &error);
@@ -343,9 +347,8 @@ impl ShardState {
 
     /// Notifies the eviction actor of pressure, unless a notification is pending.
     fn signal_pressure(&self) {
-        let port = &self.link.port;
-        if !self.is_evicting && !port.is_pressure_signaled.swap(true, Ordering::SeqCst) {
-            self.link.eviction.pressure(port.index);
+        if !self.is_evicting {
+            self.link.eviction.check_again(&self.link.port);
         }
     }
 
@@ -426,6 +429,12 @@ impl ShardState {
     /// # Panics
     /// As [`ShardState::call`].
     pub(super) fn settle_budget(&mut self) -> Fit {
+        let fit = self.apply_budget();
+        self.pin_for_gpus();
+        fit
+    }
+
+    fn apply_budget(&mut self) -> Fit {
         self.follow_other_shards();
         let budget = self.demote_from_spare(self.budget_left(self.link.port.settings().budget));
         if self.settled == Some(budget) {

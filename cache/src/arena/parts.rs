@@ -35,9 +35,59 @@ impl Parts {
         self.parts.iter().map(Arena::resident_free_pages).sum()
     }
 
-    pub(crate) fn has_resident_range(&self, pages: u32) -> bool {
-        let mut parts = self.parts.iter();
-        parts.any(|part| part.resident_free.best_fit(pages).is_some())
+    /// Number of allocated pages beyond the parts' limit.
+    pub(crate) fn stranded_pages(&self) -> u32 {
+        self.parts.iter().map(Arena::stranded_pages).sum()
+    }
+
+    /// Whether some of these pages lie beyond their part's limit.
+    pub(crate) fn is_stranded(&self, extents: &Extents) -> bool {
+        let mut ranges = extents.as_slice().iter();
+        ranges.any(|range| range.first % self.part_pages + range.pages > self.limit())
+    }
+
+    /// The number of leading pages of each part that may be allocated.
+    pub(crate) fn limit(&self) -> u32 {
+        self.parts.first().map_or(0, |part| part.limit)
+    }
+
+    pub(crate) fn set_limit(&mut self, limit: u32) {
+        self.parts.iter_mut().for_each(|part| part.set_limit(limit));
+    }
+
+    /// The end of the pages that are allocated or resident, in the part where that is highest. To be called without a limit.
+    pub(crate) fn used_end(&self) -> u32 {
+        let end_in = |part: &Arena| {
+            let free_tail = part.free.last().filter(|range| range.end() == part.pages);
+            let allocated_end = free_tail.map_or(part.pages, |range| range.first);
+            allocated_end.max(part.resident_free.last().map_or(0, |range| range.end()))
+        };
+        self.parts.iter().map(end_in).max().unwrap_or(0)
+    }
+
+    /// The start of each part.
+    pub(crate) fn first_pages(&self) -> impl Iterator<Item = u32> + use<> {
+        let part_pages = self.part_pages;
+        (0..)
+            .take(self.parts.len())
+            .map(move |index| index * part_pages)
+    }
+
+    /// Marks pages beyond the limit as no longer resident, if all are free. Returns whether they are.
+    pub(crate) fn discard_closed(&mut self, range: PageRange) -> bool {
+        let index = self.part_of(range.first).map(usize::from);
+        let Some(part) = index.and_then(|index| self.parts.get_mut(index)) else {
+            return false;
+        };
+        let range = PageRange {
+            first: range.first % self.part_pages,
+            ..range
+        };
+        let is_free = part.closed.covers(range);
+        if is_free {
+            part.resident_closed.remove(range);
+        }
+        is_free
     }
 
     pub(crate) fn has_range(&self, pages: u32) -> bool {
@@ -57,7 +107,7 @@ impl Parts {
     /// Allocates pages in the preferred part, or else in the smallest one that has resident pages for them.
     ///
     /// A preference lets a part grow only while the budget `has_spare` pages, and only to an equal share of it. Moving memory between
-    /// parts later would leave holes, around which no GPU can pin.
+    /// parts later would cost a discard and a first touch.
     pub(crate) fn allocate(
         &mut self,
         pages: u32,
@@ -80,23 +130,6 @@ impl Parts {
             (!part.has_range(pages), !fits, !is_preferred, resident(part))
         })?;
         let extents = part.allocate(pages)?;
-        Some(self.numbered(index, extents))
-    }
-
-    /// As [`Arena::allocate_resident`], if possible in the preferred part.
-    pub(crate) fn allocate_resident(
-        &mut self,
-        pages: u32,
-        preferred: Option<u8>,
-        spare_pages: u64,
-    ) -> Option<Extents> {
-        let parts = self.parts.iter_mut().zip(0..=u8::MAX);
-        let (part, index) = parts.max_by_key(|(part, index)| {
-            let has_range = part.resident_free.best_fit(pages).is_some();
-            let is_preferred = has_range && preferred == Some(*index);
-            (has_range, is_preferred, part.resident_free_pages())
-        })?;
-        let extents = part.allocate_resident(pages, spare_pages)?;
         Some(self.numbered(index, extents))
     }
 
@@ -147,7 +180,8 @@ impl Parts {
             .iter()
             .zip(0_u32..)
             .flat_map(move |(part, index)| {
-                part.resident_free.iter().map(move |range| PageRange {
+                let ranges = part.resident_free.iter().chain(part.resident_closed.iter());
+                ranges.map(move |range| PageRange {
                     first: range.first + index * self.part_pages,
                     ..range
                 })

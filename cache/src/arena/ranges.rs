@@ -52,16 +52,53 @@ impl Ranges {
         Some(PageRange { first, pages })
     }
 
+    /// The highest range in the set.
+    pub(crate) fn last(&self) -> Option<PageRange> {
+        let (&first, &pages) = self.by_first.last_key_value()?;
+        Some(PageRange { first, pages })
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = PageRange> {
         self.by_length
             .iter()
             .map(|&(pages, first)| PageRange { first, pages })
     }
 
-    /// The number of pages in the `count` longest ranges.
-    pub(crate) fn pages_of_longest(&self, count: usize) -> u32 {
-        let longest = self.by_length.iter().rev().take(count);
-        longest.map(|(pages, _)| pages).sum()
+    /// Moves the pages of `range` that are in this set to another, which has none of them.
+    pub(crate) fn move_to(&mut self, other: &mut Self, range: PageRange) {
+        while let Some(found) = self.last_overlapping(range).filter(|_| range.pages > 0) {
+            let (_, found) = found.split_at(range.first);
+            let (found, _) = found.split_at(range.end());
+            self.remove(found);
+            other.insert(found);
+        }
+    }
+
+    /// Removes whole aligned groups of pages, until `pages` pages are reached or no group is found. Appends their ranges to `taken` and
+    /// returns the number of pages.
+    pub(crate) fn take_groups(
+        &mut self,
+        pages: u32,
+        group: u32,
+        taken: &mut Vec<PageRange>,
+    ) -> u32 {
+        let mut done = 0;
+        while let Some(found) = self.longest().filter(|_| done < pages) {
+            // The upper end, so that low pages stay resident and are used again.
+            let end = found.end() - found.end() % group;
+            let wanted = end.saturating_sub(pages - done);
+            let first = (wanted - wanted % group).max(found.first.next_multiple_of(group));
+            if first >= end {
+                break;
+            }
+            let range = PageRange {
+                first,
+                pages: end - first,
+            };
+            done += self.remove(range);
+            taken.push(range);
+        }
+        done
     }
 
     /// Adds pages, none of which is in the set.

@@ -47,9 +47,7 @@ macro_rules! kernel {
                     let length = count.min(ROUND_STRIPES - position);
                     let mut plain = [$splat(0); $lanes];
                     let mut step = |at: usize| {
-                        if MODE >= COPY {
-                            _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(PREFETCH_STRIPES).cast());
-                        }
+                        _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(PREFETCH_STRIPES).cast());
                         let lanes = words
                             .iter_mut()
                             .zip(&mut plain)

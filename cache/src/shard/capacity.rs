@@ -2,6 +2,7 @@
 
 use super::{Backing, Remains, Shard};
 use crate::arena::Extents;
+use crate::budget::Usage;
 use crate::effect::{Effect, PutRefusal};
 use crate::entry::{EntryId, Removal};
 use crate::event::{Pin, Shrink, Ticket};
@@ -13,6 +14,7 @@ use crate::shard::store::Denied;
 use crate::time::Now;
 
 /// The resources that a new block needs.
+#[derive(Clone, Copy, Default)]
 pub(super) struct Need {
     pub(super) bytes: u64,
     pub(super) tokens: u64,
@@ -29,14 +31,17 @@ pub(super) struct Goal {
 impl Shard {
     /// Whether the resources that a new block needs fit beside those in use.
     pub(super) fn fits(&self, need: &Need) -> bool {
+        self.fits_beside(&self.usage, need)
+    }
+
+    pub(super) fn fits_beside(&self, usage: &Usage, need: &Need) -> bool {
         let with = |used: u64, more: u64| used.saturating_add(more);
-        with(self.usage.bytes, need.bytes) <= self.budget.bytes_max
+        with(usage.bytes, need.bytes) <= self.budget.bytes_max
             && self
                 .budget
                 .tokens_max
-                .is_none_or(|max| with(self.usage.tokens, need.tokens) <= max)
-            && self
-                .usage
+                .is_none_or(|max| with(usage.tokens, need.tokens) <= max)
+            && usage
                 .blocks
                 .saturating_add(self.forest.ghosts())
                 .saturating_add(need.blocks)
@@ -157,6 +162,8 @@ impl Shard {
         self.demoting.runs.remove(&id.0);
         self.demoting.parents.remove(&id.0);
         let record = self.table.records[id.0];
+        self.samples
+            .remove(id, self.forest.key(id), &record.header());
         let extents = self.table.extents(id, self.config.page_bytes);
         let parent = self.forest.parent(id);
         if self.config.tells_changes {
@@ -215,36 +222,10 @@ impl Shard {
         let budget_pages = self.pages(self.budget.bytes_max);
         let spare_bytes = self.budget.bytes_max.saturating_sub(self.held_bytes());
         let spare_pages = spare_bytes / u64::from(self.config.page_bytes);
-        let has_spare = self.backing == Backing::Fixed || u64::from(pages) <= spare_pages;
-        let avoids_growth = self.avoids_growth(pages);
+        let has_spare = self.backing != Backing::Sparse || u64::from(pages) <= spare_pages;
         self.regions.allocate(arena, |pool| {
-            if avoids_growth && let Some(extents) = pool.allocate_resident(pages, part, spare_pages)
-            {
-                return Some(extents);
-            }
             pool.allocate(pages, part, budget_pages, has_spare)
         })
-    }
-
-    /// Whether [`Self::allocate`] would find these pages in one range.
-    pub(super) fn has_range(&self, arena: u16, pages: u32) -> bool {
-        let pool = self.regions.pool(arena);
-        match self.avoids_growth(pages) {
-            true => pool.has_resident_range(pages),
-            false => pool.has_range(pages),
-        }
-    }
-
-    /// Whether a block is scattered over resident pages rather than given new ones. Near the budget, new pages soon force others to be
-    /// discarded, which unpins the memory around them.
-    fn avoids_growth(&self, pages: u32) -> bool {
-        let bytes = u64::from(pages) * u64::from(self.config.page_bytes);
-        // Half of the headroom keeps free ranges long, and the other half lets entries grow.
-        let limit = super::part(
-            self.budget.bytes_max,
-            self.budget.watermark_high.midpoint(1_000),
-        );
-        self.backing == Backing::Pinned && self.held_bytes().saturating_add(bytes) > limit
     }
 
     /// Frees the pages of one block.
@@ -303,10 +284,8 @@ impl Shard {
 
     pub(super) fn excess_bytes(&self) -> u64 {
         match self.backing {
-            Backing::Fixed => 0,
-            Backing::Sparse | Backing::Pinned => {
-                self.held_bytes().saturating_sub(self.budget.bytes_max)
-            }
+            Backing::Sparse => self.held_bytes().saturating_sub(self.budget.bytes_max),
+            Backing::Pinned | Backing::Fixed => 0,
         }
     }
 

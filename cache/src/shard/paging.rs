@@ -84,7 +84,7 @@ impl Shard {
         let fits = |id: &BlockId| {
             let record = &self.table.records[id.0];
             let extents = self.table.extents(*id, self.config.page_bytes);
-            self.may_be_recast(*id) && self.has_range(record.arena, extents.pages())
+            self.may_be_recast(*id) && self.regions.pool(record.arena).has_range(extents.pages())
         };
         let found: Vec<BlockId> = scanned.filter(fits).take(blocks_max).collect();
         let lend = |id: BlockId| Some((*self.forest.key(id), self.lend_one(id, None)?));

@@ -30,6 +30,12 @@ const SAVED_SHARE: f32 = 0.25;
 const SHRINK_SCAN_MAX: u32 = 128;
 
 impl Shard {
+    /// Stops shrinking the blocks of one quality contract.
+    #[doc(hidden)]
+    pub const fn suspend_contract(&mut self, contract_id: ContractId) {
+        self.suspended_contract = contract_id;
+    }
+
     /// Returns the loss per freed byte from shrinking a block, relative to evicting it: decoding time against recompute time.
     /// `None` if the block may not be shrunk, or evicting it loses less.
     pub(super) fn shrink_loss(&self, id: BlockId) -> Option<f32> {
@@ -37,6 +43,7 @@ impl Shard {
         let record = &self.table.records[id.0];
         if !record.is_stored()
             || record.contract_id() == ContractId::NONE
+            || record.contract_id() == self.suspended_contract
             || record.pin() == Pin::Hard
         {
             return None;
@@ -113,13 +120,19 @@ impl Shard {
             tokens: u64::from(header.tokens),
             blocks: 1,
         };
-        // A move only helps if the new pages are contiguous.
         let is_move = record.header() == *header;
-        let is_of_use = !is_move || self.has_range(arena, pages);
-        let domain = self.regions[arena].id;
-        if !is_of_use || !self.has_space_for_copy(arena, &need) {
+        let may_copy = if is_move && self.is_stranded(id) {
+            // A domain at its quota could otherwise keep memory from being released.
+            self.fits(&need)
+        } else {
+            // Any other move only helps if the new pages are contiguous.
+            let is_of_use = !is_move || self.regions.pool(arena).has_range(pages);
+            is_of_use && self.has_space_for_copy(arena, &need)
+        };
+        if !may_copy {
             return None;
         }
+        let domain = self.regions[arena].id;
         let part = self.regions.pool(arena).part_of(record.first());
         let extents = self.allocate(arena, pages, part)?;
         self.usage.bytes += need.bytes;
@@ -144,6 +157,8 @@ impl Shard {
             extents: extents.clone(),
             is_recast: true,
             is_invalidated: false,
+            is_late_save: false,
+            sample: None,
             until: self.until(*term),
         };
         Some((self.reservations.open(reservation), arena, extents))
@@ -210,6 +225,7 @@ impl Shard {
             contract_id: former.contract_id(),
         };
         self.table.put(id, &new);
+        self.samples.set(id, reservation.sample);
         self.payload_bytes -= former.header().payload_bytes;
         self.payload_bytes += header.payload_bytes;
         if pin == Pin::Hard {

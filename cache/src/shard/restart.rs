@@ -67,7 +67,7 @@ impl Unverified {
         self.count += 1;
     }
 
-    fn contains(&self, id: BlockId) -> bool {
+    pub(super) fn contains(&self, id: BlockId) -> bool {
         id.0 < self.end && self.flags[id.0]
     }
 
@@ -87,7 +87,9 @@ impl Shard {
 
     /// Says that each part of the shared pool may hold old bytes before these pages, for [`Self::discard_free_pages`] to clear.
     pub fn assume_written(&mut self, ends: &[u32]) {
-        self.regions.assume_resident(self.empty_pool(), ends);
+        self.regions.open_shared(self.empty_pool());
+        self.regions
+            .change_shared(|pool| pool.assume_resident(ends));
     }
 
     /// Visits the most valuable chains that have at most `blocks_max` blocks together, in eviction order and parents first.
@@ -198,6 +200,8 @@ impl Shard {
             extents,
             is_recast: false,
             is_invalidated: false,
+            is_late_save: false,
+            sample: None,
             until: None,
         });
         if listed.run.is_none() {

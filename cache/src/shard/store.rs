@@ -112,6 +112,8 @@ impl Shard {
             extents: extents.clone(),
             is_recast: false,
             is_invalidated: false,
+            is_late_save: false,
+            sample: None,
             until,
         };
         Ok((self.reservations.open(reservation), extents))
@@ -174,7 +176,7 @@ impl Shard {
         let tokens = u64::from(header.tokens);
         if header.payload_bytes > PAYLOAD_BYTES_MAX
             || bytes > self.budget.bytes_max
-            || pages > u64::from(self.region_pages())
+            || pages > u64::from(self.part_limit())
             || self
                 .budget
                 .tokens_max
@@ -194,7 +196,7 @@ impl Shard {
         })
     }
 
-    fn region_pages(&self) -> u32 {
+    pub(super) fn region_pages(&self) -> u32 {
         u32::try_from(self.config.arena_bytes / u64::from(self.config.page_bytes))
             .unwrap_or(u32::MAX)
     }
@@ -265,7 +267,7 @@ impl Shard {
         self.regions.shared_pool = Some(pool);
     }
 
-    /// Says whether a device has pinned memory of the shared pool. If so, pages are discarded only to meet the budget, or on request.
+    /// Says whether a device pins memory of the shared pool. If so, the pool keeps to the whole chunks of 16 MiB that its budget needs.
     pub const fn set_memory_pinned(&mut self, is_pinned: bool) {
         self.backing = match self.backing {
             Backing::Fixed => Backing::Fixed,
@@ -300,7 +302,7 @@ impl Shard {
                 why: PutRefusal::Gone,
             };
         };
-        if reservation.is_invalidated {
+        if reservation.is_invalidated || !self.samples.admits(&reservation) {
             self.free_reservation(&reservation);
             return Effect::Refused {
                 ticket,
@@ -372,6 +374,7 @@ impl Shard {
             contract_id: block.retain.leeway,
         };
         self.table.put(id, &new);
+        self.samples.set(id, reservation.sample);
         if self.demoting.mode != Demotion::Off {
             if self.run_of(id) != Some(block.run) {
                 self.demoting.runs.insert(id.0, block.run);

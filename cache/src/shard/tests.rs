@@ -16,6 +16,7 @@ use crate::quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 mod adopt;
 mod blocks;
 mod check;
+mod chunks;
 mod demote;
 mod entries;
 mod holds;
@@ -26,6 +27,7 @@ mod quota;
 mod random;
 mod recast;
 mod restart;
+mod samples;
 mod status;
 
 pub(super) const PAGE_BYTES: u32 = 256;

@@ -243,13 +243,19 @@ pub(super) const KEYS: &[Key] = &[
         "cache.pin_memory",
         Kind::Flag,
         cache.pin_memory,
-        "Copy to and from GPUs through pinned host memory."
+        "Pin all of bytes_max once a GPU is open, so that GPUs copy to and from it directly."
     ),
     setting!(
         "cache.verify_in_background",
         Kind::Flag,
         extension.hardware.verify_in_background,
         "Verify the blocks that a GPU loads from this node's memory after the load, at a limited rate, and not during it."
+    ),
+    setting!(
+        "cache.verify_in_full",
+        Kind::Flag,
+        extension.hardware.verify_in_full,
+        "Hash those blocks in full during each load. Otherwise a load checks a sample, and the full hash follows in the background."
     ),
     bytes!(
         "cache.page_bytes",

@@ -22,6 +22,8 @@ pub struct HardwareSettings {
     pub dedicated: bool,
     /// Whether blocks that a GPU loads from this node's memory are verified after the load, and not during it.
     pub verify_in_background: bool,
+    /// Whether such blocks are hashed in full during the load. Otherwise a sample of each is checked.
+    pub verify_in_full: bool,
 }
 
 impl Default for HardwareSettings {
@@ -35,6 +37,7 @@ impl Default for HardwareSettings {
             numa: true,
             dedicated: false,
             verify_in_background: false,
+            verify_in_full: false,
         }
     }
 }

@@ -36,7 +36,7 @@ pub struct KvParts {
     clock: Clock,
     leases: HeldLeases,
     pools: Pools,
-    /// None if each load verifies its blocks.
+    /// None if each load into a GPU hashes its blocks in full.
     background_verifier: Option<BackgroundVerifier>,
     open_chains: Mutex<OpenChains>,
     local_socket: Option<Arc<str>>,
@@ -61,13 +61,12 @@ impl KvState {
         local_socket: Option<&str>,
     ) -> Self {
         let clock = cluster.clock().clone();
-        let start_verifier = || BackgroundVerifier::start(cluster.cache().clone(), clock.clone());
         let state = Self(Arc::new(KvParts {
-            background_verifier: settings
-                .hardware()
-                .verify_in_background
-                .then(start_verifier)
-                .flatten(),
+            background_verifier: BackgroundVerifier::start(
+                cluster.cache().clone(),
+                clock.clone(),
+                settings.hardware(),
+            ),
             redis: Executor::new(&settings),
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),

@@ -1,53 +1,55 @@
-//! Verifies blocks in host memory after a GPU has loaded them, at a limited rate, and removes the damaged ones.
+//! Hashes blocks in host memory in full after a GPU has loaded them, at a limited rate, and removes the damaged ones.
+//!
+//! The block shard has the queue, in which a block waits at most once, until it is hashed or leaves.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use ultrakv_actors::CacheHandle;
 use ultrakv_actors::clock::Clock;
-use ultrakv_actors::{CacheHandle, Domain};
-use ultrakv_cache::{BlockAddress, BlockKey};
+use ultrakv_base::to_usize;
+use ultrakv_config::HardwareSettings;
 
-use crate::blocks::verify;
-
-/// The most blocks that wait. Further ones are queued by a later load.
-const QUEUE_MAX: usize = 16_384;
-/// The thread pauses after this many bytes, which limits it to 1 GiB a second.
-const BURST_BYTES: u64 = 16 << 20;
-const PAUSE: Duration = Duration::from_millis(16);
+/// The bytes that are leased and hashed between two pauses.
+const BATCH_BYTES: u64 = 16 << 20;
 /// A smaller block counts as this many bytes, for the cost of leasing it.
 const BLOCK_BYTES_MIN: u64 = 64 << 10;
+/// Between these rates, the verifier needs [`WHOLE_CACHE_SECONDS`] for all blocks.
+const BYTES_PER_SECOND_MIN: u64 = 64 << 20;
+const BYTES_PER_SECOND_MAX: u64 = 1 << 30;
+const WHOLE_CACHE_SECONDS: u64 = 1_024;
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after the shard was busy.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The queue of the verifying thread, which ends when this is dropped.
-pub(crate) struct BackgroundVerifier {
-    queue: mpsc::Sender<(Domain, BlockAddress)>,
-    /// The keys in the queue, so that a hot block takes only one place.
-    queued: Arc<Mutex<BTreeSet<BlockKey>>>,
-}
+/// A handle to the verifying thread, which ends when this is dropped.
+pub(crate) struct BackgroundVerifier(mpsc::Sender<()>);
 
 impl BackgroundVerifier {
-    /// Starts a thread, so that no request waits behind the checks. Returns `None` if the system refuses one.
-    pub(crate) fn start(cache: CacheHandle, clock: Clock) -> Option<Self> {
-        let (queue, mut blocks) = mpsc::channel(QUEUE_MAX);
-        let verifier = Self {
-            queue,
-            queued: Arc::default(),
+    /// Starts a thread, so that no request waits behind the checks. Returns `None` if each load is to be hashed in full instead.
+    pub(crate) fn start(
+        cache: CacheHandle,
+        clock: Clock,
+        settings: &HardwareSettings,
+    ) -> Option<Self> {
+        if cache.usable_gpus().is_empty()
+            || settings.verify_in_full && !settings.verify_in_background
+        {
+            return None;
+        }
+        // Without a check during the load, this is the only one.
+        let rate_min = if settings.verify_in_background {
+            BYTES_PER_SECOND_MAX
+        } else {
+            BYTES_PER_SECOND_MIN
         };
-        let queued = Arc::clone(&verifier.queued);
+        let (waker, mut wakes) = mpsc::channel(1);
         let work = async move {
-            let mut bytes = 0;
-            while let Some((domain, address)) = blocks.recv().await
-                && !blocks.is_closed()
-            {
-                queued.lock().remove(&address.key);
-                let read = check(&cache, &clock, &domain, address).await;
-                bytes += read.unwrap_or(0).max(BLOCK_BYTES_MIN);
-                while bytes >= BURST_BYTES {
-                    bytes -= BURST_BYTES;
-                    tokio::time::sleep(PAUSE).await;
+            while wakes.recv().await.is_some() {
+                while !wakes.is_closed()
+                    && let Some(pause) = hash_batch(&cache, &clock, rate_min).await
+                {
+                    tokio::time::sleep(pause).await;
                 }
             }
         };
@@ -57,37 +59,32 @@ impl BackgroundVerifier {
         let thread = std::thread::Builder::new().name("verifier".to_owned());
         if let Err(error) = runtime.and_then(|runtime| thread.spawn(move || runtime.block_on(work)))
         {
-            tracing::warn!(%error, "background verification did not start; each load is verified");
+            tracing::warn!(%error, "background verification did not start; each load is hashed in full");
             return None;
         }
-        Some(verifier)
+        Some(Self(waker))
     }
 
-    pub(crate) fn queue(&self, domain: &Domain, address: BlockAddress) {
-        if let Ok(permit) = self.queue.try_reserve()
-            && self.queued.lock().insert(address.key)
-        {
-            permit.send((*domain, address));
-        }
+    /// Says that blocks were queued.
+    pub(crate) fn wake(&self) {
+        // A full channel has a wake-up already.
+        let _full = self.0.try_send(());
     }
 }
 
-/// Verifies a block if it is in host memory, and returns its size. The other tiers verify whatever they return.
-async fn check(
-    cache: &CacheHandle,
-    clock: &Clock,
-    domain: &Domain,
-    address: BlockAddress,
-) -> Option<u64> {
-    let deadline = clock.deadline(CACHE_TIMEOUT);
-    let leases = cache
-        .lend_resident(domain, &[address], false, deadline)
-        .await;
-    let lease = leases.ok()?.pop()??;
-    if !verify(&address.key, &lease, |_| {}).await {
-        cache.note_damaged(domain, &address);
-        // If this fails, the block's next load queues it again.
-        let _busy = cache.remove(domain, &[address], deadline).await;
-    }
-    Some(lease.header.payload_bytes)
+/// Hashes some blocks, and returns the pause that keeps to the rate; `None` if none was queued.
+async fn hash_batch(cache: &CacheHandle, clock: &Clock, rate_min: u64) -> Option<Duration> {
+    let blocks_max = to_usize(BATCH_BYTES / BLOCK_BYTES_MIN);
+    let Ok(lengths) = cache
+        .hash_loaded(BATCH_BYTES, blocks_max, clock.deadline(CACHE_TIMEOUT))
+        .await
+    else {
+        return Some(RETRY_PAUSE);
+    };
+    let bytes: u64 = lengths
+        .iter()
+        .map(|length| BLOCK_BYTES_MIN.max(*length))
+        .sum();
+    let rate = (cache.bytes_max() / WHOLE_CACHE_SECONDS).clamp(rate_min, BYTES_PER_SECOND_MAX);
+    (bytes > 0).then(|| Duration::from_micros(bytes * 1_000_000 / rate))
 }

@@ -1,6 +1,7 @@
 //! The read-only route that gathers the statistics and the diagnosis of the whole cluster.
 
 mod cluster_checks;
+mod gpu_checks;
 mod node_checks;
 mod sample;
 

@@ -25,6 +25,9 @@ const METRICS: &[Metric] = &[
     ("ultrakv_gpu_out_of_memory_total", |gpu| {
         float(gpu.out_of_memory)
     }),
+    ("ultrakv_gpu_staged_bytes_total", |gpu| {
+        float(gpu.staged_bytes)
+    }),
     ("kv_cache_gpu_memory_bytes", |gpu| float(gpu.used_bytes)),
     ("kv_cache_gpu_utilization_ratio", |gpu| {
         ratio(gpu.used_bytes, gpu.limit_bytes)

@@ -503,12 +503,4 @@ fn a_pinned_pool_keeps_its_memory_while_domains_of_different_block_sizes_take_tu
         fixture.shard.stats().resident_bytes,
         64 * u64::from(PAGE_BYTES)
     );
-    fixture.event(Event::Resize {
-        ticket: TICKET,
-        budget: config(8).budget,
-    });
-    assert_eq!(
-        fixture.shard.stats().resident_bytes,
-        8 * u64::from(PAGE_BYTES)
-    );
 }

@@ -36,7 +36,7 @@ impl Store for ClusterHandle {
     fn has_gpu_shard(&self) -> bool {
         let gpus = self.cache().gpus();
         gpus.iter()
-            .any(|gpu| gpu.loss().is_none() && gpu.budget() > 0)
+            .any(|gpu| gpu.loss().is_none() && gpu.used() > 0)
     }
 
     fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError> {

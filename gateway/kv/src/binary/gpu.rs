@@ -1,6 +1,8 @@
 //! An engine's K/V pages in GPU memory, mapped by CUDA IPC.
 
+mod checks;
 mod load;
+mod register;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gpu::{DeviceRanges, Gpu, GpuError, Import, STEP_BYTES, Uuid};
 use ultrakv_wire::client::{GpuPages, Item};
 
+pub(super) use self::register::Registration;
 use crate::upload::Upload;
 
 /// The size of a window, the blocks that a GPU transfer moves at a time, in GPU copy steps. A window is also limited to a 32nd of the
@@ -40,22 +43,13 @@ pub(super) struct GpuRegion {
 }
 
 impl GpuRegion {
-    /// Maps the allocations, and checks that every page lies inside them. `socket` is none unless the client is local.
-    pub(super) async fn open(
+    /// Checks that every page lies inside the mapped allocations.
+    fn new(
         pages: GpuPages,
-        cache: &CacheHandle,
-        socket: Option<Arc<OwnedFd>>,
+        gpu: Gpu,
+        imports: &[Import],
+        socket: Arc<OwnedFd>,
     ) -> Result<Self, Problem> {
-        let uuid = Uuid(pages.gpu);
-        let socket = socket
-            .ok_or_else(|| no_ipc("GPU pages need the Unix socket of a node with a working GPU"))?;
-        let gpu = cache.open_gpu(uuid).await;
-        let gpu = gpu.ok_or_else(|| no_ipc(format!("this node does not use {uuid}")))?;
-        let gpu = gpu.map_err(|problem| no_ipc(problem.detail).hint(problem.hint))?;
-        let mut imports = Vec::with_capacity(pages.handles.len());
-        for handle in pages.handles {
-            imports.push(gpu.import(handle).await.map_err(failed)?);
-        }
         let mut region = Self {
             number: pages.region,
             gpu,
@@ -66,7 +60,7 @@ impl GpuRegion {
         };
         for tensor in pages.tensors {
             let import = imports.get(tensor.handle);
-            let import = import.ok_or_else(|| invalid("a tensor names a missing handle"))?;
+            let import = import.ok_or_else(|| invalid("a tensor names a missing allocation"))?;
             region.tensors.push(Tensor {
                 import: import.clone(),
                 offset: tensor.offset,

@@ -30,7 +30,7 @@ use serde::Serialize;
 use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
 use ultrakv_wire::Entropy;
-use ultrakv_wire::client::{VERSION, VERSION_MAX};
+use ultrakv_wire::client::{GPU_PAGES_VERSION, VERSION, VERSION_MAX};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -103,6 +103,9 @@ struct NodesResponse {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     gpus: Vec<String>,
+    /// The latest version of GPU pages; absent without GPUs, and 1 if absent with them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gpu_pages_version: Option<u16>,
     /// Whether the caller's service compresses or quantizes blocks, so that declaring their layout pays. Only in `HELLO`.
     #[serde(skip_serializing_if = "Option::is_none")]
     codecs: Option<bool>,
@@ -147,6 +150,7 @@ impl NodesResponse {
             local: state.local_socket.as_deref().map(str::to_owned),
             block_bytes_max: state.cluster.cache().block_bytes_max(),
             gpus: gpus.iter().map(ToString::to_string).collect(),
+            gpu_pages_version: (!gpus.is_empty()).then_some(GPU_PAGES_VERSION),
             codecs: None,
             prompts: None,
             prompts_version: None,

@@ -1,6 +1,6 @@
 //! A binary protocol session: `HELLO`, then one request at a time.
 
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
@@ -13,9 +13,12 @@ use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Credential;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, Transport};
-use ultrakv_wire::client::{Chain, GpuPages, Kind, VERSION, VERSION_MAX, parse_head, parse_region};
+use ultrakv_gpu::Uuid;
+use ultrakv_wire::client::{
+    Chain, GpuPages, GpuStep, Kind, VERSION, VERSION_MAX, parse_head, parse_region,
+};
 
-use super::gpu::{self, GpuRegion};
+use super::gpu::{self, GpuRegion, Registration};
 use super::handles::OwnHandles;
 use super::namespace::Request;
 use super::options::PARTS_MAX;
@@ -45,8 +48,7 @@ pub(super) struct Session {
     /// When the size of that engine's cache was last passed on.
     pub(super) size_reported: Option<Now>,
     gpu_region: Option<Arc<GpuRegion>>,
-    /// A duplicate descriptor of the client's Unix socket, for GPU regions to detect a disconnect; only on a node with GPUs.
-    local_socket: Option<Arc<OwnedFd>>,
+    gpu_registration: Registration,
     client: Client,
     /// The client's credential; `None` until its `HELLO`.
     credential: Option<Credential>,
@@ -70,7 +72,7 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         holder: None,
         size_reported: None,
         gpu_region: None,
-        local_socket,
+        gpu_registration: Registration::new(local_socket),
         client,
         credential: None,
     };
@@ -119,9 +121,12 @@ impl Session {
         };
         let caller = shared.gate.authorize(credential, verb, kind.name())?;
         if matches!(kind, Kind::Register | Kind::Unregister) {
-            self.register(kind, &body).await?;
+            let response = match kind {
+                Kind::Register if body.len() > size_of::<u32>() => self.register_gpu(&body).await?,
+                _ => self.register(kind, &body).await.map(|()| Vec::new())?,
+            };
             self.keep_open_if_needed();
-            return Ok(Vec::new());
+            return Ok(response);
         }
         let admitted = shared
             .gate
@@ -140,6 +145,9 @@ impl Session {
         if let Some(region) = &self.gpu_region {
             let cache = shared.state.cluster.cache();
             request.domain = cache.near_gpu(request.domain, region.uuid());
+        }
+        if request.prompt.late {
+            request.domain = request.domain.for_late_save();
         }
         request.transport = self.transport_name();
         request.note_missing_user(&shared.state.cluster, self.client.address);
@@ -190,21 +198,39 @@ impl Session {
         }
     }
 
-    /// Handles `REGISTER` and `UNREGISTER`.
-    async fn register(&mut self, kind: Kind, body: &[u8]) -> Result<(), Problem> {
-        if kind == Kind::Register && body.len() > size_of::<u32>() {
-            let pages = GpuPages::parse(body).map_err(malformed)?;
-            if self.gpu_region.is_some() || self.regions.contains(pages.region) {
-                return Err(gpu::invalid(
-                    "this connection has GPU pages, or the region number is in use",
-                ));
+    /// Handles the long forms of `REGISTER`.
+    async fn register_gpu(&mut self, body: &[u8]) -> Result<Vec<u8>, Problem> {
+        let step = match GpuStep::parse(body).map_err(malformed)? {
+            Some(step) => step,
+            None => GpuStep::Pages(GpuPages::parse(body).map_err(malformed)?),
+        };
+        let cache = self.shared.state.cluster.cache();
+        let registration = &mut self.gpu_registration;
+        match step {
+            GpuStep::Open { gpu } => {
+                return Ok(to_json(&registration.prepare(cache, Uuid(gpu)).await?));
             }
-            let shared = Arc::clone(&self.shared);
-            let socket = self.local_socket.clone();
-            let region = GpuRegion::open(pages, shared.state.cluster.cache(), socket).await?;
-            self.gpu_region = Some(Arc::new(region));
-            return Ok(());
+            GpuStep::Map { gpu, bytes } => {
+                registration
+                    .map(cache, Uuid(gpu), self.socket.take_file(), bytes)
+                    .await?
+            }
+            GpuStep::Leave { gpu, bytes } => registration.leave(cache, Uuid(gpu), bytes).await?,
+            GpuStep::Pages(pages) => {
+                if self.gpu_region.is_some() || self.regions.contains(pages.region) {
+                    registration.abandon();
+                    return Err(gpu::invalid(
+                        "this connection has GPU pages, or the region number is in use",
+                    ));
+                }
+                self.gpu_region = Some(Arc::new(registration.finish(cache, pages).await?));
+            }
         }
+        Ok(Vec::new())
+    }
+
+    /// Handles `REGISTER` of shared memory, and `UNREGISTER`.
+    async fn register(&mut self, kind: Kind, body: &[u8]) -> Result<(), Problem> {
         let number = parse_region(body).map_err(malformed)?;
         let is_on_gpu = self.gpu_region(number).is_some();
         if kind == Kind::Unregister {

@@ -1,4 +1,4 @@
-//! The checks that a node runs on itself: settings, memory, GPUs, certificates, round trips, RDMA, disk and upstream servers.
+//! The checks that a node runs on itself: settings, memory, certificates, round trips, RDMA, disk and upstream servers.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub(super) async fn findings(
     caching(&mut found, state, stats);
     memory(&mut found, state, stats);
     found.extend(stored_work(state).await);
-    gpu(&mut found, gpus);
+    found.extend(super::gpu_checks::findings(gpus));
     for warning in state.certificates.warnings(state.clock.unix()) {
         found.push(of_warning("certificates", warning.code, &warning));
     }
@@ -277,44 +277,6 @@ async fn stored_work(state: &AppState) -> Option<Finding> {
     );
     let advice = "raise cache.entry_bytes_max or the service's quota, or delete stored work";
     (!full.is_empty()).then(|| Finding::problem("memory", "work_store_full", detail, advice))
-}
-
-fn gpu(found: &mut Vec<Finding>, gpus: &GpuReport) {
-    let mut add = |code: &str, detail: String, advice: &str| {
-        found.push(Finding::problem("gpu", code, detail, advice));
-    };
-    for problem in gpus.problems.iter().filter(|problem| problem.is_warning) {
-        add(problem.code, problem.detail.clone(), problem.hint);
-    }
-    for device in &gpus.devices {
-        let ordinal = device.ordinal;
-        if let Some(error) = device.error.as_ref().filter(|_| device.open) {
-            let advice = "check `nvidia-smi` and the kernel log, then restart the node; it serves without this GPU until then";
-            add(
-                "gpu_lost",
-                format!("GPU {ordinal} is lost: {error}"),
-                advice,
-            );
-        }
-        if device.out_of_memory > 0 {
-            let detail = format!(
-                "allocations that GPU {ordinal} refused: {}",
-                device.out_of_memory
-            );
-            let advice =
-                "lower cache.gpu_bytes_max, or the memory that other processes take on this GPU";
-            add("gpu_out_of_memory", detail, advice);
-        }
-        if device.damaged > 0 {
-            let detail = format!(
-                "blocks from GPU {ordinal} that failed their checksum: {}",
-                device.damaged
-            );
-            let advice =
-                "check the GPU with `nvidia-smi -q -d ECC`, or select another with cache.device";
-            add("gpu_blocks_damaged", detail, advice);
-        }
-    }
 }
 
 /// The path and the error of each block folder that is out of use.

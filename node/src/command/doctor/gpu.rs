@@ -1,16 +1,18 @@
 //! `ultrakv doctor --gpu`: copies between a host arena and the pages of a second process, as a node does for an engine.
 
+mod engine;
+
 use std::error::Error;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use ultrakv_actors::clock::Clock;
-use ultrakv_actors::device::{Device as _, HostDevice};
-use ultrakv_gpu::{DeviceRanges, Gpu, GpuInfo, HANDLE_BYTES, Import, Unavailable};
+use ultrakv_actors::device::{Device as _, HostDevice, Memory};
+use ultrakv_gpu::{DeviceRanges, Fallback, Gpu, GpuInfo, Import, Unavailable};
 
+pub(super) use self::engine::run_mock_engine;
+use self::engine::{Engine, Sharing};
 use crate::args::DoctorArguments;
 use crate::exit::{Failure, Status};
 use crate::output;
@@ -21,6 +23,8 @@ const ROUNDS: u32 = 5;
 /// a 70B model split over eight GPUs.
 const PIECES_KIB: [u32; 3] = [2_048, 64, 8];
 const SMALL_BYTES: u32 = 8 << 10;
+/// The layers of the pages that are copied as rows, as beside NIXL.
+const LAYERS: u32 = 64;
 const IPC_HINT: &str =
     "see docs/gpu.md for what CUDA IPC needs; the connector works without it, more slowly";
 const EXCLUSIVE_HINT: &str = "in exclusive-process mode a second process needs MPS; the connector works without it, more slowly";
@@ -58,7 +62,11 @@ struct GpuReport {
     total_bytes: u64,
     exclusive: bool,
     batches: bool,
+    pitched_copies: bool,
     pinned: bool,
+    descriptors: bool,
+    /// The slower paths that the GPU needs.
+    warnings: Vec<Problem>,
     rates: Vec<Rate>,
     problem: Option<Problem>,
 }
@@ -107,15 +115,15 @@ pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
 }
 
 fn lines(report: &Report) -> Vec<String> {
-    let describe = |it: &Problem| {
+    let describe = |label: &str, it: &Problem| {
         format!(
-            "  PROBLEM {}: {}\n    hint: {}",
+            "  {label} {}: {}\n    hint: {}",
             it.code, it.detail, it.hint
         )
     };
     let driver = report.driver.as_deref().unwrap_or("driver version unknown");
     let mut lines = vec![format!("UltraKV {}; {driver}", report.version)];
-    lines.extend(report.problem.as_ref().map(describe));
+    lines.extend(report.problem.as_ref().map(|it| describe("PROBLEM", it)));
     for gpu in &report.gpus {
         let mode = if gpu.exclusive {
             "exclusive"
@@ -129,13 +137,19 @@ fn lines(report: &Report) -> Vec<String> {
             gpu.total_bytes >> 20
         ));
         if let Some(problem) = &gpu.problem {
-            lines.push(describe(problem));
+            lines.push(describe("PROBLEM", problem));
             continue;
         }
-        let [batches, pinned] = [gpu.batches, gpu.pinned].map(|it| if it { "yes" } else { "no" });
+        let [batches, pitched, pinned, descriptors] =
+            [gpu.batches, gpu.pitched_copies, gpu.pinned, gpu.descriptors]
+                .map(|it| if it { "yes" } else { "no" });
         lines.push(format!(
             "  CUDA IPC: ok; bytes: verified; batched copies: {batches}; pinned memory: {pinned}"
         ));
+        lines.push(format!(
+            "  file descriptors: {descriptors}; pitched copies: {pitched}"
+        ));
+        lines.extend(gpu.warnings.iter().map(|it| describe("WARNING", it)));
         lines.push(format!("  {:<24}{:>8}{:>8}", "GB/s", "load", "save"));
         let row = |it: &Rate| format!("  {:<24}{:>8.1}{:>8.1}", it.copy, it.load, it.save);
         lines.extend(gpu.rates.iter().map(row));
@@ -145,9 +159,20 @@ fn lines(report: &Report) -> Vec<String> {
 
 async fn examine(info: GpuInfo, report: &mut GpuReport) -> Result<(), Problem> {
     let gpu = Gpu::open(info, 0, true).await?;
-    let measured = measure(&gpu, &mut report.rates).await;
+    let measured = try_both(&gpu, report).await;
     report.batches = gpu.has_batches();
     report.pinned = gpu.is_pinned();
+    let mut fallbacks = gpu.fallbacks();
+    report.pitched_copies = fallbacks
+        .iter()
+        .all(|(feature, _)| *feature != Fallback::PitchedCopies);
+    // `try_both` has reported that one, whichever process it came from.
+    fallbacks.retain(|(feature, _)| *feature != Fallback::Descriptors);
+    report.warnings.extend(
+        fallbacks
+            .into_iter()
+            .map(|(feature, detail)| warning(feature, detail)),
+    );
     let hint = match report.exclusive {
         true => EXCLUSIVE_HINT,
         false => IPC_HINT,
@@ -167,75 +192,110 @@ fn wrong_bytes(copy: &str) -> Box<dyn Error> {
     Unavailable::SelfTestFailed(format!("{copy} gave wrong bytes")).into()
 }
 
-/// The child process that plays an inference engine in the CUDA IPC check. The process is killed on drop.
-struct Engine(Child);
-
-impl Drop for Engine {
-    fn drop(&mut self) {
-        drop((self.0.kill(), self.0.wait()));
+const fn warning(feature: Fallback, detail: String) -> Problem {
+    Problem {
+        code: feature.code(),
+        detail,
+        hint: feature.hint(),
     }
 }
 
-async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(["doctor", "--gpu-engine", &gpu.info().ordinal.to_string()]);
-    let mut engine = Engine(
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?,
-    );
-    let (mut input, output) =
-        (engine.0.stdin.take().zip(engine.0.stdout.take())).ok_or("no pipes")?;
-    let mut replies = BufReader::new(output).lines();
-    let mut reply = || -> Outcome<Vec<u8>> {
-        let line = replies.next().ok_or("the second process ended")??;
-        let reply: Result<Vec<u8>, String> = serde_json::from_str(&line)?;
-        Ok(reply.map_err(|error| format!("in the second process: {error}"))?)
-    };
-    let handle = <[u8; HANDLE_BYTES]>::try_from(reply()?).map_err(|_| "a malformed handle")?;
-    let pages = gpu.import(handle).await?;
-    let len = u64::from(BYTES);
-    let arena = HostDevice::new(64 << 10).open("doctor", len)?;
-    let read = || Arc::clone(&arena).read(0, len);
+/// Tries both ways of sharing pages. Without descriptors, an engine can still use handles.
+async fn try_both(gpu: &Gpu, report: &mut GpuReport) -> Outcome<()> {
+    let arena = HostDevice::new(64 << 10).open("doctor", BYTES.into())?;
+    match exchange(gpu, &arena, Sharing::Descriptor, None).await {
+        Ok(()) => report.descriptors = true,
+        Err(error) if error.is::<Unavailable>() => return Err(error),
+        Err(error) => report
+            .warnings
+            .push(warning(Fallback::Descriptors, error.to_string())),
+    }
+    exchange(gpu, &arena, Sharing::Handle, Some(&mut report.rates)).await
+}
 
+/// Saves a second process's pages and loads others into them, and verifies both. With `rates`, it measures copies in between.
+async fn exchange(
+    gpu: &Gpu,
+    arena: &Arc<dyn Memory>,
+    sharing: Sharing,
+    rates: Option<&mut Vec<Rate>>,
+) -> Outcome<()> {
+    let (mut engine, pages) = Engine::start(gpu, sharing).await?;
+    let len = u64::from(BYTES);
+    let read = || Arc::clone(arena).read(0, len);
     gpu.download_into(in_pieces(&pages, BYTES)?, arena.lend(0, len)?)
         .await?;
     if read()? != pattern(1) {
         return Err(wrong_bytes("a save"));
     }
-    rates.push(Rate::new(
-        "the driver's own copy".to_owned(),
-        gpu.time_driver(len, ROUNDS).await?,
-    ));
-    for kib in PIECES_KIB {
-        let mut times = [Duration::MAX; 2];
-        let clock = Clock::machine();
-        let [load, save] = &mut times;
-        let span = in_pieces(&pages, kib << 10)?;
-        for _ in 0..ROUNDS {
-            let watch = clock.stopwatch();
-            gpu.download_into(span.clone(), arena.lend(0, len)?).await?;
-            *save = watch.elapsed().min(*save);
-            let watch = clock.stopwatch();
-            gpu.upload(vec![read()?], span.clone()).await?;
-            *load = watch.elapsed().min(*load);
+    if let Some(rates) = rates {
+        measure(gpu, arena, &pages, rates).await?;
+        gpu.download_into(in_pieces(&pages, BYTES)?, arena.lend(0, len)?)
+            .await?;
+        if read()? != pattern(1) {
+            return Err(wrong_bytes("saves and loads in pieces"));
         }
-        rates.push(Rate::new(format!("pieces of {kib} KiB"), times));
-    }
-    gpu.download_into(in_pieces(&pages, BYTES)?, arena.lend(0, len)?)
-        .await?;
-    if read()? != pattern(1) {
-        return Err(wrong_bytes("saves and loads in pieces"));
     }
     arena.write(0, &pattern(2))?;
     gpu.upload(vec![read()?], in_pieces(&pages, SMALL_BYTES)?)
         .await?;
-    writeln!(input)?;
-    if reply()? != [u8::from(true)] {
+    if !engine.has_second_pattern()? {
         return Err(wrong_bytes("a load"));
     }
     Ok(())
+}
+
+async fn measure(
+    gpu: &Gpu,
+    arena: &Arc<dyn Memory>,
+    pages: &Import,
+    rates: &mut Vec<Rate>,
+) -> Outcome<()> {
+    let len = u64::from(BYTES);
+    rates.push(Rate::new(
+        "the driver's own copy".to_owned(),
+        gpu.time_driver(len, ROUNDS).await?,
+    ));
+    let mut copies = Vec::new();
+    for kib in PIECES_KIB {
+        copies.push((format!("pieces of {kib} KiB"), in_pieces(pages, kib << 10)?));
+    }
+    copies.push((
+        format!("rows of {} KiB", SMALL_BYTES >> 10),
+        in_rows(pages)?,
+    ));
+    let clock = Clock::machine();
+    for (name, span) in copies {
+        let mut load = Duration::MAX;
+        let mut save = Duration::MAX;
+        for _ in 0..ROUNDS {
+            let watch = clock.stopwatch();
+            gpu.download_into(span.clone(), arena.lend(0, len)?).await?;
+            save = watch.elapsed().min(save);
+            let watch = clock.stopwatch();
+            gpu.upload(vec![Arc::clone(arena).read(0, len)?], span.clone())
+                .await?;
+            load = watch.elapsed().min(load);
+        }
+        rates.push(Rate::new(name, [load, save]));
+    }
+    Ok(())
+}
+
+/// Returns ranges that cover all the imported memory as pages with one small piece in each layer.
+fn in_rows(pages: &Import) -> Outcome<DeviceRanges> {
+    let layer_bytes = BYTES / LAYERS;
+    let mut span = DeviceRanges::new();
+    for page in 0..layer_bytes / SMALL_BYTES {
+        for layer in 0..LAYERS {
+            span.push(
+                pages,
+                (layer * layer_bytes + page * SMALL_BYTES).into(),
+                SMALL_BYTES.into(),
+            )?;
+        }
+    }
+    Ok(span)
 }
 
 /// Returns ranges that cover all the imported pages in pieces of `piece` bytes, in reverse order so that they are not merged.
@@ -255,24 +315,4 @@ fn pattern(seed: u8) -> Vec<u8> {
         bytes.resize(bytes.len() + 1_020, seed);
     }
     bytes
-}
-
-/// Plays the engine of the CUDA IPC check: exports GPU pages, prints their handle, and verifies their contents after a line on stdin.
-pub(super) async fn run_mock_engine(ordinal: u32) -> Result<(), Failure> {
-    let reply =
-        |reply: Result<Vec<u8>, String>| output::data(&serde_json::json!(reply).to_string());
-    let play = async || -> Outcome<Vec<u8>> {
-        let info = ultrakv_gpu::discover()?
-            .into_iter()
-            .find(|it| it.ordinal == ordinal);
-        let gpu = Gpu::open(info.ok_or(Unavailable::NoDevice)?, 0, true).await?;
-        let (pages, handle) = gpu.export(BYTES.into()).await?;
-        gpu.upload(vec![pattern(1).into()], in_pieces(&pages, BYTES)?)
-            .await?;
-        reply(Ok(handle.to_vec())).map_err(|_| "cannot print the handle")?;
-        std::io::stdin().read_line(&mut String::new())?;
-        let is_intact = gpu.download(in_pieces(&pages, SMALL_BYTES)?).await? == pattern(2);
-        Ok(vec![u8::from(is_intact)])
-    };
-    reply(play().await.map_err(|error| error.to_string()))
 }

@@ -6,8 +6,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use tokio::task::JoinHandle;
+use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockLease, Domain, LeasedBlock};
 use ultrakv_cache::{BlockAddress, Codec};
 use ultrakv_cluster::block::{BlockReader, CountUse, Destination, ReadBlock, ReadItem};
@@ -15,10 +16,10 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gpu::{DeviceRanges, Gpu};
 use ultrakv_wire::client::Kind;
 
+use super::checks::{Checks, LocalBlock};
 use super::{GpuRegion, failed, invalid};
 use crate::KvState;
 use crate::binary::namespace::Request;
-use crate::blocks::verify;
 
 /// The windows that are queued at the GPU at once, so that the bus stays busy while the next is prepared.
 const UPLOADS_MAX: usize = 2;
@@ -40,6 +41,7 @@ struct Load {
     region: Arc<GpuRegion>,
     state: KvState,
     domain: Domain,
+    deadline: Deadline,
 }
 
 impl GpuRegion {
@@ -64,6 +66,7 @@ impl GpuRegion {
             region: Arc::clone(&self),
             state: state.clone(),
             domain: request.domain,
+            deadline: request.deadline,
         };
         if self.gpu.used() > 0 {
             targets = load.copy_within_gpu(&targets, window_length).await?;
@@ -134,6 +137,7 @@ impl Load {
                 region,
                 state,
                 domain,
+                ..
             } = self.clone();
             let copy = self.spawn(async move {
                 let copied = state
@@ -175,12 +179,12 @@ impl Load {
         }
     }
 
-    /// Uploads a window while other tasks verify it. Returns the index of its first damaged block.
+    /// Uploads a window and checks it. Returns the index of its first damaged block.
     async fn upload(self, window: Vec<(ReadBlock, Target)>) -> Result<Option<usize>, Problem> {
         let mut raw = Vec::with_capacity(window.len());
         let mut raw_pages = DeviceRanges::new();
         let mut encoded = Vec::new();
-        let mut checks = Vec::new();
+        let mut local = Vec::new();
         for (block, target) in window {
             let page = self.region.page(target.page)?;
             let lease = block.lease;
@@ -196,26 +200,28 @@ impl Load {
                     page.len()
                 )));
             }
-            if block.is_fetched {
-                continue;
-            }
-            let address = target.block.address;
-            if let Some(verifier) = &self.state.background_verifier {
-                verifier.queue(&self.domain, address);
-            } else {
-                let check = async move { verify(&address.key, &lease, |_| {}).await };
-                checks.push((target.index, tokio::spawn(check)));
+            // A block from another node was verified as it arrived.
+            if !block.is_fetched {
+                local.push(LocalBlock {
+                    index: target.index,
+                    key: target.block.address.key,
+                    lease,
+                });
             }
         }
         let gpu = &self.region.gpu;
-        let (uploaded, decoded) = join(gpu.upload(raw, raw_pages), gpu.decode_all(encoded)).await;
+        let checks = Checks::begin(&self.state, local, self.deadline);
+        let (uploaded, decoded, checks) =
+            join3(gpu.upload(raw, raw_pages), gpu.decode_all(encoded), checks).await;
         uploaded.and(decoded).map_err(failed)?;
-        for (index, check) in checks {
-            if !matches!(check.await, Ok(true)) {
-                return Ok(Some(index));
-            }
-        }
-        Ok(None)
+        let Some(damaged) = checks.finish().await else {
+            return Ok(None);
+        };
+        let cache = self.state.cluster.cache();
+        cache
+            .remove_damaged(self.domain.arena, damaged.key, self.deadline)
+            .await;
+        Ok(Some(damaged.index))
     }
 }
 
