@@ -42,7 +42,7 @@ _NOT_STORED = 2
 # A connection with GPU pages has no other region.
 _PAGES_REGION = 1
 # The steps of a REGISTER of region 0, which passes GPU memory by file descriptor.
-_GPU_OPEN, _GPU_MAP, _GPU_PAGES = range(1, 4)
+_GPU_OPEN, _GPU_MAP, _GPU_PAGES, _GPU_LEAVE = range(1, 5)
 _GPU_PAGES_VERSION = 2
 _GPU_STEP = struct.Struct("<IHH16s")
 _NO_HANDLE = Handle()
@@ -428,6 +428,9 @@ class Connection:
 
     def register_mapped_pages(self, gpu: bytes, registration: bytes) -> None:
         self._gpu_step(_GPU_PAGES, gpu, _U32.pack(_PAGES_REGION) + registration)
+
+    def leave_to_engine(self, gpu: bytes, size: int) -> None:
+        self._gpu_step(_GPU_LEAVE, gpu, _U64.pack(size))
 
     def unregister_pages(self) -> None:
         self._call(UNREGISTER, _U32.pack(_PAGES_REGION))

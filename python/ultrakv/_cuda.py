@@ -35,6 +35,12 @@ def device_uuid(device: int) -> bytes:
     return name.raw
 
 
+def free_bytes() -> int:
+    free = ctypes.c_size_t()
+    _call("cuMemGetInfo_v2", ctypes.byref(free), ctypes.byref(ctypes.c_size_t()))
+    return free.value
+
+
 def allocation_at(address: int) -> range:
     """The addresses of the allocation around this one. In mapped memory, that is one physical allocation."""
     base = ctypes.c_uint64()

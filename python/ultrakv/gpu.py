@@ -11,7 +11,7 @@ import struct
 import threading
 import uuid
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import NamedTuple
 
@@ -24,6 +24,7 @@ from .keys import Chain
 
 TENSORS_MAX = 512
 _IDLE_CONNECTIONS_MAX = 8
+_HEADROOM_INTERVAL_SECONDS = 1.0
 _CLASSIC_HEAD = struct.Struct("<16sIII")
 _MAPPED_HEAD = struct.Struct("<II")
 _TENSOR = struct.Struct("<IQQQ")
@@ -119,6 +120,10 @@ class GpuPages:
         self._lock = threading.Lock()
         # Each has the pages registered. None once closed.
         self._idle: list[Connection] | None = []
+        # Returns the free GPU memory that the engine has yet to use. The node takes none of it.
+        self._headroom: Callable[[], int] = lambda: 0
+        self._reported_headroom = 0
+        self._headroom_due = 0.0
 
     def _export_descriptors(self) -> None:
         try:
@@ -184,6 +189,8 @@ class GpuPages:
     def _register_mapped(self, connection: Connection) -> None:
         if not connection.takes_gpu_descriptors:
             raise no_ipc("the node on this machine is too old for file descriptors")
+        # The node may have restarted.
+        self._report_headroom(connection, self._headroom())
         for index, allocation in enumerate(self._allocations):
             # A duplicate, because after a concurrent `close` the number could name another file.
             with self._lock:
@@ -194,6 +201,17 @@ class GpuPages:
             finally:
                 os.close(descriptor)
         connection.register_mapped_pages(self._gpu, self._registration)
+
+    def _report_headroom(self, connection: Connection, size: int) -> None:
+        connection.leave_to_engine(self._gpu, size)
+        self._reported_headroom = size
+
+    def _refresh_headroom(self, connection: Connection) -> None:
+        if not self.by_descriptor or monotonic() < self._headroom_due:
+            return
+        self._headroom_due = monotonic() + _HEADROOM_INTERVAL_SECONDS
+        if (size := self._headroom()) != self._reported_headroom:
+            self._report_headroom(connection, size)
 
     def _check_open(self) -> None:
         if self._idle is None:
@@ -220,6 +238,7 @@ class GpuPages:
             connection = idle or self._register(deadline)
             connection.stream.deadline = deadline
             try:
+                self._refresh_headroom(connection)
                 count = connection.transfer_pages(kind, chain, start, pages, self.block_bytes)
             except BaseException as error:
                 connection.close()

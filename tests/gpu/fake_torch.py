@@ -113,6 +113,7 @@ vars(sys.modules["torch"]).update(
         set_device=set_device,
         current_device=lambda: getattr(thread, "device", 0),
         empty_cache=enter,
+        memory_reserved=lambda: 0,
         device=on,
         stream=lambda stream: on(stream.device),
         Stream=new_stream,

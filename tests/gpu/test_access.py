@@ -152,22 +152,25 @@ class Worker(fake_vllm.Worker):
 
 @pytest.fixture
 def module(monkeypatch):
-    """vLLM's module of the GPU worker. Its measurement returns the memory that is taken meanwhile."""
+    """vLLM's module of the GPU worker. Its measurement returns the memory that is taken meanwhile, and its limit."""
     fake_torch.set_device(Object(index=0))
     free = gpulib.free_bytes()
-    module = Object(measure_kv_cache_blocks=lambda: free - gpulib.free_bytes())
+    module = Object(measure_kv_cache_blocks=lambda _cache, requested_memory: (free - gpulib.free_bytes(), requested_memory))
+    monkeypatch.setattr(_reserve, "_torch_peak_bytes", 0)
     monkeypatch.setitem(sys.modules, "vllm.v1.worker.gpu_worker", module)
     return module
 
 
-def reserved(module, config):
+def reserved(module, config, kept_free=0):
+    cache = Object(reserved_headroom_bytes=kept_free // 2, torch_reserve_growth_bytes=kept_free)
     measure = module.measure_kv_cache_blocks
     worker = Worker(config)
     worker.choose_memory()
     worker.choose_memory()
-    size = module.measure_kv_cache_blocks()
+    size, limit = module.measure_kv_cache_blocks(cache, requested_memory=1 << 30)
+    assert limit == (1 << 30) + size
     worker.choose_memory()
-    assert module.measure_kv_cache_blocks is measure and measure() == 0
+    assert module.measure_kv_cache_blocks is measure and measure(cache, 0) == (0, 0)
     return size
 
 
@@ -201,14 +204,17 @@ def test_nothing_is_left_for_a_node_without_gpus(binary, module):
 
 
 @pytest.mark.simulated
-def test_nothing_is_taken_from_a_limit_that_leaves_room(module):
-    config = gpu_config(absent_node())
-    config.cache_config.gpu_memory_utilization = 0.9
-    assert reserved(module, config) == 0
-
-
-@pytest.mark.simulated
 def test_a_reserve_that_does_not_fit_is_a_warning(module, monkeypatch, caplog):
     monkeypatch.setattr(_reserve, "_CONTEXT_BYTES", 1 << 50)
     assert reserved(module, gpu_config(absent_node())) == 0
     assert caplog.text.count("cannot leave its node") == 1
+
+
+@pytest.mark.simulated
+def test_the_headroom_shrinks_as_torch_uses_it(module, monkeypatch):
+    held = [100]
+    monkeypatch.setattr(_reserve.torch.cuda, "memory_reserved", lambda: held[0])
+    assert _reserve.headroom() == 0
+    reserved(module, gpu_config(absent_node()), kept_free=40)
+    for held[0], headroom in ((100, 40), (130, 10), (150, 0), (90, 50)):
+        assert _reserve.headroom() == headroom

@@ -65,6 +65,8 @@ def test_the_requests_are_those_of_the_golden_file(monkeypatch):
     connection.map_allocation(gpu, 2 << 20, 0)
     connection.register_mapped_pages(gpu, struct.pack("<IIIQQQ", 16, 1, 0, 4096, 1024, 2048))
     assert b"".join(frames) == (common.ROOT / "wire/src/client-gpu-pages-v2.bin").read_bytes()
+    connection.leave_to_engine(gpu, 1 << 30)
+    assert frames[-1] == (common.ROOT / "wire/src/client-gpu-leave-v2.bin").read_bytes()
 
 
 def test_blocks_pass_between_mapped_and_classic_memory(client, memory):

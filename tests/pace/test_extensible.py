@@ -90,6 +90,7 @@ def measure(core):
     with (
         mock.patch.object(extensible_kv_cache, "current_platform", SimpleNamespace(free_device_memory=free_device_memory)),
         mock.patch.multiple(torch.accelerator, memory_reserved=lambda _: 0, empty_cache=int),
+        mock.patch.object(torch.cuda, "memory_reserved", int),
         mock.patch.object(cache, "set_torch_memory_limit"),
     ):
         gpu_worker.measure_kv_cache_blocks(cache, core.vllm.vllm_config, None, init_free_memory=80 << 30, requested_memory=80 << 30)

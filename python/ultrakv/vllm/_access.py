@@ -45,7 +45,7 @@ def cache_access(options: Options) -> Any:
     if config := next(_hooks.variables("vllm.v1.worker.extensible_kv_cache", "vllm_config"), None):
         if staging_reason(config, options):
             return flags.IN_PROCESS
-        _reserve.begin(config, options)
+        _reserve.begin(options)
         return flags.EXPORTS_FD
     return flags.LEGACY_IPC
 

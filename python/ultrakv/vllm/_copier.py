@@ -18,6 +18,7 @@ from time import monotonic
 from ..client import Client
 from ..errors import UltraKVError
 from ..gpu import GpuPages
+from . import _reserve
 from ._jobs import Job
 from ._pages import Pages
 from ._staging import CHUNKS, Chunk, Staging, Stored
@@ -55,6 +56,7 @@ class _Ipc:
         try:
             self._gpu = pages.export(client)
             if self._gpu is not None:
+                self._gpu._headroom = _reserve.headroom
                 self._gpu.connect(timeout)
         except UltraKVError as error:
             self.first_error = error

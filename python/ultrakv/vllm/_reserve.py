@@ -1,4 +1,4 @@
-"""Leaves the local node its GPU memory while vLLM sizes its extensible cache.
+"""Divides the GPU's free memory between the local node and vLLM's extensible cache.
 
 vLLM gives that cache all the memory that it finds free, before it creates a worker's connector.
 """
@@ -25,22 +25,26 @@ logger = logging.getLogger("vllm.ultrakv")
 
 # For a node that cannot say what it needs: an estimate of a CUDA context, and the default budget.
 _CONTEXT_BYTES = 640 << 20
-# vLLM's default without the extensible cache. It leaves the node enough, and vLLM would subtract
-# from such a limit whatever the node takes early.
-_ROOMY_UTILIZATION = 0.92
 
 _workers: weakref.WeakSet[Any] = weakref.WeakSet()
+# The most that vLLM expects torch's allocator to hold. A process has one GPU worker.
+_torch_peak_bytes = 0
 
 
-def begin(config: Any, options: Options) -> None:
+def headroom() -> int:
+    """The GPU memory that vLLM keeps free for activations, and has not used yet."""
+    if not _torch_peak_bytes:
+        return 0
+    return max(_torch_peak_bytes - int(torch.cuda.memory_reserved()), 0)
+
+
+def begin(options: Options) -> None:
     """Has the node open the calling worker's GPU, and wraps the measurement. Idempotent."""
     worker = next(_hooks.callers(lambda it: isinstance(it, WorkerBase)), None)
-    utilization = config.cache_config.gpu_memory_utilization or 1
-    if worker is None or worker in _workers or utilization <= _ROOMY_UTILIZATION:
+    if worker is None or worker in _workers:
         return
     _workers.add(worker)
     reserve = _Reserve(options, sys.modules.get("vllm.v1.worker.gpu_worker"))
-    reserve.open_gpu()
     _hooks.install("worker's module", reserve.module, reserve)
 
 
@@ -48,8 +52,13 @@ class _Reserve:
     def __init__(self, options: Options, module: Any) -> None:
         self._options = options
         self.module = module
+        self._context_bytes = 0
+        with contextlib.suppress(UltraKVError):
+            free = _cuda.free_bytes()
+            self._open_gpu()
+            self._context_bytes = max(free - _cuda.free_bytes(), 0)
 
-    def open_gpu(self) -> int:
+    def _open_gpu(self) -> int:
         """Returns the GPU memory that a node may still take."""
         try:
             with self._options.client() as client:
@@ -58,16 +67,31 @@ class _Reserve:
             return _CONTEXT_BYTES
         return _CONTEXT_BYTES if size is None else size
 
-    def on_measure(self, measure: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def on_measure(
+        self,
+        measure: Callable[..., Any],
+        cache: Any,
+        *arguments: Any,
+        requested_memory: int,
+        **options: Any,
+    ) -> Any:
+        global _torch_peak_bytes
         # The module outlives this engine.
         self.module.measure_kv_cache_blocks = measure
         with contextlib.ExitStack() as stack:
-            if size := self.open_gpu():
-                _occupy(stack, size)
-            return measure(*arguments, **options)
+            occupied = _occupy(stack, self._open_gpu())
+            # vLLM would count the node's memory against --gpu-memory-utilization.
+            requested_memory += self._context_bytes + occupied
+            blocks = measure(cache, *arguments, requested_memory=requested_memory, **options)
+        kept_free = max(cache.reserved_headroom_bytes, cache.torch_reserve_growth_bytes)
+        _torch_peak_bytes = torch.cuda.memory_reserved() + kept_free
+        return blocks
 
 
-def _occupy(stack: contextlib.ExitStack, size: int) -> None:
+def _occupy(stack: contextlib.ExitStack, size: int) -> int:
+    """Returns `size`, or 0 if the GPU has no room for it."""
+    if not size:
+        return 0
     torch.cuda.empty_cache()
     try:
         # Not through torch: vLLM would add the size to the limit of torch's allocator.
@@ -78,5 +102,6 @@ def _occupy(stack: contextlib.ExitStack, size: int) -> None:
             size >> 20,
             error.detail,
         )
-    else:
-        logger.info("UltraKV leaves its node %d MiB of GPU memory", size >> 20)
+        return 0
+    logger.info("UltraKV leaves its node %d MiB of GPU memory", size >> 20)
+    return size
