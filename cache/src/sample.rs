@@ -29,7 +29,7 @@ impl Sample {
             let mut position = 0;
             for pages in pages.chunks(GATHERED_LINES) {
                 for (line, page) in gathered.iter_mut().zip(pages) {
-                    *line = line_of(page, position);
+                    *line = *line_of(page, position);
                     position += LINE_STEP;
                 }
                 sum.update(gathered.split_at(pages.len()).0.as_flattened());
@@ -42,9 +42,11 @@ impl Sample {
     }
 }
 
+// With a call for each line, the processor waits for fewer lines at once.
+#[inline]
 #[expect(clippy::indexing_slicing, reason = "a page has `PAGE_LINES` lines")]
-fn line_of(page: &[u8; PAGE_BYTES], position: usize) -> [u8; LINE_BYTES] {
-    page.as_chunks().0[position % PAGE_LINES]
+fn line_of(page: &[u8; PAGE_BYTES], position: usize) -> &[u8; LINE_BYTES] {
+    &page.as_chunks().0[position % PAGE_LINES]
 }
 
 fn first_line(bytes: &[u8]) -> &[u8] {
