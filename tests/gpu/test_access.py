@@ -191,10 +191,12 @@ def test_the_measurement_misses_what_the_node_may_still_take(binary, module):
 
 
 @pytest.mark.simulated
-def test_a_context_is_left_for_a_node_that_is_absent_or_silent(node, module):
-    assert reserved(module, gpu_config(absent_node())) == 640 << 20
+def test_a_context_is_left_for_a_node_that_is_absent_or_silent(node, module, monkeypatch):
+    # Earlier tests have taken a part of the simulated GPU.
+    monkeypatch.setattr(_reserve, "_CONTEXT_BYTES", 64 << 20)
+    assert reserved(module, gpu_config(absent_node())) == 64 << 20
     with testbed.paused(node):
-        assert reserved(module, gpu_config(testbed.url(node), timeout=0.1)) == 640 << 20
+        assert reserved(module, gpu_config(testbed.url(node), timeout=0.1)) == 64 << 20
 
 
 @pytest.mark.simulated

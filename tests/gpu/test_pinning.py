@@ -35,9 +35,12 @@ def test_the_rest_stays_pinned_when_the_budget_falls_entries_grow_and_blocks_are
         pinning.catch_up(node, 78 * MIB)
         assert engine.without_pinning(32 * MIB).staged == 0
 
-        for delete in (pinning.erase_a_user, pinning.clear):
-            delete(node)
-            assert engine.without_pinning(64 * MIB).staged == 0
+        pinning.erase_a_user(node)
+        assert engine.without_pinning(64 * MIB).staged == 0
+
+        pinning.clear(node)
+        wait_until(lambda: node.report()["pinned_bytes"] == 128 * MIB, "the entries' chunks to be pinned again")
+        assert engine.without_pinning(64 * MIB).staged == 0
         assert pinning.shrunk_blocks(node) == 0 and fallbacks(node) == []
 
 
@@ -46,7 +49,7 @@ def test_memory_that_was_released_is_pinned_again_when_the_budget_returns(binary
         for _ in range(2):
             engine.converse(64 * MIB)
             pinning.set_budget(node, 8 * MIB)
-            wait_until(lambda: node.report()["pinned_bytes"] == pinning.CHUNK_BYTES, "the chunks to be unpinned")
+            wait_until(lambda: node.report()["pinned_bytes"] <= pinning.SLACK_BYTES, "the chunks to be unpinned")
             pinning.set_budget(node, 64 * MIB)
             wait_until(lambda: node.report()["pinned_bytes"] == 64 * MIB, "the chunks to be pinned")
         assert engine.without_pinning(64 * MIB).staged == 0

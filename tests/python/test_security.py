@@ -94,7 +94,8 @@ def test_connections_with_gpu_pages_follow_the_token(guarded, connect, tmp_path,
     client, keys = connect(guarded, token_file=tmp_path / "token"), chain(1)
     # The node has no GPU, so these connections register nothing, and store from host memory.
     monkeypatch.setattr("ultrakv._connection._TOKEN_SECONDS", seconds)
-    monkeypatch.setattr("ultrakv.gpu._export", lambda *_: ("GPU", b""))
+    for call, result in {"device_uuid": bytes(16), "allocation_at": range(1), "is_mapped": False, "ipc_handle": bytes(64)}.items():
+        monkeypatch.setattr(f"ultrakv._cuda.{call}", lambda _, result=result: result)
     monkeypatch.setattr("ultrakv.gpu.GpuPages._register", lambda _, deadline: client._cluster._connect(client._cluster._seeds[0], deadline))
     monkeypatch.setattr(Connection, "transfer_pages", store_a_byte)
     with client.gpu_pages(0, [GpuTensor(0, 1, 1)], 1) as pages:
