@@ -219,8 +219,8 @@ pub(crate) struct Context {
     has_pitched_copies: Cell<bool>,
     /// The features that the driver has refused since [`Self::take_refusals`], each with the reason.
     refusals: RefCell<Vec<(Fallback, String)>>,
-    /// The length of each mapping of physical memory, by its address.
-    mappings: BTreeMap<u64, u64>,
+    /// The ranges that physical memory is mapped into, by their first address.
+    reservations: BTreeMap<u64, optional::Reservation>,
     streams: Vec<sys::CUstream>,
     events: Vec<sys::CUevent>,
     allocations: Vec<u64>,
@@ -432,8 +432,8 @@ impl Context {
 
     /// Unmaps an import that no queued work uses.
     pub(crate) fn close(&mut self, address: u64) -> Result<(), Failure> {
-        if let Some(bytes) = self.mappings.remove(&address) {
-            return self.unmap(address, bytes);
+        if self.reservations.remove(&address).is_some() {
+            return Ok(());
         }
         // SAFETY: takes no host pointer.
         unsafe { call!(cuIpcCloseMemHandle(address)) }
@@ -520,9 +520,7 @@ impl Drop for Context {
             // SAFETY: created by `stream`, and destroyed once.
             unsafe { cuStreamDestroy_v2(*stream) };
         }
-        for (address, bytes) in &self.mappings {
-            self.unmap(*address, *bytes).ok();
-        }
+        self.reservations.clear();
         for address in &self.allocations {
             // SAFETY: takes no host pointer.
             unsafe { cuMemFree_v2(*address) };

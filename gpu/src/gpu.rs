@@ -1,7 +1,7 @@
 //! The handle to an open GPU.
 
 use std::ops::Range;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
@@ -282,21 +282,22 @@ impl Gpu {
             .await
     }
 
-    /// Maps the allocation of `len` bytes that another process exported with `cuMemExportToShareableHandle`.
+    /// Maps allocations that another process exported with `cuMemExportToShareableHandle`, each given with its length.
     ///
     /// # Errors
-    /// [`GpuError::Range`] for a length that no allocation can have, [`GpuError::Import`] or [`GpuError::Lost`].
+    /// [`GpuError::Range`] for lengths that the GPU's allocations cannot have, [`GpuError::Import`] or [`GpuError::Lost`].
     #[doc(hidden)]
-    pub async fn import_descriptor(
+    pub async fn import_descriptors(
         &self,
-        descriptor: OwnedFd,
-        len: u64,
-    ) -> Result<Import, GpuError> {
-        if !(1..=self.info().total_bytes).contains(&len) {
+        allocations: Vec<(OwnedFd, u64)>,
+    ) -> Result<Vec<Import>, GpuError> {
+        let lengths: Vec<_> = allocations.iter().map(|(_, len)| *len).collect();
+        let total = lengths.iter().copied().fold(0, u64::saturating_add);
+        if lengths.contains(&0) || !(1..=self.info().total_bytes).contains(&total) {
             return Err(GpuError::Range);
         }
         let imported = self
-            .import_with(move |context| context.import_descriptor(descriptor.as_fd(), len))
+            .import_with(move |context| context.import_descriptors(&allocations))
             .await;
         match &imported {
             Ok(_) => {
@@ -311,7 +312,7 @@ impl Gpu {
                 .fall_back(Fallback::Descriptors, reason.clone()),
             Err(_) => {}
         }
-        imported
+        Ok(imported?.split(&lengths))
     }
 
     async fn import_with(

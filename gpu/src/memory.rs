@@ -10,13 +10,13 @@ use crate::{Gpu, GpuError};
 
 /// Most pieces in one [`DeviceRanges`], after neighbours are merged.
 pub const PIECES_MAX: usize = 1 << 20;
-/// The most allocations of other processes that one GPU has mapped through CUDA IPC.
+/// The most CUDA IPC handles and sets of descriptors that one GPU has mapped.
 pub const IMPORTS_MAX: usize = 4096;
 
 /// A range of device memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Piece {
-    /// The start of the GPU allocation that contains the range. One copy must not span two allocations, even adjacent ones.
+    /// The start of the allocation or the reservation that contains the range. One copy must not span two, even adjacent ones.
     base: u64,
     pub(crate) address: u64,
     pub(crate) len: u64,
@@ -131,6 +131,8 @@ impl Buffer {
 #[derive(Clone, Debug)]
 pub struct Import {
     owner: Arc<Owner>,
+    /// See [`Piece::base`].
+    base: u64,
     range: Range<u64>,
 }
 
@@ -142,7 +144,23 @@ impl Import {
             _counted: permit,
         });
         let owner = Arc::new(Owner { gpu, memory });
-        Self { owner, range }
+        let base = range.start;
+        Self { owner, base, range }
+    }
+
+    /// Cuts a reservation into the allocations of these lengths that fill it.
+    pub(crate) fn split(self, lengths: &[u64]) -> Vec<Self> {
+        let mut parts = Vec::new();
+        let mut start = self.range.start;
+        for len in lengths {
+            let range = start..start + len;
+            start = range.end;
+            parts.push(Self {
+                range,
+                ..self.clone()
+            });
+        }
+        parts
     }
 
     /// The size of the whole allocation, as the driver reports it.
@@ -187,8 +205,8 @@ impl DeviceRanges {
         if self.pieces.len() >= PIECES_MAX {
             return Err(GpuError::TooLarge);
         }
-        let base = import.range.start;
-        let address = base + offset;
+        let base = import.base;
+        let address = import.range.start + offset;
         self.add(Piece { base, address, len });
         self.hold(&import.owner);
         Ok(())

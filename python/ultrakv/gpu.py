@@ -120,10 +120,13 @@ class GpuPages:
         self._lock = threading.Lock()
         # Each has the pages registered. None once closed.
         self._idle: list[Connection] | None = []
-        # Returns the free GPU memory that the engine has yet to use. The node takes none of it.
         self._headroom: Callable[[], int] = lambda: 0
         self._reported_headroom = 0
         self._headroom_due = 0.0
+
+    def _leave_to_engine(self, headroom: Callable[[], int]) -> None:
+        """Keeps the node from taking the free GPU memory that the engine has yet to use, whose bytes `headroom` returns."""
+        self._headroom = headroom
 
     def _export_descriptors(self) -> None:
         try:

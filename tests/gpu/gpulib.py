@@ -151,14 +151,15 @@ class MappedMemory(Memory):
 
     # POSIX file descriptors.
     HANDLE_TYPES = 1
+    ALLOCATIONS = 2
 
     def allocate(self):
         base = ctypes.c_uint64()
         zero = ctypes.c_uint64()
-        cuda("cuMemAddressReserve", ctypes.byref(base), ctypes.c_size_t(2 * ALLOCATION_BYTES), zero, zero, zero)
-        self.bases = [base.value, base.value + ALLOCATION_BYTES]
+        cuda("cuMemAddressReserve", ctypes.byref(base), ctypes.c_size_t(self.ALLOCATIONS * ALLOCATION_BYTES), zero, zero, zero)
+        self.bases = [base.value + index * ALLOCATION_BYTES for index in range(self.ALLOCATIONS)]
         self.commit()
-        return self.bases
+        return self.bases[:2]
 
     def commit(self):
         """Maps new physical memory."""

@@ -23,6 +23,20 @@ class Unexportable(fake_torch.MappedMemory):
     HANDLE_TYPES = 0
 
 
+class MappedLayers(gpulib.MappedMemory):
+    """Each layer has an allocation of its own."""
+
+    ALLOCATIONS = 12
+    BLOCK_BYTES = ALLOCATIONS * gpulib.Memory.PAGE_BYTES
+
+    def __init__(self):
+        super().__init__()
+        self.layers = [GpuTensor(base, self.PAGE_BYTES, self.PAGE_BYTES) for base in self.bases]
+
+    def clear(self):
+        """New memory may hold anything."""
+
+
 @pytest.fixture
 def paths(caplog):
     """Returns the lines that say how pages travel, without their common start."""
@@ -80,6 +94,21 @@ def test_blocks_pass_between_mapped_and_classic_memory(client, memory):
             assert cache.store_pages(keys, writer, [0, 1, 2]) == 3
             assert cache.load_pages(keys, reader, [15, 7, 8]) == 3
             assert [target.read(page) for page in (15, 7, 8)] == blocks
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize(("faults", "copies"), [([], 1), (["no-pitch-0"], MappedLayers.ALLOCATIONS)], ids=["pitched", "refused"])
+def test_one_copy_moves_a_page_whose_layers_are_separate_allocations(binary, faults, copies):
+    memory = MappedLayers()
+    keys = chain(1)
+    with gpulib.start(binary, faults=faults) as node, node.client() as client, memory.export(client) as gpu:
+        cache = client.namespace("layers")
+        blocks = memory.fill(keys)
+        assert cache.store_pages(keys, gpu, [0]) == 1
+        before = node.counts()["pieces"]
+        assert cache.load_pages(keys, gpu, [5]) == 1
+        assert node.counts()["pieces"] - before == copies
+    assert [memory.read(5)] == blocks
 
 
 def test_a_tensor_across_two_allocations_is_refused(client):

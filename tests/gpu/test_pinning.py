@@ -122,11 +122,11 @@ def test_the_node_takes_none_of_the_engines_headroom(binary, monkeypatch):
             gpu.connect()
             wait_until(lambda: node.report()["pinned_bytes"] == 32 * MIB, "the chunks to be pinned")
         with gpulib.MappedMemory().export(client) as gpu:
-            gpu._headroom = lambda: 1 << 40
+            gpu._leave_to_engine(lambda: 1 << 40)
             gpu.connect()
             pinning.set_budget(node, 64 * MIB)
             wait_until(lambda: fallbacks(node) == ["gpu_memory_low"], "the refusal")
             assert node.report()["pinned_bytes"] == 32 * MIB
-            gpu._headroom = lambda: 0
+            gpu._leave_to_engine(lambda: 0)
             assert client.namespace("headroom").store_pages(chain(1), gpu, [0]) == 1
             wait_until(lambda: node.report()["pinned_bytes"] == 64 * MIB, "the chunks to be pinned")

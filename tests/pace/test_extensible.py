@@ -9,7 +9,7 @@ import pytest
 import torch
 from vllm.v1.worker import extensible_kv_cache, gpu_worker
 
-from pace import Cache, Engine, workloads
+from pace import LLAMA_70B, Cache, Engine, workloads
 
 LENGTH = 1024
 PROMPT = workloads.prompt(LENGTH)
@@ -49,6 +49,18 @@ def test_blocks_are_the_same_by_descriptor_by_handle_and_staged(cache, monkeypat
         counts = assert_loads(staged)
         # A copy has all layers, although each has a storage of its own.
         assert staged.run(is_extensible)[0] and counts["staged"] and counts["pieces"] <= LENGTH // 16
+
+
+@pytest.mark.parametrize("descriptors", [True, False])
+def test_small_layers_that_lie_apart_take_one_copy_for_each_page(cache, monkeypatch, descriptors):
+    monkeypatch.setenv("VLLM_KV_CACHE_LAYOUT", "LBHNC")
+    ranks = 8
+    with Engine(cache, model=LLAMA_70B, ranks=ranks, gpu_tokens=20_000, options={"gpu_descriptors": descriptors}) as engine:
+        engine.run(workloads.batch, [PROMPT])
+        engine.forget()
+        _, counts = engine.run(workloads.batch, [PROMPT])
+        assert engine.run(is_extensible)[0] == descriptors
+    assert (counts["prefilled_tokens"], counts["pieces"]) == (1, ranks * LENGTH // 16)
 
 
 def test_a_driver_without_exportable_memory_gets_classic_handles(cache):

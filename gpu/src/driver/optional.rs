@@ -4,7 +4,7 @@
 
 use std::ffi::c_int;
 use std::ops::Range;
-use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
 use cudarc::driver::sys::{self, CUresult};
 use ultrakv_base::to_usize;
@@ -123,6 +123,46 @@ impl Drop for Physical {
     }
 }
 
+/// A range of device addresses, and the allocations that are mapped into it. Dropping it unmaps them, so no queued work may use them.
+pub(super) struct Reservation {
+    range: Range<u64>,
+    mappings: Vec<Range<u64>>,
+}
+
+impl Reservation {
+    fn new(bytes: u64) -> Result<Self, Failure> {
+        let mut address = 0;
+        // SAFETY: the pointer is to a local.
+        unsafe { reserve(&mut address, to_usize(bytes), 0, 0, 0) }?;
+        Ok(Self {
+            range: address..address + bytes,
+            mappings: Vec::new(),
+        })
+    }
+
+    /// Maps an allocation behind the others. The driver refuses a length beyond the allocation's.
+    fn append(&mut self, physical: &Physical, bytes: u64) -> Result<(), Failure> {
+        let last = self.mappings.last();
+        let address = last.map_or(self.range.start, |last| last.end);
+        // SAFETY: the handle is valid, and the driver checks that the addresses are reserved.
+        unsafe { map(address, to_usize(bytes), 0, physical.0, 0) }?;
+        self.mappings.push(address..address + bytes);
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        for Range { start, end } in &self.mappings {
+            // SAFETY: takes no host pointer.
+            unsafe { unmap(*start, to_usize(end - start)) }.ok();
+        }
+        let Range { start, end } = self.range;
+        // SAFETY: takes no host pointer.
+        unsafe { free_reservation(start, to_usize(end - start)) }.ok();
+    }
+}
+
 impl Context {
     /// Queues one pitched copy. Its host memory belongs to a staging buffer or a job.
     pub(super) fn copy_rectangle(
@@ -158,18 +198,21 @@ impl Context {
         unsafe { copy_pitched(&copy, stream.0) }
     }
 
-    /// Maps a whole allocation of `bytes` that another process has exported as a file descriptor.
-    pub(crate) fn import_descriptor(
+    /// Maps whole allocations that another process has exported as file descriptors, one directly after another.
+    pub(crate) fn import_descriptors(
         &mut self,
-        descriptor: BorrowedFd<'_>,
-        bytes: u64,
+        allocations: &[(OwnedFd, u64)],
     ) -> Result<Range<u64>, Failure> {
-        let mut handle = 0;
-        // The driver takes the number itself in place of a pointer, and does not close it.
-        let number = to_usize(descriptor.as_raw_fd().unsigned_abs());
-        // SAFETY: the driver validates the descriptor.
-        unsafe { import(&mut handle, number, HANDLE_TYPE_FILE_DESCRIPTOR) }?;
-        self.map_physical(&Physical(handle), bytes)
+        let mut physicals = Vec::new();
+        for (descriptor, bytes) in allocations {
+            let mut handle = 0;
+            // The driver takes the number itself in place of a pointer, and does not close it.
+            let number = to_usize(descriptor.as_raw_fd().unsigned_abs());
+            // SAFETY: the driver validates the descriptor.
+            unsafe { import(&mut handle, number, HANDLE_TYPE_FILE_DESCRIPTOR) }?;
+            physicals.push((Physical(handle), *bytes));
+        }
+        self.map_together(&physicals)
     }
 
     /// Allocates and maps memory as an engine does, and returns it with its descriptor.
@@ -193,7 +236,7 @@ impl Context {
         unsafe { export(&mut number, physical.0, HANDLE_TYPE_FILE_DESCRIPTOR, 0) }?;
         // SAFETY: the driver has just opened the descriptor, and leaves closing it to the caller.
         let descriptor = unsafe { OwnedFd::from_raw_fd(number) };
-        Ok((self.map_physical(&physical, bytes)?, descriptor))
+        Ok((self.map_together(&[(physical, bytes)])?, descriptor))
     }
 
     fn location(&self) -> Location {
@@ -203,36 +246,21 @@ impl Context {
         }
     }
 
-    /// The driver refuses a length beyond the allocation's.
-    fn map_physical(&mut self, physical: &Physical, bytes: u64) -> Result<Range<u64>, Failure> {
-        let len = to_usize(bytes);
-        let mut address = 0;
-        // SAFETY: the pointer is to a local.
-        unsafe { reserve(&mut address, len, 0, 0, 0) }?;
-        // SAFETY: the handle is valid, and the addresses were just reserved.
-        if let Err(failure) = unsafe { map(address, len, 0, physical.0, 0) } {
-            // SAFETY: nothing is mapped there.
-            unsafe { free_reservation(address, len) }?;
-            return Err(failure);
+    /// Maps allocations into one reservation, so that a pitched copy can have a row in each.
+    fn map_together(&mut self, physicals: &[(Physical, u64)]) -> Result<Range<u64>, Failure> {
+        let bytes = physicals.iter().map(|(_, bytes)| bytes).sum();
+        let mut reservation = Reservation::new(bytes)?;
+        for (physical, bytes) in physicals {
+            reservation.append(physical, *bytes)?;
         }
+        let range = reservation.range.clone();
         let access = Access {
             location: self.location(),
             flags: ACCESS_READ_WRITE,
         };
-        // SAFETY: the range was just mapped.
-        if let Err(failure) = unsafe { set_access(address, len, &access, 1) } {
-            self.unmap(address, bytes)?;
-            return Err(failure);
-        }
-        self.mappings.insert(address, bytes);
-        Ok(address..address + bytes)
-    }
-
-    /// Ends a mapping that no queued work uses.
-    pub(super) fn unmap(&self, address: u64, bytes: u64) -> Result<(), Failure> {
-        // SAFETY: takes no host pointer.
-        unsafe { unmap(address, to_usize(bytes)) }?;
-        // SAFETY: nothing is mapped there any more.
-        unsafe { free_reservation(address, to_usize(bytes)) }
+        // SAFETY: the whole range was just mapped.
+        unsafe { set_access(range.start, to_usize(bytes), &access, 1) }?;
+        self.reservations.insert(range.start, reservation);
+        Ok(range)
     }
 }

@@ -189,7 +189,7 @@ impl Device {
             }
             Work::Launch(_) | Work::Record(_) => return Ok(()),
         };
-        let fits = |address| self.memory.range(address, len).is_ok();
+        let fits = |address| self.memory.parts(address, len).is_ok();
         require(ranges.into_iter().all(fits), Status::INVALID_VALUE)
     }
 

@@ -12,7 +12,7 @@ use memmap2::MmapMut;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::physical::{GRANULE_BYTES, Physical, Registry};
-use crate::{Result, Status, narrow, require};
+use crate::{Result, Status, narrow, require, wide};
 
 /// The byte with which the test driver XORs stored device memory, so that new memory does not read as zeros.
 const MASK: u8 = 0xa5;
@@ -280,13 +280,37 @@ impl Memory {
         })
     }
 
-    pub(crate) fn read(&mut self, address: u64, to: &mut [u8]) -> Result {
-        unmask(self.range(address, to.len())?, to);
+    /// The lengths of a range's parts in each allocation. Only the mappings of one reservation are adjacent.
+    pub(crate) fn parts(&mut self, mut address: u64, mut len: usize) -> Result<Vec<usize>> {
+        let mut parts = Vec::new();
+        while len > 0 {
+            let room = self
+                .around(address)
+                .map(|(base, bytes)| base + bytes - address);
+            let part = room.map_or(len, |room| len.min(narrow(room)));
+            self.range(address, part)?;
+            parts.push(part);
+            address += wide(part);
+            len -= part;
+        }
+        Ok(parts)
+    }
+
+    pub(crate) fn read(&mut self, mut address: u64, mut to: &mut [u8]) -> Result {
+        for len in self.parts(address, to.len())? {
+            let part = to.split_off_mut(..len).ok_or(Status::UNKNOWN)?;
+            unmask(self.range(address, len)?, part);
+            address += wide(len);
+        }
         Ok(())
     }
 
-    pub(crate) fn write(&mut self, address: u64, from: &[u8]) -> Result {
-        unmask(from, self.range(address, from.len())?);
+    pub(crate) fn write(&mut self, mut address: u64, mut from: &[u8]) -> Result {
+        for len in self.parts(address, from.len())? {
+            let part = from.split_off(..len).ok_or(Status::UNKNOWN)?;
+            unmask(part, self.range(address, len)?);
+            address += wide(len);
+        }
         Ok(())
     }
 }

@@ -56,7 +56,7 @@ class _Ipc:
         try:
             self._gpu = pages.export(client)
             if self._gpu is not None:
-                self._gpu._headroom = _reserve.headroom
+                self._gpu._leave_to_engine(_reserve.headroom)
                 self._gpu.connect(timeout)
         except UltraKVError as error:
             self.first_error = error

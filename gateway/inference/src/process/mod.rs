@@ -436,7 +436,7 @@ impl Processor {
     pub(crate) fn uses_gpu(&self, cache: CacheUse) -> bool {
         let is_embedded = matches!(self.inner.model, Model::Own(_));
         let is_cached =
-            cache == CacheUse::Prefix && is_embedded && self.inner.store.has_gpu_shard();
+            cache == CacheUse::Prefix && is_embedded && self.inner.store.has_blocks_on_gpu();
         is_cached || self.model().gpu && cache != CacheUse::Response
     }
 

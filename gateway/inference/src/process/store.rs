@@ -89,7 +89,7 @@ pub(crate) trait Store: Send + Sync + 'static {
     }
 
     /// Whether blocks that are read here are also kept on a GPU.
-    fn has_gpu_shard(&self) -> bool {
+    fn has_blocks_on_gpu(&self) -> bool {
         false
     }
 

@@ -33,7 +33,7 @@ impl Store for ClusterHandle {
         Some(self)
     }
 
-    fn has_gpu_shard(&self) -> bool {
+    fn has_blocks_on_gpu(&self) -> bool {
         let gpus = self.cache().gpus();
         gpus.iter()
             .any(|gpu| gpu.loss().is_none() && gpu.used() > 0)

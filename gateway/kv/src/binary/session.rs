@@ -211,9 +211,7 @@ impl Session {
                 return Ok(to_json(&registration.prepare(cache, Uuid(gpu)).await?));
             }
             GpuStep::Map { gpu, bytes } => {
-                registration
-                    .map(cache, Uuid(gpu), self.socket.take_file(), bytes)
-                    .await?
+                registration.add(Uuid(gpu), self.socket.take_file(), bytes)?;
             }
             GpuStep::Leave { gpu, bytes } => registration.leave(cache, Uuid(gpu), bytes).await?,
             GpuStep::Pages(pages) => {

@@ -15,8 +15,15 @@ use super::{GpuRegion, failed, invalid, no_ipc};
 pub(in crate::binary) struct Registration {
     /// A duplicate descriptor of the client's Unix socket, for GPU regions to detect a disconnect; only on a node with GPUs.
     socket: Option<Arc<OwnedFd>>,
-    /// The allocations that were mapped from descriptors, and that await their pages.
-    allocations: Vec<Import>,
+    /// They are mapped together, once their pages arrive.
+    allocations: Vec<Allocation>,
+}
+
+/// Physical GPU memory that an engine has exported.
+struct Allocation {
+    gpu: Uuid,
+    descriptor: OwnedFd,
+    bytes: u64,
 }
 
 /// The response to an engine that is about to size its cache.
@@ -65,11 +72,10 @@ impl Registration {
         Ok(())
     }
 
-    /// Maps one more allocation. An error unmaps the earlier ones.
-    pub(in crate::binary) async fn map(
+    /// Takes one more allocation. An error drops the earlier ones.
+    pub(in crate::binary) fn add(
         &mut self,
-        cache: &CacheHandle,
-        uuid: Uuid,
+        gpu: Uuid,
         descriptor: Option<OwnedFd>,
         bytes: u64,
     ) -> Result<(), Problem> {
@@ -82,42 +88,50 @@ impl Registration {
                 "GPU pages lie in at most {GPU_TENSORS_MAX} allocations"
             )));
         }
-        let gpu = open(cache, uuid).await?;
-        allocations.push(
-            gpu.import_descriptor(descriptor, bytes)
-                .await
-                .map_err(failed)?,
-        );
+        allocations.push(Allocation {
+            gpu,
+            descriptor,
+            bytes,
+        });
         self.allocations = allocations;
         Ok(())
     }
 
-    /// Makes a region of pages, which lie in the allocations of their handles or else in those that were mapped.
+    /// Makes a region of pages, which lie in the allocations of their handles or else in those that were added.
     pub(in crate::binary) async fn finish(
         &mut self,
         cache: &CacheHandle,
         pages: GpuPages,
     ) -> Result<GpuRegion, Problem> {
-        let mut allocations = std::mem::take(&mut self.allocations);
+        let allocations = std::mem::take(&mut self.allocations);
         let socket = self.local_socket()?;
-        let uuid = Uuid(pages.gpu);
-        let gpu = open(cache, uuid).await?;
-        if !pages.handles.is_empty() {
-            allocations.clear();
-        }
+        let gpu = open(cache, Uuid(pages.gpu)).await?;
+        let mut imports = Vec::new();
         for handle in &pages.handles {
-            allocations.push(gpu.import(*handle).await.map_err(failed)?);
+            imports.push(gpu.import(*handle).await.map_err(failed)?);
         }
-        if allocations.iter().any(|it| it.gpu().info().uuid != uuid) {
-            return Err(invalid("an allocation is on another GPU than the pages"));
+        if imports.is_empty() {
+            imports = map(&gpu, allocations).await?;
         }
-        GpuRegion::new(pages, gpu, &allocations, socket)
+        GpuRegion::new(pages, gpu, &imports, socket)
     }
 
-    /// Unmaps the allocations that await their pages.
+    /// Drops the allocations that await their pages.
     pub(in crate::binary) fn abandon(&mut self) {
         self.allocations.clear();
     }
+}
+
+async fn map(gpu: &Gpu, allocations: Vec<Allocation>) -> Result<Vec<Import>, Problem> {
+    if allocations.is_empty() {
+        return Err(invalid("GPU pages need a handle or an allocation"));
+    }
+    if allocations.iter().any(|it| it.gpu != gpu.info().uuid) {
+        return Err(invalid("an allocation is on another GPU than the pages"));
+    }
+    let descriptors = allocations.into_iter().map(|it| (it.descriptor, it.bytes));
+    let imports = gpu.import_descriptors(descriptors.collect()).await;
+    imports.map_err(failed)
 }
 
 async fn open(cache: &CacheHandle, uuid: Uuid) -> Result<Gpu, Problem> {

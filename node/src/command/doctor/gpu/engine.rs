@@ -62,8 +62,9 @@ impl Engine {
                 .await?
             }
             Sharing::Descriptor => {
-                gpu.import_descriptor(engine.receive_descriptor()?, BYTES.into())
-                    .await?
+                let allocation = (engine.receive_descriptor()?, BYTES.into());
+                let mut imports = gpu.import_descriptors(vec![allocation]).await?;
+                imports.pop().ok_or("nothing was mapped")?
             }
         };
         Ok((engine, pages))
