@@ -17,6 +17,7 @@ mod pins;
 pub(crate) mod proposals;
 mod purge;
 mod replaced;
+mod stop;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,11 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, Disk, Node};
+use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, Disk};
 use ultrakv_cluster_protocol::metadata::View;
 
 use super::ReconcilerShared;
@@ -145,23 +144,8 @@ impl ReconcilerShared {
         self.cache.restore_memory(&arenas, &deletions).await;
     }
 
-    /// As [`crate::ClusterHandle::stop_node`].
-    pub(crate) async fn stop_node(&self, node: &Node, within: Duration) -> bool {
-        let deadline = || self.clock.deadline(within);
-        let state = self.memory_state().await;
-        let domains = self.domains.load().tags();
-        let is_clean = node.stop(deadline()).await;
-        if let Some(state) = state
-            && let Err(error) = self.cache.save_memory(domains, state, deadline()).await
-        {
-            tracing::error!(%error, "the memory is not saved; the next start will be empty");
-            return false;
-        }
-        is_clean
-    }
-
     /// The state for the next start; `None` if there is no folder, or it is still sealed.
-    async fn memory_state(&self) -> Option<Vec<u8>> {
+    pub(super) async fn memory_state(&self) -> Option<Vec<u8>> {
         self.cache
             .memory_folder()
             .filter(|it| it.saved_state().is_none())?;
