@@ -101,6 +101,12 @@ pub struct LogImage {
 impl LogImage {
     /// Applies a record, and returns whether it changed anything and so must be written to the file.
     pub fn apply(&mut self, record: &LogRecord) -> bool {
+        self.apply_with(record, |_| ())
+    }
+
+    /// As [`Self::apply`]. If the record must be written, the key of each entry in it is passed to `on_key`.
+    #[doc(hidden)]
+    pub fn apply_with(&mut self, record: &LogRecord, on_key: impl FnMut(&Key)) -> bool {
         match *record {
             LogRecord::Start(id, node) => {
                 self.start = Some((id, node));
@@ -117,12 +123,12 @@ impl LogImage {
                 slot,
                 is_staged: true,
                 ref record,
-            } => write(self.staged.entry(slot).or_default(), record),
+            } => write(self.staged.entry(slot).or_default(), record, on_key),
             LogRecord::Write {
                 slot, ref record, ..
             } => {
                 let copy = self.copies.get_mut(&slot);
-                copy.is_some_and(|(_, entries)| write(entries, record))
+                copy.is_some_and(|(_, entries)| write(entries, record, on_key))
             }
             LogRecord::Unstage(slot) => self.staged.remove(&slot).is_some(),
             LogRecord::Complete(slot, epoch) => {
@@ -163,6 +169,14 @@ impl LogImage {
     pub fn entries(&self) -> impl Iterator<Item = &Record> {
         let copies = self.copies.values();
         copies.flat_map(|(_, entries)| entries.puts.values())
+    }
+
+    /// The keys of all entries, also of those in staged copies.
+    #[doc(hidden)]
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        let complete = self.copies.values().map(|(_, entries)| entries);
+        let all = complete.chain(self.staged.values());
+        all.flat_map(|entries| entries.puts.keys())
     }
 
     /// The highest epoch that was reserved.
@@ -218,20 +232,29 @@ fn staging(slot: u16, entries: &Entries) -> impl Iterator<Item = LogRecord> + '_
     })
 }
 
-/// Applies a write, and returns whether it had an effect.
-fn write(entries: &mut Entries, record: &Record) -> bool {
+/// Applies a write, and returns whether it had an effect. If so, it passes all its keys to `on_key`.
+fn write(entries: &mut Entries, record: &Record, mut on_key: impl FnMut(&Key)) -> bool {
     let Some(parts) = record.parts() else {
-        return write_one(entries, record);
+        let has_effect = write_one(entries, record);
+        if has_effect {
+            on_key(&record.key);
+        }
+        return has_effect;
     };
     let version = record.version;
+    let parts = Vec::from_iter(parts.into_iter().map(|(key, change)| Record {
+        version,
+        key,
+        change,
+    }));
     let mut has_effect = false;
-    for (key, change) in parts {
-        let part = Record {
-            version,
-            key,
-            change,
-        };
-        has_effect |= write_one(entries, &part);
+    for part in &parts {
+        has_effect |= write_one(entries, part);
+    }
+    if has_effect {
+        for part in &parts {
+            on_key(&part.key);
+        }
     }
     has_effect
 }

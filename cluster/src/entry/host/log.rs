@@ -4,8 +4,12 @@
 //! The image is always current. So a full queue and an I/O error have one remedy: the file is rewritten from it. Compaction
 //! writes a copy of the image too, but beside the writer.
 
+mod namespaces;
 mod tasks;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,6 +25,7 @@ use ultrakv_cluster_protocol::metadata::{EntryLogState, View};
 use ultrakv_cluster_protocol::replica::{LogImage, LogRecord, Record};
 use ultrakv_wire::NodeId;
 
+use self::namespaces::{Filter, Namespace, Namespaces};
 use super::EntryHost;
 use crate::storage::Marker;
 
@@ -54,6 +59,7 @@ pub(crate) struct EntryLog {
 #[derive(Default)]
 struct State {
     image: LogImage,
+    namespaces: Namespaces,
     /// The records that wait to be appended; `None` if the file must be rewritten instead.
     queue: Option<Vec<LogRecord>>,
     queued_bytes: usize,
@@ -63,6 +69,8 @@ struct State {
     is_oversized: bool,
     /// Whether a compaction was requested that has not begun, or has failed.
     is_compaction_requested: bool,
+    /// Whether the next write must sync the file, even without records.
+    is_probe_requested: bool,
     /// The entry log's position: the number of records appended so far.
     position: u64,
     /// The entry log's position of the last reservation of an epoch.
@@ -89,6 +97,7 @@ impl EntryLog {
             image.apply(&LogRecord::Start(new_id, member));
         }
         let has_held_entries = image.entries().next().is_some();
+        let namespaces = Filter::of(&image);
         let log = Self {
             id: id.unwrap_or(new_id),
             state: Mutex::new(State {
@@ -106,7 +115,10 @@ impl EntryLog {
             is_over_budget: AtomicBool::new(false),
             appended: Notify::new(),
         };
-        log.flush();
+        // The first flush rewrites the file.
+        if log.flush() {
+            log.state.lock().namespaces.install_snapshot(namespaces);
+        }
         log
     }
 
@@ -182,7 +194,11 @@ impl EntryLog {
 
     /// Queues a record if it changes the log's in-memory state, and returns whether it did.
     fn push(&self, state: &mut State, record: LogRecord) -> bool {
-        if !state.image.apply(&record) {
+        let namespaces = &mut state.namespaces;
+        if !state
+            .image
+            .apply_with(&record, |key| namespaces.insert(key))
+        {
             return false;
         }
         let bytes = match &record {
@@ -216,6 +232,34 @@ impl EntryLog {
         is_synced
     }
 
+    /// Requests a compaction if the file may have a record in one of these namespaces, and returns whether it did. They are checked
+    /// again at `recheck_at`, for records that were on their way to this node.
+    fn request_compaction_of(
+        &self,
+        namespaces: &BTreeSet<Namespace>,
+        recheck_at: Deadline,
+    ) -> bool {
+        let mut is_requested = false;
+        for namespace in namespaces {
+            let mut state = self.state.lock();
+            is_requested |= state.namespaces.may_contain(namespace);
+            is_requested |= state.namespaces.schedule_recheck(*namespace, recheck_at);
+        }
+        let mut state = self.state.lock();
+        state.is_compaction_requested |= is_requested;
+        // An erasure also waits for the disk tier in this folder, and only the log reports that the folder hangs.
+        state.is_probe_requested |= !namespaces.is_empty();
+        is_requested
+    }
+
+    /// Requests a compaction if one is scheduled for now, or the second check of an erased namespace finds it.
+    fn request_scheduled_compaction(&self, is_due: impl Fn(Deadline) -> bool) {
+        let mut state = self.state.lock();
+        let scheduled = state.compact_at.take_if(|at| is_due(*at));
+        let is_found = state.namespaces.recheck(is_due);
+        state.is_compaction_requested |= scheduled.is_some() || is_found;
+    }
+
     /// Compacts the file if that is still due after any running compaction. Returns whether it succeeded. Does blocking I/O.
     fn compact_if_due(&self) -> bool {
         let _alone = self.compacting.lock();
@@ -232,6 +276,7 @@ impl EntryLog {
     fn compact(&self) -> bool {
         let mut journal = self.journal.lock();
         let mut snapshot = LogImage::default();
+        self.state.lock().namespaces.begin_snapshot();
         self.write(&mut journal, |image| snapshot.clone_from(image));
         let Some(compaction) = journal.begin_compaction() else {
             return false;
@@ -244,7 +289,10 @@ impl EntryLog {
             tracing::warn!(%error, "failed to compact the entry log");
             return false;
         }
-        self.state.lock().is_oversized = false;
+        let namespaces = Filter::of(&snapshot);
+        let mut state = self.state.lock();
+        state.namespaces.install_snapshot(namespaces);
+        state.is_oversized = false;
         true
     }
 
@@ -258,8 +306,11 @@ impl EntryLog {
         let position = state.position;
         let marker = state.marker.clone().filter(|_| state.has_held_entries);
         // Only a sync shows whether a lagging disk is fast again, and whether the disk is what holds up a compaction.
-        let needs_probe =
-            self.is_lagging() || state.is_compaction_requested || self.compacting.is_locked();
+        let is_probe_requested = std::mem::take(&mut state.is_probe_requested);
+        let needs_probe = is_probe_requested
+            || self.is_lagging()
+            || state.is_compaction_requested
+            || self.compacting.is_locked();
         state.queued_bytes = 0;
         drop(state);
         let written = match (image, queue.unwrap_or_default()) {

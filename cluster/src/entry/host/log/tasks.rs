@@ -97,6 +97,19 @@ impl EntryHost {
         compact_if_due(log).await
     }
 
+    /// As [`Self::compact_log`], but only if the file may have a record of an entry in one of these namespaces.
+    #[expect(dead_code, reason = "the log of deletions is about to call it")]
+    pub(crate) async fn compact_log_of(&self, namespaces: &BTreeSet<[u8; 16]>) -> bool {
+        let Some(log) = self.log() else {
+            return true;
+        };
+        let recheck_at = self.shared.links.clock.deadline(COMPACT_AGAIN);
+        if !log.request_compaction_of(namespaces, recheck_at) {
+            return true;
+        }
+        compact_if_due(log).await
+    }
+
     /// Runs the entry log's writer and its compactions.
     pub(crate) async fn write_log(self, log: Arc<EntryLog>) -> Failed {
         tokio::select! {
@@ -157,12 +170,7 @@ impl EntryHost {
         log.state.lock().compact_at = Some(clock.deadline(COMPACT_AGAIN));
         loop {
             sleep(CLEANUP_INTERVAL).await;
-            let scheduled = log
-                .state
-                .lock()
-                .compact_at
-                .take_if(|at| at.passed(clock.now()));
-            log.state.lock().is_compaction_requested |= scheduled.is_some();
+            log.request_scheduled_compaction(|at| at.passed(clock.now()));
             if !compact_if_due(log).await {
                 sleep(COMPACTION_RETRY_INTERVAL).await;
             }
