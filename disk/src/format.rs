@@ -40,6 +40,8 @@ pub(crate) enum File {
     Retained,
     /// The main folder's list of the mount points that block folders are on.
     Mounts,
+    /// How far the tier has applied its cluster's log of deletions.
+    Cursor,
     /// The index of the blocks in a memory folder.
     MemoryIndex,
 }
@@ -63,6 +65,7 @@ impl File {
             Self::Folders => "folders".to_owned(),
             Self::Retained => "retained".to_owned(),
             Self::Mounts => "mounts".to_owned(),
+            Self::Cursor => "cursor".to_owned(),
             Self::MemoryIndex => crate::memory_index::FILE_NAME.to_owned(),
         }
     }
@@ -79,6 +82,7 @@ impl File {
             Self::Folders,
             Self::Retained,
             Self::Mounts,
+            Self::Cursor,
         ];
         candidates.into_iter().find(|file| file.name() == name)
     }
@@ -94,6 +98,7 @@ impl File {
             Self::Folders => (b"UKVDLIST", 0),
             Self::Retained => (b"UKVRETAI", 0),
             Self::Mounts => (b"UKVMOUNT", 0),
+            Self::Cursor => (b"UKVCURSR", 0),
             Self::MemoryIndex => (b"UKVMEMRY", 0),
         };
         let mut bytes = magic.to_vec();

@@ -123,14 +123,14 @@ impl Store {
     /// Sets what the folder missed before it was opened.
     pub(crate) fn set_missed(&self, missed: Arc<Missed>) {
         let mut state = self.state.lock();
-        state.needs_scrub = missed.has_users();
+        state.needs_scrub = missed.needs_scrub();
         state.missed = missed;
     }
 
     /// Records a deletion that the files lack, and returns whether it fits.
     pub(crate) fn add_missed(&self, deletion: &Deletion) -> bool {
         let mut state = self.state.lock();
-        state.needs_scrub |= !matches!(deletion, Deletion::Blocks(_));
+        state.needs_scrub |= deletion.needs_scrub();
         Arc::make_mut(&mut state.missed).add(deletion)
     }
 
@@ -177,13 +177,12 @@ impl Store {
 
 impl State {
     fn trust_if_caught_up(&mut self) {
-        if self.is_loaded
-            && self.erasures.is_empty()
-            && !self.needs_scrub
-            && self.trust != Trust::Stale
-        {
+        if !self.is_loaded || !self.erasures.is_empty() || self.trust == Trust::Stale {
+            return;
+        }
+        self.missed = Arc::new(Missed::after_erasing(self.needs_scrub));
+        if !self.needs_scrub {
             self.trust = Trust::Current;
-            self.missed = Arc::default();
         }
     }
 

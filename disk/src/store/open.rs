@@ -117,6 +117,7 @@ impl Store {
                 | File::Folders
                 | File::Retained
                 | File::Mounts
+                | File::Cursor
                 | File::MemoryIndex => {}
             }
         }
@@ -245,6 +246,20 @@ impl Store {
             .is_ok()
     }
 
+    /// Returns the bytes last passed to [`Store::save_cursor`], if they are intact. Does blocking I/O.
+    #[doc(hidden)]
+    pub fn saved_cursor(&self) -> Option<Vec<u8>> {
+        self.saved(File::Cursor).ok()?
+    }
+
+    /// Replaces the cursor in the log of deletions atomically. If that fails, the old one stays. Does blocking I/O.
+    #[doc(hidden)]
+    pub fn save_cursor(&self, cursor: &[u8]) {
+        if let Err(error) = self.save(File::Cursor, cursor) {
+            self.record_error("failed to save the cursor of deletions", &error);
+        }
+    }
+
     /// The body last passed to [`Store::save`], if it is intact or can be repaired.
     pub(crate) fn saved(&self, file: File) -> io::Result<Option<Vec<u8>>> {
         let Some(contents) = self.contents(file)? else {
@@ -324,7 +339,9 @@ impl State {
             self.forget(&record.key, now_unix_ms);
         }
         let mut current = decoded.filter(|(record, _)| now_unix_ms < record.expires_unix_ms);
-        if let Some((deleted, _)) = current.take_if(|(record, _)| self.missed.covers(&record.key)) {
+        if let Some((deleted, _)) =
+            current.take_if(|(record, _)| self.missed.covers(&record.key, &record.domain))
+        {
             self.erasures.insert(position, deleted.key);
         }
         self.index.push(

@@ -8,15 +8,25 @@ use ultrakv_cache::BlockKey;
 
 use super::{Status, Store};
 use crate::format::{File, HEADER_BYTES};
-use crate::index::Segment;
+use crate::index::{Segment, Summary};
 use crate::storage::is_full;
 
 impl Store {
     /// The keys of the blocks that match, hidden ones too.
     pub fn keys_where(&self, is_match: impl Fn(&BlockKey) -> bool) -> Vec<BlockKey> {
+        self.keys_of_rows(|key, _| is_match(key))
+    }
+
+    /// As [`Store::keys_where`], by each block's summary too.
+    #[doc(hidden)]
+    pub fn keys_of_rows(&self, is_match: impl Fn(&BlockKey, &Summary) -> bool) -> Vec<BlockKey> {
+        let matching = |row: &Summary| is_match(&row.key, row).then_some(row.key);
         // The queue first, because its blocks move to the index.
-        let mut keys = Vec::from_iter(self.state.lock().queued.keys().copied());
-        keys.retain(&is_match);
+        let state = self.state.lock();
+        let queued = state.queued.values();
+        let queued = queued.map(|block| Summary::new(&block.record, 0, 0));
+        let mut keys = Vec::from_iter(queued.filter_map(|row| matching(&row)));
+        drop(state);
         let mut from = 0;
         loop {
             let state = self.state.lock();
@@ -24,9 +34,18 @@ impl Store {
                 return keys;
             };
             let rows = segment.rows.iter().flatten();
-            keys.extend(rows.map(|row| row.key).filter(&is_match));
+            keys.extend(rows.filter_map(matching));
             from = number.saturating_add(1);
         }
+    }
+
+    /// Erases all forgotten blocks on disk, and returns whether none of them can return after a restart. Does blocking I/O.
+    #[doc(hidden)]
+    pub fn erase_forgotten(&self) -> bool {
+        // A write that is under way may be of a forgotten block.
+        drop(self.writer.lock());
+        let keys = Vec::from_iter(self.state.lock().erasures.values().copied());
+        self.erase(&keys)
     }
 
     /// Zeroes every payload that is not a readable block's, and returns whether none is left. Writes go on between the segments. Does

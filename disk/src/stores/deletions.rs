@@ -1,8 +1,8 @@
 //! Keeps deleted blocks from returning with a folder that a deletion did not reach.
 //!
 //! The main folder lists the other folders by their ids, each with the deletions that it has missed. A folder applies those when it is
-//! loaded. One that has missed too many is taken off the list, and is emptied when it is opened. So only the main folder must work for a
-//! deletion to succeed.
+//! loaded. Too many deleted blocks cost it their domain. After too many erasures it is taken off the list, and is emptied when it is
+//! opened. So only the main folder must work for a deletion to succeed, and no majority is needed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +21,8 @@ use crate::store::Trust;
 const ABSENT_MAX: usize = 32;
 /// In the file, this follows the ids of the folders that have missed nothing. The other ids are inverted, so that an earlier release does
 /// not find them, and empties those folders.
-const MISSED_MARK: FolderId = *b"UKV missed dels1";
+const MISSED_MARK: FolderId = *b"UKV missed dels2";
+const MISSED_MARK_V1: FolderId = *b"UKV missed dels1";
 /// The unit in which file systems give space to a file.
 const FILE_BLOCK_BYTES: usize = 4_096;
 
@@ -43,12 +44,18 @@ fn encode(folders: &Folders) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Folders {
     let ids: &[FolderId] = bytes.as_chunks().0;
-    let current = ids.iter().take_while(|id| **id != MISSED_MARK);
-    let behind_at = (current.clone().count() + 1) * size_of::<FolderId>();
+    let is_mark = |id: &FolderId| [MISSED_MARK, MISSED_MARK_V1].contains(id);
+    let current = ids.iter().take_while(|id| !is_mark(id));
+    let mark_at = current.clone().count();
+    let behind_at = (mark_at + 1) * size_of::<FolderId>();
+    let decode_missed = match ids.get(mark_at) {
+        Some(&MISSED_MARK_V1) => Missed::decode_v1,
+        _ => Missed::decode,
+    };
     let mut folders: Folders = current.map(|id| (*id, Arc::default())).collect();
     let mut rest = bytes.get(behind_at..).unwrap_or_default();
     while let Some((inverted, mut body)) = rest.split_first_chunk::<16>()
-        && let Some(missed) = Missed::decode(&mut body)
+        && let Some(missed) = decode_missed(&mut body)
     {
         folders.insert(inverted.map(|byte| !byte), Arc::new(missed));
         rest = body;
@@ -140,6 +147,15 @@ impl Stores {
         if let Some(member) = self.other(folder) {
             member.store.distrust(Trust::Stale);
         }
+    }
+
+    /// Whether a block folder beside the main one may have blocks that were deleted.
+    #[doc(hidden)]
+    pub fn has_folder_behind(&self) -> bool {
+        self.others.iter().any(|member| {
+            let has_caught_up = member.store.missed().is_some_and(|it| it.is_empty());
+            !member.store.is_loaded() || !has_caught_up
+        })
     }
 
     fn trusted(&self) -> Folders {
@@ -235,19 +251,51 @@ impl Stores {
 mod tests {
     use ultrakv_cache::{BlockKey, UserMark};
 
+    use ultrakv_wire::DomainTag;
+
     use super::*;
+    use crate::missed::MISSED_MAX;
+
+    fn folders(deletions: &[Deletion]) -> Folders {
+        let mut missed = Missed::default();
+        assert!(deletions.iter().all(|deletion| missed.add(deletion)));
+        Folders::from([([1; 16], Arc::new(missed)), ([2; 16], Arc::default())])
+    }
 
     #[test]
     fn missed_deletions_keep_their_golden_bytes() {
-        let golden = include_bytes!("../../golden/missed-v1");
-        let mut missed = Missed::default();
-        assert!(missed.add(&Deletion::of(&[BlockKey::from_bytes([3; 32])])));
-        assert!(missed.add(&Deletion::Users([UserMark([4; 8])].into())));
-        let folders = Folders::from([([1; 16], Arc::new(missed)), ([2; 16], Arc::default())]);
-        assert_eq!(encode(&folders), golden);
-        assert_eq!(decode(golden), folders);
-        for length in 0..golden.len() {
-            assert!(!decode(&golden[..length]).contains_key(&[1; 16]));
+        let mut deletions = vec![
+            Deletion::of(&[BlockKey::from_bytes([3; 32])]),
+            Deletion::Users([UserMark([4; 8])].into()),
+        ];
+        let first = include_bytes!("../../golden/missed-v1");
+        assert_eq!(decode(first), folders(&deletions));
+
+        deletions.push(Deletion::Prefixes(
+            Some(DomainTag([5; 16])),
+            [[6; 8]].into(),
+        ));
+        deletions.push(Deletion::Domain(DomainTag([7; 16])));
+        let second = include_bytes!("../../golden/missed-v2");
+        assert_eq!(encode(&folders(&deletions)), second);
+        assert_eq!(decode(second), folders(&deletions));
+        for golden in [first.as_slice(), second] {
+            for length in 0..golden.len() {
+                assert!(!decode(&golden[..length]).contains_key(&[1; 16]));
+            }
         }
+    }
+
+    #[test]
+    fn too_many_deleted_blocks_cost_only_their_domain() {
+        let (busy, quiet) = (DomainTag([1; 16]), DomainTag([2; 16]));
+        let many = (1_u64..).take(MISSED_MAX).map(u64::to_be_bytes);
+        let (deleted, kept) = (BlockKey::from_bytes([8; 32]), BlockKey::from_bytes([9; 32]));
+        let mut missed = Missed::default();
+        assert!(missed.add(&Deletion::Prefixes(Some(busy), many.collect())));
+        assert!(!missed.covers(&kept, &busy));
+        assert!(missed.add(&Deletion::in_domain(Some(quiet), &[deleted])));
+        assert!(missed.covers(&kept, &busy) && missed.covers(&deleted, &quiet));
+        assert!(!missed.covers(&kept, &quiet));
     }
 }

@@ -1,0 +1,350 @@
+//! Applies the cluster's log of deletions to this node.
+//!
+//! A durable store replays the records after its cursor before it serves, so a replay never meets a block that was written later. After
+//! that, two loops run. One makes the blocks of new records unreadable, which needs no disk. The other removes them from the files and
+//! confirms that, so a disk that hangs or fails holds up only the confirmation.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use tokio::sync::{OnceCell, watch};
+use tokio::time::{sleep, timeout};
+use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, RequestError};
+use ultrakv_cluster_protocol::metadata::internal::{Backlog, Store};
+use ultrakv_cluster_protocol::metadata::{Command, MemberState, View};
+
+use super::STEP_TIMEOUT;
+use super::stores::save_cursor;
+use crate::membership::ReconcilerShared;
+use crate::membership::worker::worker;
+use crate::prompt::Erased;
+
+/// The pause after a store or the cluster has not responded.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The pause after a failure to change the files. Each attempt may rewrite the entry log.
+const RETRY_FILES_AFTER: Duration = Duration::from_secs(5);
+
+/// How far this node has got. It survives restarts of the actor.
+#[derive(Default)]
+pub(crate) struct Replay {
+    /// The restore of the memory and the load of the disk. Neither may be cancelled, so each is a task of its own.
+    memory: OnceCell<Shared<BoxFuture<'static, ()>>>,
+    disk: OnceCell<Shared<BoxFuture<'static, ()>>>,
+    /// The position up to which deleted blocks are unreadable.
+    forgotten: watch::Sender<u64>,
+    /// Set once the disk tier has read its indexes. It replays the earlier records itself.
+    has_disk_indexes: AtomicBool,
+}
+
+impl Replay {
+    pub(crate) fn forgotten(&self) -> u64 {
+        *self.forgotten.borrow()
+    }
+}
+
+/// Runs `work` in a task, unless an earlier call did, and waits for it.
+async fn once(
+    task: &OnceCell<Shared<BoxFuture<'static, ()>>>,
+    work: impl Future<Output = ()> + Send + 'static,
+) {
+    let spawn = async || tokio::spawn(work).map(drop).boxed().shared();
+    task.get_or_init(spawn).await.clone().await;
+}
+
+/// Some records, in the terms of the stores.
+struct Records {
+    /// Without its blocks, which `deletions` has.
+    backlog: Backlog,
+    deletions: Arc<[Deletion]>,
+}
+
+impl Records {
+    fn new(view: &View, mut backlog: Backlog) -> Self {
+        let mut deletions = Vec::new();
+        for (domain, keys) in std::mem::take(&mut backlog.blocks) {
+            deletions.push(Deletion::Prefixes(domain, BTreeSet::from_iter(keys)));
+        }
+        deletions.extend(Erased::deletion(view, &backlog.erasures));
+        let domains = backlog.cleared.union(&backlog.overflowed);
+        deletions.extend(domains.copied().map(Deletion::Domain));
+        if backlog.is_unknown {
+            deletions = vec![Deletion::All];
+        }
+        let deletions = deletions.into();
+        Self { backlog, deletions }
+    }
+
+    /// Whether they may include users whose namespaces are not known.
+    fn has_unknown_users(&self) -> bool {
+        let backlog = &self.backlog;
+        backlog.lacks_namespaces || backlog.is_unknown || !backlog.overflowed.is_empty()
+    }
+
+    fn has_users(&self) -> bool {
+        self.has_unknown_users() || !self.backlog.erasures.is_empty()
+    }
+}
+
+/// The actor that restores this node's stores, and then applies the log.
+pub(crate) fn child(node: &Arc<ReconcilerShared>) -> ChildSpec {
+    let node = Arc::clone(node);
+    worker("deletions", "DeletionActor", move || {
+        run(Arc::clone(&node)).map(|never| match never {})
+    })
+}
+
+async fn run(node: Arc<ReconcilerShared>) -> Infallible {
+    node.await_registration().await;
+    // The memory comes first, because a disk can take minutes.
+    once(&node.replay.memory, Arc::clone(&node).start_memory()).await;
+    let files = async {
+        once(&node.replay.disk, Arc::clone(&node).start_disk()).await;
+        node.keep_confirming().await
+    };
+    tokio::select! {
+        never = node.keep_forgetting() => never,
+        never = files => never,
+    }
+}
+
+impl ReconcilerShared {
+    pub(crate) fn awaits_memory(&self) -> bool {
+        self.cache
+            .memory_folder()
+            .is_some_and(|it| !it.is_restored())
+    }
+
+    /// Returns the first view that meets a condition, once the reconciler has opened its domains.
+    async fn view_where(&self, condition: impl Fn(&View) -> bool) -> Arc<View> {
+        let mut published = self.cluster_view.published_index.subscribe();
+        let mut view = self.consensus.view();
+        // The sender lives as long as `self`.
+        while !condition(&view) {
+            let _open = published.changed().await;
+            view = self.consensus.view();
+        }
+        let is_open = |index: &u64| *index >= view.applied_index();
+        let _open = published.wait_for(is_open).await.map(drop);
+        view
+    }
+
+    /// Waits for a view that has this incarnation, and so everything that was committed before it started.
+    async fn await_registration(&self) {
+        self.view_where(|view| {
+            let me = view.members().get(self.me);
+            let Some(me) = me.filter(|me| me.boot == self.boot) else {
+                return false;
+            };
+            let mut services = self.services.keys();
+            // Once the node is up, deletions are sent to it and wait for the restore. Before, they are logged.
+            let is_too_early = matches!(me.state, MemberState::Joining | MemberState::Down);
+            services.all(|name| view.services().find(name).is_some())
+                && !(is_too_early && self.awaits_memory())
+        })
+        .await;
+    }
+
+    /// The records after one position and up to another that a store must apply.
+    async fn records(
+        &self,
+        view: &Arc<View>,
+        store: Store,
+        after: u64,
+        until: u64,
+    ) -> Result<Records, RequestError> {
+        let view = Arc::clone(view);
+        let me = self.me;
+        let read = move || Records::new(&view, view.backlog(me, store, after, until));
+        let read = tokio::task::spawn_blocking(read).await;
+        read.map_err(|_| RequestError::Stopped)
+    }
+
+    /// Restores the memory folder, or else brings the memory up to date with what the node has missed.
+    async fn start_memory(self: Arc<Self>) {
+        let view = self.consensus.view();
+        let applied = view.deletions_applied(self.me);
+        if !self.awaits_memory() {
+            self.replay.forgotten.send_replace(applied);
+            while self.forget_due().await.is_err() {
+                sleep(RETRY_AFTER).await;
+            }
+            return;
+        }
+        let until = view.deletions_due(self.me);
+        let after = self.replay_after(&view, self.memory.cursor());
+        let records = self.records(&view, Store::Any, after.unwrap_or(applied), until).await;
+        let records = records.ok().filter(|it| after.is_some() && !it.backlog.is_unknown);
+        // Before the restore ends, because a stop may follow at once.
+        self.replay.forgotten.send_replace(until.max(after.unwrap_or(0)));
+        let Some(records) = records else {
+            return self.discard_memory().await;
+        };
+        self.erased.remember(&records.backlog.erasures, self.clock.unix().0);
+        self.restore_memory(&records.deletions).await;
+        self.report_overflow(&view, &records);
+        self.cache.release_deleted(records.deletions).await;
+    }
+
+    async fn start_disk(self: Arc<Self>) {
+        let Some(disk) = self.cache.disk() else {
+            return;
+        };
+        while !disk.read_indexes().await {
+            sleep(RETRY_AFTER).await;
+        }
+        // Before the view is taken, so that each record is either in the view or reaches the disk as a new one.
+        self.replay.has_disk_indexes.store(true, Ordering::SeqCst);
+        let view = self.consensus.view();
+        while self.load_disk(disk, &view).await.is_err() {
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Makes the disk tier's blocks visible, except for those that were deleted after its cursor.
+    async fn load_disk(&self, disk: &Disk, view: &Arc<View>) -> Result<(), RequestError> {
+        let until = view.deletions_due(self.me);
+        let after = self.replay_after(view, self.disk.cursor);
+        let records = self.records(view, Store::DiskFiles, after.unwrap_or(until), until).await?;
+        let is_known = after.is_some() && !records.backlog.is_unknown;
+        let is_kept = is_known && self.disk.is_from_last_run();
+        if is_kept {
+            disk.leave_out(Arc::clone(&records.deletions)).await?;
+            self.report_overflow(view, &records);
+        } else if self.disk.has_served() {
+            tracing::warn!("the disk tier may have missed deletions that the cluster does not know; it starts empty");
+        }
+        if !disk.load(is_kept.then(Vec::new)).await {
+            return Err(RequestError::Stopped);
+        }
+        self.cache.release_deleted(records.deletions).await;
+        self.save_disk_state(Deadline::NEVER).await;
+        // An empty disk has nothing left to replay. A kept one has not erased its rows yet.
+        let position = after.filter(|_| is_kept).unwrap_or(until);
+        let cursor = self.cursor(view, position);
+        if cursor != self.disk.cursor {
+            save_cursor(disk, cursor).await;
+        }
+        Ok(())
+    }
+
+    fn report_overflow(&self, view: &View, records: &Records) {
+        for (service, _, keyring) in view.services().iter() {
+            if records.backlog.overflowed.contains(&keyring.tag(keyring.generation)) {
+                tracing::warn!(service, "the log of deletions overflowed; dropping this service's blocks");
+            }
+        }
+    }
+
+    async fn keep_forgetting(&self) -> Infallible {
+        loop {
+            self.view_where(|view| view.deletions_due(self.me) > self.replay.forgotten())
+                .await;
+            if self.forget_due().await.is_err() {
+                sleep(RETRY_AFTER).await;
+            }
+        }
+    }
+
+    /// Makes the blocks of all new records unreadable.
+    async fn forget_due(&self) -> Result<(), RequestError> {
+        let view = self.view_where(|_| true).await;
+        let with_disk = self.replay.has_disk_indexes.load(Ordering::SeqCst);
+        let after = self.replay.forgotten();
+        let until = view.deletions_due(self.me).max(after);
+        let Records { backlog, deletions } = self.records(&view, Store::Any, after, until).await?;
+        if backlog.is_unknown {
+            self.cache.note_missed_deletions();
+        }
+        self.erased.remember(&backlog.erasures, self.clock.unix().0);
+        for domain in backlog.cleared.union(&backlog.overflowed) {
+            let deadline = self.clock.deadline(STEP_TIMEOUT);
+            self.host.drop_cached(*domain, deadline).await?;
+        }
+        if !deletions.is_empty() {
+            let domains = self.domains.load_full();
+            let forget = self.cache.forget_deleted(deletions, domains.arenas(), with_disk);
+            let found = forget.await?;
+            self.erased.count_found(&view, &backlog.erasures, &found);
+        }
+        self.replay.forgotten.send_replace(until);
+        Ok(())
+    }
+
+    async fn keep_confirming(&self) -> Infallible {
+        let mut forgotten = self.replay.forgotten.subscribe();
+        let mut changes = self.consensus.changes();
+        // What the files have, while the cluster has not heard of it.
+        let mut finished = 0;
+        loop {
+            let view = self.consensus.view();
+            let applied = view.deletions_applied(self.me);
+            let until = *forgotten.borrow_and_update();
+            if until.min(view.deletions_due(self.me)) <= applied {
+                // The sender lives as long as `self`.
+                let _open = forgotten.changed().await;
+                continue;
+            }
+            if until > finished && self.finish(&view, applied.max(finished), until).await.is_err() {
+                sleep(RETRY_FILES_AFTER).await;
+                continue;
+            }
+            finished = until;
+            let mut commands = Vec::from_iter(self.publish_stores(&self.consensus.view()));
+            commands.push(Command::DeletionsApplied {
+                node: self.me,
+                index: until,
+            });
+            self.propose(commands).await;
+            let is_confirmed = |_: &u64| {
+                let view = self.consensus.view();
+                until.min(view.deletions_due(self.me)) <= view.deletions_applied(self.me)
+                    || self.replay.forgotten() > until
+            };
+            let _unconfirmed = timeout(RETRY_AFTER, changes.wait_for(is_confirmed)).await.map(drop);
+        }
+    }
+
+    /// Removes the forgotten blocks of some records from the files, and the bytes of their users from everywhere.
+    async fn finish(&self, view: &Arc<View>, after: u64, until: u64) -> Result<(), RequestError> {
+        let records = self.records(view, Store::DiskFiles, after, until).await?;
+        // Side by side, so that the entry log reports a main folder on which both hang.
+        let (erased, is_compacted) = tokio::join!(self.erase_in_files(&records), self.compact_entries(&records));
+        erased?;
+        if !is_compacted {
+            return Err(RequestError::Stopped);
+        }
+        if let Some((disk, cursor)) = self.cache.disk().zip(self.cursor(view, until)) {
+            save_cursor(disk, Some(cursor)).await;
+        }
+        Ok(())
+    }
+
+    async fn erase_in_files(&self, records: &Records) -> Result<(), RequestError> {
+        if let Some(disk) = self.cache.disk() {
+            disk.erase_forgotten(&records.deletions).await?;
+        }
+        if !records.has_users() {
+            return Ok(());
+        }
+        self.cache.scrub_deleted(&records.deletions).await?;
+        // Members have the erased users in Raft.
+        if !self.is_member() && !self.save_disk_state(Deadline::NEVER).await {
+            return Err(RequestError::Stopped);
+        }
+        Ok(())
+    }
+
+    /// Removes the erased users' values from the entry log, and returns whether that succeeded.
+    async fn compact_entries(&self, records: &Records) -> bool {
+        if records.has_unknown_users() {
+            return self.host.compact_log().await;
+        }
+        let namespaces = &records.backlog.namespaces;
+        namespaces.is_empty() || self.host.compact_log_of(namespaces).await
+    }
+}
