@@ -10,6 +10,8 @@ mod bug;
 mod client;
 mod clock;
 mod coverage;
+#[doc(hidden)]
+pub mod deletions;
 mod disk;
 mod messages;
 mod movement;

@@ -17,7 +17,6 @@
 mod branch;
 mod chains;
 mod choose;
-pub(crate) mod delete;
 mod direct;
 mod drain;
 mod environment;
@@ -68,7 +67,7 @@ pub use reader::{
 pub use reporting::DirectoryReporting;
 pub use router::{BlockParts, BlockRouter};
 pub use serve::BlockService;
-pub(crate) use serve::domain_of;
+pub(crate) use serve::{domain_of, find_here};
 pub use shortfall::Shortfall;
 
 #[doc(hidden)]

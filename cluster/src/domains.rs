@@ -188,6 +188,11 @@ impl Domains {
         self.arenas.get(&tag).copied()
     }
 
+    /// The arena of every domain.
+    pub(crate) const fn arenas(&self) -> &BTreeMap<DomainTag, ArenaId> {
+        &self.arenas
+    }
+
     /// The domain of an arena of this node; none when it was purged.
     pub(crate) fn tag(&self, arena: ArenaId) -> Option<DomainTag> {
         let mut arenas = self.arenas.iter();

@@ -15,6 +15,7 @@
 mod admin;
 pub mod backup;
 pub mod block;
+mod deletion;
 mod domains;
 pub mod entry;
 mod handle;

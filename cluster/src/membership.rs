@@ -6,7 +6,6 @@
 //! a lost one. It is never on the request path.
 
 mod bootstrap;
-mod catch_up;
 mod disk;
 mod entry_log;
 mod join;
@@ -15,7 +14,6 @@ mod leave;
 mod memory;
 mod pins;
 pub(crate) mod proposals;
-mod purge;
 mod replaced;
 mod stop;
 pub(crate) mod worker;
@@ -31,7 +29,6 @@ pub(crate) use join::{Origin, Phase};
 pub(crate) use memory::FoundMemory;
 use parking_lot::Mutex;
 use pins::PinKeeper;
-pub(crate) use purge::{Leftovers, Purged};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
@@ -47,6 +44,8 @@ use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::block::{BlockMover, BlockReports};
+use crate::deletion::purge::{Leftovers, Purged};
+use crate::deletion::replay::Replay;
 use crate::domains::Domains;
 use crate::entry::{EntryHost, LiveMembers, SlotState};
 use crate::membership::layout::ClusterView;
@@ -106,6 +105,9 @@ pub(crate) struct ReconcilerShared {
     /// What this node saved in its disk tier before it last stopped.
     pub(crate) disk: FoundDisk,
     pub(crate) memory: FoundMemory,
+    pub(crate) replay: Replay,
+    /// The values of the settings that must be equal on all members.
+    pub(crate) shared_settings: BTreeMap<String, String>,
     pub(crate) erased: Arc<Erased>,
     pub(crate) prompts: OnceLock<Arc<Prompts>>,
     /// A lock that is held while the disk tier's state file is saved, so that saves stay in order.
@@ -115,6 +117,11 @@ pub(crate) struct ReconcilerShared {
 }
 
 impl ReconcilerShared {
+    /// Whether this is no standalone node.
+    pub(crate) const fn is_member(&self) -> bool {
+        self.transports.is_some()
+    }
+
     pub(crate) const fn incarnation(&self) -> Incarnation {
         Incarnation {
             node: self.me,
@@ -139,7 +146,6 @@ struct Reconciler {
     settled: Option<u64>,
     /// Applies the committed pins to this node.
     pin_keeper: PinKeeper,
-    catch_up: catch_up::CatchUp,
     leaving: leave::Leaving,
 }
 
@@ -159,7 +165,6 @@ pub(crate) async fn run(shared: Arc<ReconcilerShared>) -> Failed {
         members_revision: None,
         settled: None,
         pin_keeper: PinKeeper::default(),
-        catch_up: catch_up::CatchUp::default(),
         leaving: leave::Leaving::default(),
     };
     let mut due = tokio::time::interval(PASS_INTERVAL);
@@ -210,9 +215,8 @@ impl Reconciler {
         {
             reports.set_sparse();
         }
-        self.follow_domains(&view);
+        self.shared.follow_domains(&view, self.is_leaving(&view));
         self.erase_after_leaving(&view);
-        self.follow_disk(&view);
         self.shared.apply_quotas(&view);
         self.follow_pins(&view);
         self.follow_slots(&view).await;
@@ -222,6 +226,7 @@ impl Reconciler {
         let is_registered = self.register_self(&view).await;
         self.shared.throttle.limit(view.jobs().throttle_bytes_s());
         self.drive_drain(&view).await;
+        self.shared.tend_metadata(&view).await;
         let is_settled = is_registered && self.shared.leftovers.lock().is_empty();
         self.settled = is_settled.then_some(view.revision());
     }
@@ -368,6 +373,7 @@ impl Reconciler {
             return true;
         }
         let mut commands = shared.entry_log_commands(view).await;
+        commands.extend(shared.publish_stores(view));
         if !commands.is_empty() {
             shared.propose(commands).await;
             return false;
@@ -498,8 +504,18 @@ fn drain_reason(lacking: &str) -> String {
 }
 
 impl ReconcilerShared {
+    /// The leader ends the logging for former members. A standalone node saves the tokens that it has revoked.
+    async fn tend_metadata(self: &Arc<Self>, view: &View) {
+        if self.consensus.leader() == Some(self.me)
+            && let Some(expiry) = view.expire_former_members(self.clock.unix().0)
+        {
+            self.propose(vec![expiry]).await;
+        }
+        self.save_revocations(view);
+    }
+
     /// Proposes commands. If they are not committed, a later pass proposes them again.
-    async fn propose(&self, commands: Vec<Command>) {
+    pub(crate) async fn propose(&self, commands: Vec<Command>) {
         let deadline = self.clock.deadline(PROPOSE_TIMEOUT);
         match self.consensus.propose(commands, deadline).await {
             Ok(outcomes) => {

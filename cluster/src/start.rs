@@ -40,6 +40,8 @@ use ultrakv_wire::{Incarnation, NodeId};
 use crate::admin::report::ReportSource;
 use crate::admin::stats::TrafficCounters;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, BlockRouter};
+use crate::deletion::replay::{self, Replay};
+use crate::deletion::stores::shared_settings;
 use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, TenureCheck};
 use crate::handle::{ClusterHandle, Inner};
 use crate::membership;
@@ -263,6 +265,7 @@ fn branch(
     children.extend(reconciler_shared.mesh.as_ref().map(Mesh::spec));
     children.extend(monitor::child(plan, reconciler_shared));
     children.push(reconciler_child(reconciler_shared));
+    children.push(replay::child(reconciler_shared));
     ChildSpec::supervisor("cluster", "ClusterSupervisor", children)
 }
 
@@ -440,6 +443,8 @@ fn reconciler_shared(
         leftovers: Mutex::default(),
         disk: FoundDisk::default(),
         memory: FoundMemory::default(),
+        replay: Replay::default(),
+        shared_settings: member.map(shared_settings).unwrap_or_default(),
         erased: Arc::default(),
         prompts: OnceLock::new(),
         saving: tokio::sync::Mutex::default(),

@@ -1,9 +1,7 @@
 //! Block operations on the handle: count, lease, pin and remove.
 
 use async_recursion::async_recursion as boxed;
-use ultrakv_base::to_usize;
-use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};
-use ultrakv_disk::Deletion;
+use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome};
 
 use super::CacheHandle;
 use crate::clock::Deadline;
@@ -345,19 +343,6 @@ impl CacheHandle {
             .await
     }
 
-    /// Removes blocks from every tier, even if pinned, and returns how many there were.
-    ///
-    /// # Errors
-    /// If a shard is busy, timed out or stopped; some blocks may have been removed.
-    pub async fn remove(
-        &self,
-        _domain: &Domain,
-        addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        self.remove_anywhere(addresses, deadline).await
-    }
-
     /// Drops these blocks from host memory, in order, and returns those that it dropped. Like a policy, it skips blocks that are
     /// hard-pinned, leased or have successors. Copies in other tiers stay.
     ///
@@ -374,59 +359,9 @@ impl CacheHandle {
             .call(&permit, keys.to_vec(), deadline, ShardMsg::EvictChosen)
             .await
     }
-
-    /// As [`CacheHandle::remove`], for a caller that does not know their domains.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::remove`].
-    pub async fn remove_anywhere(
-        &self,
-        addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        if let Some(disk) = self.disk() {
-            disk.loaded(deadline).await?;
-        }
-        let removed = self.forget(keys(addresses), deadline).await?;
-        if let Some(disk) = self.disk() {
-            disk.erase(keys(addresses), deadline).await?;
-        }
-        Ok(removed)
-    }
-
-    /// Makes blocks unreadable in every tier without waiting for a disk, and returns how many there were. They could return after a
-    /// restart until [`crate::Disk::erase`] has succeeded.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::remove`].
-    pub async fn forget(
-        &self,
-        keys: Vec<BlockKey>,
-        deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        self.memory_restored(deadline).await?;
-        if let Some(disk) = self.disk() {
-            disk.store().begin_deletion(&Deletion::of(&keys));
-        }
-        self.forget_loaded(keys, deadline).await
-    }
-
-    /// As [`CacheHandle::forget`], for a deletion that the disk tier has recorded already.
-    pub(super) async fn forget_loaded(
-        &self,
-        keys: Vec<BlockKey>,
-        deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        // A block that was removed must not look evicted to its successors.
-        *self.inner.tips.lock() = Tips::default();
-        let removed = self
-            .call_block_shard(keys, deadline, ShardMsg::Remove)
-            .await?;
-        Ok(to_usize(removed))
-    }
 }
 
-fn keys(addresses: &[BlockAddress]) -> Vec<BlockKey> {
+pub(super) fn keys(addresses: &[BlockAddress]) -> Vec<BlockKey> {
     addresses.iter().map(|address| address.key).collect()
 }
 

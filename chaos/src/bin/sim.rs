@@ -16,7 +16,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_actors::Clock;
-use ultrakv_chaos::sim::{Bug, Coverage, CoverageEvent, Plan, Report, replay, run};
+use ultrakv_chaos::sim::{Bug, Coverage, CoverageEvent, Plan, Report, deletions, replay, run};
 
 /// Simulates the cluster protocols from a seed and checks invariants at every step.
 #[derive(Parser)]
@@ -87,6 +87,9 @@ enum Command {
 
 /// The maximum number of violations in a batch that are printed with their event trace.
 const TRACED_VIOLATIONS_MAX: usize = 3;
+
+/// So many of a batch's seeds also simulate the log of deletions.
+const DELETION_SEEDS_MAX: u64 = 2_000;
 
 /// The results of a batch of seeds.
 #[derive(Default, Serialize)]
@@ -212,6 +215,9 @@ fn run_batch(
     plan: &Plan,
     output: Output,
 ) -> anyhow::Result<ExitCode> {
+    for seed in from..from.saturating_add(seeds.min(DELETION_SEEDS_MAX)) {
+        deletions::run(seed).map_err(anyhow::Error::msg)?;
+    }
     let clock = Clock::machine();
     let next = AtomicU64::new(from);
     let batch = Mutex::new(Batch::default());

@@ -7,6 +7,7 @@ mod coverage;
 mod curve;
 mod engines;
 mod erase;
+mod erased;
 #[cfg(test)]
 #[path = "../../src/tests/golden.rs"]
 mod golden;
@@ -39,7 +40,8 @@ use ultrakv_config::PromptSettings;
 use ultrakv_wire::NodeId;
 
 pub use self::curve::CurvePoint;
-pub use self::erase::{EraseError, Erased, ErasureReport};
+pub use self::erase::{EraseError, ErasureReport};
+pub use self::erased::Erased;
 pub use self::listing::{RetainedList, RetainedRow};
 pub use self::message::HEADER;
 pub use self::miss::{Miss, MissCount, MissReason, Novelty, model_row};
@@ -102,8 +104,9 @@ pub struct Prompts {
     moving: Mutex<BTreeMap<u64, Option<message::Request>>>,
     /// Held while a chain is copied and offered. One at a time, so that the receiver has little time to evict it.
     copying: tokio::sync::Mutex<()>,
-    /// Held during an erasure.
+    /// Held during an erasure, until the cluster has a log of deletions.
     erasing: tokio::sync::Mutex<()>,
+    pending_erasures: users::PendingErasures,
     /// The engines that have used this node for blocks of no user.
     engines_without_users: Mutex<VecDeque<String>>,
     traces: broadcast::Sender<PromptLookup>,
@@ -132,6 +135,7 @@ impl Prompts {
             moving: Mutex::default(),
             copying: tokio::sync::Mutex::default(),
             erasing: tokio::sync::Mutex::default(),
+            pending_erasures: users::PendingErasures::default(),
             traces: broadcast::Sender::new(TRACE_LAG_MAX),
         })
     }

@@ -1,19 +1,62 @@
 //! From a `cache_salt` to the keys of its user's blocks, and to the salt that model servers get for it.
 
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use ultrakv_actors::DomainTag;
 use ultrakv_cache::{UserId, UserKeys};
-use ultrakv_cluster_protocol::metadata::{ERASURES_SINCE, Erasure, TENANTS_SINCE};
+use ultrakv_cluster_protocol::metadata::internal::{self, user_of};
+use ultrakv_cluster_protocol::metadata::{ERASURES_SINCE, Erasure, TENANTS_SINCE, View};
 
 use crate::Prompts;
 
 /// Ends a salt whose blocks are never written to a disk or a backup. They belong to the user of the salt without it.
-pub const IN_MEMORY_SUFFIX: &str = "-ultrakv-in-memory";
+pub const IN_MEMORY_SUFFIX: &str = internal::IN_MEMORY_SUFFIX;
 
-pub(crate) fn user_of(cache_salt: &str) -> UserId {
-    UserId::of(
-        cache_salt
-            .strip_suffix(IN_MEMORY_SUFFIX)
-            .unwrap_or(cache_salt),
-    )
+/// An index of the erasures that a running member has yet to apply. A request must not read the whole log for them.
+#[derive(Debug, Default)]
+pub(crate) struct PendingErasures(Mutex<Pending>);
+
+#[derive(Debug, Default)]
+struct Pending {
+    /// The first and the last position of the log that are indexed.
+    first: u64,
+    last: u64,
+    /// The position of each erasure, by its [`Erasure::target`].
+    positions: BTreeMap<([u8; 16], Option<DomainTag>), u64>,
+}
+
+impl PendingErasures {
+    /// The position of a user's pending erasure in a domain; 0 if there is none.
+    fn position(&self, view: &View, user: UserId, domain: DomainTag) -> u64 {
+        let lists = view.pending_deletions();
+        let is_own = |it: Erasure| it.user_in(domain) == Some(user);
+        let listed = lists.filter(|(_, missed)| missed.erasures().any(is_own));
+        let listed = listed.map(|(_, missed)| missed.index).max().unwrap_or(0);
+        let Some(pending) = view.pending_positions() else {
+            return listed;
+        };
+        let mut index = self.0.lock();
+        let first = *pending.start();
+        // A member that returns makes earlier records pending again.
+        if first < index.first || first > index.last {
+            *index = Pending::default();
+        }
+        if first > index.first {
+            index.positions.retain(|_, position| *position >= first);
+            index.first = first;
+        }
+        let unread = first.max(index.last + 1)..=*pending.end();
+        if !unread.is_empty() {
+            let erasures = view.erasures_at(&unread).into_iter();
+            index
+                .positions
+                .extend(erasures.map(|(it, at)| (it.target(), at)));
+            index.last = *unread.end();
+        }
+        let logged = [Some(domain), None].map(|scope| index.positions.get(&(user.0, scope)));
+        logged.into_iter().flatten().copied().fold(listed, u64::max)
+    }
 }
 
 impl Prompts {
@@ -26,11 +69,8 @@ impl Prompts {
             return None;
         }
         let user = user_of(cache_salt);
-        let is_own = |it: Erasure| it.user_in(keyring.tag(keyring.generation)) == Some(user);
-        let pending = view
-            .pending_deletions()
-            .filter(|(_, missed)| missed.erasures().any(is_own));
-        let epoch = pending.map(|(_, missed)| missed.index).max().unwrap_or(0);
+        let domain = keyring.tag(keyring.generation);
+        let epoch = self.pending_erasures.position(&view, user, domain);
         let keys = UserKeys::new(user.mark(&keyring.effective(b"")), epoch);
         match cache_salt.ends_with(IN_MEMORY_SUFFIX) && view.version() >= TENANTS_SINCE {
             true => Some(keys.in_memory()),

@@ -1,11 +1,13 @@
-//! The metadata that Raft replicates: members, slots, jobs, services and their domains, tokens, quotas, pins, purges, missed
-//! deletions, and the block directory.
+//! The metadata that Raft replicates: members, slots, jobs, services and their domains, tokens, quotas, pins, purges, the
+//! log of deletions, and the block directory.
 //!
 //! It is a pure state machine: [`State::apply`] is total and deterministic. The proposer puts any time or randomness that a
 //! change needs into its [`Command`].
 
 mod access;
+mod change;
 mod command;
+mod deletion_log;
 mod deletions;
 mod entry;
 mod erased;
@@ -14,11 +16,13 @@ mod logs;
 mod member;
 mod outcome;
 mod packed;
+mod released;
 mod salts;
 mod services;
 mod slots;
 mod snapshot;
 mod state;
+mod view;
 
 #[cfg(test)]
 mod tests;
@@ -30,7 +34,7 @@ pub use command::{
 };
 pub use deletions::{DELETIONS_MAX, DeletedBlock, Erasure, MissedDeletions};
 pub use entry::{ENTRY_BYTES_MAX, Entry, EntryBuilder, EntryDecodeError};
-pub use erased::{DRAIN_ERASED, ErasedName, ErasedUsers};
+pub use erased::{ErasedName, ErasedUsers};
 pub use jobs::{JOBS_MAX, Job, JobId, JobKind, JobState, Jobs};
 pub use logs::EntryLogState;
 pub use member::{
@@ -38,17 +42,29 @@ pub use member::{
     VersionRange,
 };
 pub use outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
+pub use released::DRAIN_ERASED;
 pub use salts::SaltPrefix;
 pub use services::{KeySource, Keyring, SERVICES_MAX, Secret, Services, Sharing};
 pub use slots::{COPIES_MAX, SlotCounts, SlotRecord, Slots, SlotsStage, slot_shard};
 pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
-pub use state::{State, View};
+pub use state::State;
+pub use view::View;
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::deletion_log::{
+        ABSENCE_MAX_DAYS, Backlog, Cursor, DiskState, ErasureCommands, IN_MEMORY_SUFFIX, KeyPrefix,
+        MemberStores, RevokedTokens, Store, UserErasures, key_prefix, user_of,
+    };
+    pub use super::salts::unnamed_salt;
+}
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
 /// ([`Command::since`]). Versions 4 to 10 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
 /// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`], `SICK_MEMBERS_SINCE` and
 /// `BLOCK_MEMBERS_SINCE`.
-pub const COMMANDS_VERSION: u16 = 10;
+pub const COMMANDS_VERSION: u16 = 11;
 
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
 pub const BRANCHES_SINCE: u16 = 6;
@@ -70,6 +86,9 @@ pub const TENANTS_SINCE: u16 = 9;
 
 /// The version from which a member can hold only blocks.
 const BLOCK_MEMBERS_SINCE: u16 = 10;
+
+/// The version from which the cluster has one log of deletions.
+const LOG_SINCE: u16 = 11;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

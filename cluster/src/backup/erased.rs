@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ultrakv_cache::{BlockKey, INTERNAL_PREFIX, UserId, UserMark};
-use ultrakv_cluster_protocol::metadata::{ErasedName, ErasedUsers};
+use ultrakv_cluster_protocol::metadata::{ErasedName, Keyring, View};
 
 use super::archive::{Item, Manifest};
 use crate::membership::ReconcilerShared;
@@ -15,8 +15,8 @@ const CLOCK_SKEW_MS: u64 = 5_000;
 pub(super) struct ErasedFilter<'a> {
     node: &'a ReconcilerShared,
     manifest: &'a Manifest,
-    /// The list from which `names` were taken. A user may be erased during the restore.
-    source: Arc<ErasedUsers>,
+    /// The view from which `names` were taken. A user may be erased during the restore.
+    source: Arc<View>,
     names: BTreeSet<ErasedName>,
     /// The archive's domains for which `names` has the marks of the erased salts.
     marked: BTreeSet<usize>,
@@ -26,21 +26,46 @@ pub(super) struct ErasedFilter<'a> {
 
 impl<'a> ErasedFilter<'a> {
     pub(super) fn new(node: &'a ReconcilerShared, manifest: &'a Manifest) -> Self {
-        let source = Arc::clone(node.consensus.view().erased_users());
-        let erased = node.erased_users();
+        let source = node.consensus.view();
         let since_unix_ms = manifest.created_unix_ms.saturating_sub(CLOCK_SKEW_MS);
+        let listed = node.erased_users();
+        let mut names = BTreeSet::from_iter(listed.since(since_unix_ms));
+        let mut is_complete = listed.is_complete_since(since_unix_ms);
+        let logged = node.withdrawn().users;
+        for domain in &manifest.domains {
+            // The service may have another secret than in the archive.
+            let keyring = source.services().keyring(&domain.sharing);
+            let other = keyring
+                .map(Keyring::secret)
+                .filter(|it| *it != domain.keys.secret);
+            for secret in other.into_iter().chain([domain.keys.secret]) {
+                names.extend(logged.names_since(secret, domain.keys, since_unix_ms));
+                is_complete &= logged.is_complete_since(secret, since_unix_ms);
+            }
+        }
         Self {
             node,
             manifest,
             source,
-            names: erased.since(since_unix_ms).collect(),
+            names,
             marked: BTreeSet::new(),
-            is_complete: erased.is_complete_since(since_unix_ms),
+            is_complete,
         }
     }
 
+    fn is_current(&mut self) -> bool {
+        let view = self.node.consensus.view();
+        if view.revision() == self.source.revision() {
+            return true;
+        }
+        let is_current = Arc::ptr_eq(view.erased_users(), self.source.erased_users())
+            && view.user_erasures() == self.source.user_erasures();
+        self.source = view;
+        is_current
+    }
+
     pub(super) fn is_erased(&mut self, item: &Item) -> bool {
-        if !Arc::ptr_eq(&self.source, self.node.consensus.view().erased_users()) {
+        if !self.is_current() {
             *self = Self::new(self.node, self.manifest);
         }
         let name = match item {

@@ -63,6 +63,17 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { false })
     }
 
+    /// As [`Self::defer_deletion`], with the blocks' domain.
+    #[doc(hidden)]
+    fn defer_deletion_in<'a>(
+        &'a self,
+        _domain: DomainTag,
+        addresses: &'a [BlockAddress],
+        deadline: Deadline,
+    ) -> BoxFuture<'a, bool> {
+        self.defer_deletion(addresses, deadline)
+    }
+
     /// Returns a receiver that is notified whenever targets or node availability change.
     fn changes(&self) -> watch::Receiver<u64>;
 }

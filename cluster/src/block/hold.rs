@@ -175,7 +175,7 @@ impl BlockRouter {
     }
 
     /// As [`BlockRouter::remove`], but also sends the request to `nodes`, whether or not they are known to hold a block.
-    pub(super) async fn remove_also_at(
+    pub(crate) async fn remove_also_at(
         &self,
         nodes: &[NodeId],
         domain: &Domain,

@@ -21,7 +21,6 @@ use ultrakv_cluster_transport::peer::{Gathered, Payload, PeerMessage, Refused, d
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 
-use super::delete::remove_here;
 use super::environment::{BlockArenas, BlockLayout};
 use super::feed::BlockReports;
 use super::local::{Listing, LocalWriter};
@@ -35,6 +34,7 @@ use super::options::BlockOptions;
 use super::router::BlockParts;
 use super::telemetry;
 use super::write::count_offered;
+use crate::deletion::blocks::remove_here;
 
 /// The limit on peers whose requests are tracked at once. Idle peers are dropped first.
 const PEERS_MAX: usize = 256;
@@ -383,7 +383,7 @@ pub(super) async fn act_here(
 }
 
 /// Whether this node has each block in the domain, and those that it has. Removal and pinning do not check domains themselves.
-pub(super) async fn find_here(
+pub(crate) async fn find_here(
     cache: &CacheHandle,
     domain: &Domain,
     addresses: &[ultrakv_cache::BlockAddress],

@@ -103,7 +103,11 @@ pub(crate) async fn remove_here(
     };
     // Only after the blocks are forgotten: the member may confirm the record at once.
     let defer = || layout.defer_deletion_in(domain.tag, addresses, deadline);
-    let patience = if layout.is_sick() { Duration::ZERO } else { DISK_WAIT };
+    let patience = if layout.is_sick() {
+        Duration::ZERO
+    } else {
+        DISK_WAIT
+    };
 
     let is_loaded = timeout(patience, disk.loaded(deadline)).await == Ok(Ok(()));
     let mut found = forget().await?;

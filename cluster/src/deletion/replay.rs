@@ -177,14 +177,21 @@ impl ReconcilerShared {
         }
         let until = view.deletions_due(self.me);
         let after = self.replay_after(&view, self.memory.cursor());
-        let records = self.records(&view, Store::Any, after.unwrap_or(applied), until).await;
-        let records = records.ok().filter(|it| after.is_some() && !it.backlog.is_unknown);
+        let records = self
+            .records(&view, Store::Any, after.unwrap_or(applied), until)
+            .await;
+        let records = records
+            .ok()
+            .filter(|it| after.is_some() && !it.backlog.is_unknown);
         // Before the restore ends, because a stop may follow at once.
-        self.replay.forgotten.send_replace(until.max(after.unwrap_or(0)));
+        self.replay
+            .forgotten
+            .send_replace(until.max(after.unwrap_or(0)));
         let Some(records) = records else {
             return self.discard_memory().await;
         };
-        self.erased.remember(&records.backlog.erasures, self.clock.unix().0);
+        self.erased
+            .remember(&records.backlog.erasures, self.clock.unix().0);
         self.restore_memory(&records.deletions).await;
         self.report_overflow(&view, &records);
         self.cache.release_deleted(records.deletions).await;
@@ -209,19 +216,24 @@ impl ReconcilerShared {
     async fn load_disk(&self, disk: &Disk, view: &Arc<View>) -> Result<(), RequestError> {
         let until = view.deletions_due(self.me);
         let after = self.replay_after(view, self.disk.cursor);
-        let records = self.records(view, Store::DiskFiles, after.unwrap_or(until), until).await?;
+        let records = self
+            .records(view, Store::DiskFiles, after.unwrap_or(until), until)
+            .await?;
         let is_known = after.is_some() && !records.backlog.is_unknown;
         let is_kept = is_known && self.disk.is_from_last_run();
         if is_kept {
             disk.leave_out(Arc::clone(&records.deletions)).await?;
             self.report_overflow(view, &records);
         } else if self.disk.has_served() {
-            tracing::warn!("the disk tier may have missed deletions that the cluster does not know; it starts empty");
+            tracing::warn!(
+                "the disk tier may have missed deletions that the cluster does not know; it starts empty"
+            );
         }
         if !disk.load(is_kept.then(Vec::new)).await {
             return Err(RequestError::Stopped);
         }
         self.cache.release_deleted(records.deletions).await;
+        self.disk.end_skipped().await;
         self.save_disk_state(Deadline::NEVER).await;
         // An empty disk has nothing left to replay. A kept one has not erased its rows yet.
         let position = after.filter(|_| is_kept).unwrap_or(until);
@@ -234,8 +246,15 @@ impl ReconcilerShared {
 
     fn report_overflow(&self, view: &View, records: &Records) {
         for (service, _, keyring) in view.services().iter() {
-            if records.backlog.overflowed.contains(&keyring.tag(keyring.generation)) {
-                tracing::warn!(service, "the log of deletions overflowed; dropping this service's blocks");
+            if records
+                .backlog
+                .overflowed
+                .contains(&keyring.tag(keyring.generation))
+            {
+                tracing::warn!(
+                    service,
+                    "the log of deletions overflowed; dropping this service's blocks"
+                );
             }
         }
     }
@@ -267,7 +286,9 @@ impl ReconcilerShared {
         }
         if !deletions.is_empty() {
             let domains = self.domains.load_full();
-            let forget = self.cache.forget_deleted(deletions, domains.arenas(), with_disk);
+            let forget = self
+                .cache
+                .forget_deleted(deletions, domains.arenas(), with_disk);
             let found = forget.await?;
             self.erased.count_found(&view, &backlog.erasures, &found);
         }
@@ -289,7 +310,12 @@ impl ReconcilerShared {
                 let _open = forgotten.changed().await;
                 continue;
             }
-            if until > finished && self.finish(&view, applied.max(finished), until).await.is_err() {
+            if until > finished
+                && self
+                    .finish(&view, applied.max(finished), until)
+                    .await
+                    .is_err()
+            {
                 sleep(RETRY_FILES_AFTER).await;
                 continue;
             }
@@ -305,7 +331,9 @@ impl ReconcilerShared {
                 until.min(view.deletions_due(self.me)) <= view.deletions_applied(self.me)
                     || self.replay.forgotten() > until
             };
-            let _unconfirmed = timeout(RETRY_AFTER, changes.wait_for(is_confirmed)).await.map(drop);
+            let _unconfirmed = timeout(RETRY_AFTER, changes.wait_for(is_confirmed))
+                .await
+                .map(drop);
         }
     }
 
@@ -313,7 +341,10 @@ impl ReconcilerShared {
     async fn finish(&self, view: &Arc<View>, after: u64, until: u64) -> Result<(), RequestError> {
         let records = self.records(view, Store::DiskFiles, after, until).await?;
         // Side by side, so that the entry log reports a main folder on which both hang.
-        let (erased, is_compacted) = tokio::join!(self.erase_in_files(&records), self.compact_entries(&records));
+        let (erased, is_compacted) = tokio::join!(
+            self.erase_in_files(&records),
+            self.compact_entries(&records)
+        );
         erased?;
         if !is_compacted {
             return Err(RequestError::Stopped);

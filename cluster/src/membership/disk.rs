@@ -4,29 +4,31 @@
 //! A node without a cluster keeps its metadata in memory, so it saves its domains' secrets beside the blocks.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{CacheHandle, Deadline, Disk, MemoryFolder};
-use ultrakv_cache::BlockKey;
+use ultrakv_cluster_protocol::metadata::internal::{Cursor, RevokedTokens, UserErasures};
 use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};
 
 use super::{FoundMemory, ReconcilerShared};
+use crate::deletion::stores::saved_cursor;
 
-/// The timeout of one operation on the disk tier. A later reconciliation pass retries a failed one.
-pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a reconciliation pass waits for the domains' secrets to be saved.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file in a member's data folder that holds the id that ties the folder to its disk tier.
 const TOKEN_FILE: &str = "disk-token";
+/// An empty file in a standalone node's data folder, from a run without the disk tier until that has been emptied.
+const SKIPPED_FILE: &str = "disk-skipped";
 
-/// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`] and [`ErasedUsers`] follow as
-/// further values, which earlier releases ignore. The path of its memory folder, if any, comes last.
+/// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`], [`ErasedUsers`] and
+/// [`Withdrawn`] follow as further values, which earlier releases ignore. The path of its memory folder, if any, comes last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
     /// The random id that ties the disk tier to a member's data folder; `None` on a standalone node.
@@ -41,14 +43,27 @@ struct DiskState {
 /// The share group of each service that has one.
 type ShareGroups = BTreeMap<String, String>;
 
+/// What no restore may bring back, from the cluster's log of deletions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Withdrawn {
+    pub(crate) users: UserErasures,
+    pub(crate) tokens: RevokedTokens,
+}
+
 /// The disk tier's state as found at startup.
 #[derive(Debug, Default)]
 pub(crate) struct FoundDisk {
     saved: DiskState,
     erased: ErasedUsers,
+    withdrawn: Withdrawn,
+    /// The tokens of this run for which a save has begun.
+    revoked: Mutex<RevokedTokens>,
+    pub(crate) cursor: Option<Cursor>,
     /// The id in the data folder that ties it to its disk tier. If it differs from the saved one, the member ran without this disk tier,
     /// whose blocks may have been deleted meanwhile.
     token: Option<String>,
+    /// The [`SKIPPED_FILE`], if there is one.
+    skipped: Option<PathBuf>,
     /// Whether this process's last attempt to save left a state file; `None` before the first.
     is_saved: Mutex<Option<bool>>,
 }
@@ -80,11 +95,12 @@ pub(crate) fn saved_groups(mut state: &[u8]) -> ShareGroups {
     groups.unwrap_or_default()
 }
 
-/// The erased users in a state file.
-fn saved_erased(mut state: &[u8]) -> Option<ErasedUsers> {
+/// The erased users and the revoked tokens in a state file. A value that is absent is empty.
+fn saved_withdrawn(mut state: &[u8]) -> Option<(ErasedUsers, Withdrawn)> {
     rmp_serde::from_read::<_, DiskState>(&mut state).ok()?;
     rmp_serde::from_read::<_, ShareGroups>(&mut state).ok()?;
-    rmp_serde::from_slice(state).ok()
+    let erased = rmp_serde::from_read(&mut state).ok()?;
+    Some((erased, rmp_serde::from_slice(state).unwrap_or_default()))
 }
 
 /// The domains of a standalone node's last run. Does blocking I/O.
@@ -100,6 +116,34 @@ impl FoundDisk {
         *self.is_saved.lock() == Some(true)
     }
 
+    /// Whether the node's last run had this disk tier.
+    pub(crate) fn is_from_last_run(&self) -> bool {
+        self.saved.token == self.token && self.skipped.is_none()
+    }
+
+    /// Notes that a standalone node runs without a disk tier, or finds that an earlier run did. Does blocking I/O.
+    pub(crate) fn check_skipped(&mut self, cache: &CacheHandle, data: &Path) -> io::Result<()> {
+        let path = data.join(SKIPPED_FILE);
+        if cache.disk().is_none() && data.is_dir() && !path.exists() {
+            fs::File::create(&path)?;
+            fs::File::open(data)?.sync_all()?;
+        }
+        self.skipped = path.exists().then_some(path);
+        Ok(())
+    }
+
+    /// Ends that note once the disk tier has been emptied. If it stays, the next start is empty too.
+    pub(crate) async fn end_skipped(&self) {
+        if let Some(path) = self.skipped.clone() {
+            let _stays = tokio::task::spawn_blocking(move || fs::remove_file(path)).await;
+        }
+    }
+
+    /// Whether any run has loaded this disk tier.
+    pub(crate) fn has_served(&self) -> bool {
+        self.saved != DiskState::default()
+    }
+
     /// Reads the saved state, and keeps the id in a member's data folder only if its disk tier has the same id. Does blocking I/O.
     pub(crate) fn read(
         cache: &CacheHandle,
@@ -111,9 +155,11 @@ impl FoundDisk {
             let on_disk = cache.disk().and_then(Disk::saved_state);
             let is_saved = Mutex::new(on_disk.is_none().then_some(false));
             let state = on_disk.or_else(|| memory.disk_state()).unwrap_or_default();
+            let (erased, withdrawn) = saved_withdrawn(&state).unwrap_or_default();
             return Ok(Self {
                 saved: rmp_serde::from_slice(&state).unwrap_or_default(),
-                erased: saved_erased(&state).unwrap_or_default(),
+                erased,
+                withdrawn,
                 is_saved,
                 ..Self::default()
             });
@@ -127,6 +173,7 @@ impl FoundDisk {
         Ok(Self {
             saved,
             token,
+            cursor: cache.disk().and_then(saved_cursor),
             ..Self::default()
         })
     }
@@ -157,6 +204,17 @@ impl ReconcilerShared {
         erased
     }
 
+    /// What no restore may bring back, with that of a standalone node's earlier runs.
+    pub(crate) fn withdrawn(&self) -> Withdrawn {
+        let view = self.consensus.view();
+        let mut withdrawn = self.disk.withdrawn.clone();
+        if let Some((users, tokens)) = view.user_erasures().zip(view.revoked_tokens()) {
+            withdrawn.users.append(users);
+            withdrawn.tokens.append(tokens);
+        }
+        withdrawn
+    }
+
     /// The current contents of the state file.
     pub(super) fn disk_state(&self) -> Vec<u8> {
         let view = self.consensus.view();
@@ -173,34 +231,38 @@ impl ReconcilerShared {
                 .extend(keyring.restored().map(|keys| (sharing.clone(), keys)));
         }
         let mut state = rmp_serde::to_vec(&state).unwrap_or_default();
-        let groups: ShareGroups = (self.services.iter())
-            .filter_map(|(service, group)| Some((service.clone(), group.clone()?)))
-            .collect();
-        // Empty values are left out, so that an earlier release's file needs no write.
-        let erased = self
-            .transports
-            .is_none()
-            .then(|| self.erased_users())
-            .filter(|it| !it.is_empty());
-        if erased.is_some() || self.transports.is_none() && !groups.is_empty() {
-            state.extend(rmp_serde::to_vec(&groups).unwrap_or_default());
-        }
-        if let Some(erased) = erased {
-            state.extend(rmp_serde::to_vec(&erased).unwrap_or_default());
-        }
-        // A reader that expects one of the values above takes this for its absence.
-        if let Some(folder) = self
-            .cache
-            .memory_folder()
-            .filter(|_| self.transports.is_none())
-        {
-            state.extend(mark_of(folder));
+        if !self.is_member() {
+            self.append_standalone_state(&mut state);
         }
         state
     }
 
+    fn append_standalone_state(&self, state: &mut Vec<u8>) {
+        let groups: ShareGroups = (self.services.iter())
+            .filter_map(|(service, group)| Some((service.clone(), group.clone()?)))
+            .collect();
+        let erased = self.erased_users();
+        let withdrawn = self.withdrawn();
+        // Empty values at the end are left out, so that an earlier release's file needs no write.
+        let has_withdrawn = withdrawn != Withdrawn::default();
+        let has_erased = has_withdrawn || !erased.is_empty();
+        if has_erased || !groups.is_empty() {
+            state.extend(rmp_serde::to_vec(&groups).unwrap_or_default());
+        }
+        if has_erased {
+            state.extend(rmp_serde::to_vec(&erased).unwrap_or_default());
+        }
+        if has_withdrawn {
+            state.extend(rmp_serde::to_vec(&withdrawn).unwrap_or_default());
+        }
+        // A reader that expects one of the values above takes this for its absence.
+        if let Some(folder) = self.cache.memory_folder() {
+            state.extend(mark_of(folder));
+        }
+    }
+
     /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
-    pub(super) async fn save_disk_state(&self, deadline: Deadline) -> bool {
+    pub(crate) async fn save_disk_state(&self, deadline: Deadline) -> bool {
         let Some(disk) = self.cache.disk() else {
             return true;
         };
@@ -234,21 +296,18 @@ impl ReconcilerShared {
         is_saved()
     }
 
-    /// Loads the disk tier without the `deleted` blocks, or empties it if that is `None`. Returns whether it succeeded.
-    pub(super) async fn update_disk(&self, deleted: Option<Vec<BlockKey>>) -> bool {
-        let Some(disk) = self.cache.disk() else {
-            return true;
+    /// Saves a standalone node's state in the background, if it has revoked a token since the last call.
+    pub(super) fn save_revocations(self: &Arc<Self>, view: &View) {
+        let Some(revoked) = view.revoked_tokens() else {
+            return;
         };
-        if deleted.is_none() {
-            tracing::warn!(
-                "this node missed deletions that the cluster does not list; emptying its disk tier"
-            );
+        let mut known = self.disk.revoked.lock();
+        if self.is_member() || *known == *revoked {
+            return;
         }
-        if disk.is_loaded() {
-            return deleted.is_some() || disk.clear(self.clock.deadline(STEP_TIMEOUT)).await;
-        }
-        let deleted = deleted.filter(|_| self.disk.saved.token == self.disk.token);
-        disk.load(deleted).await && self.save_disk_state(Deadline::NEVER).await
+        known.clone_from(revoked);
+        let node = Arc::clone(self);
+        tokio::spawn(async move { node.save_disk_state(Deadline::NEVER).await });
     }
 }
 

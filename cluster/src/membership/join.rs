@@ -88,7 +88,8 @@ impl ReconcilerShared {
         }
     }
 
-    /// Waits until this node learns that it was removed without a drain. It then has blocks, and hears of no more deletions.
+    /// Waits until this node learns that it was removed without a drain. It then has blocks, and hears of no more deletions
+    /// until it has joined again.
     pub(crate) async fn forgotten(&self) {
         let mut phase = self.phase.subscribe();
         // The sender lives as long as `self`.
@@ -97,7 +98,7 @@ impl ReconcilerShared {
             .await;
     }
 
-    fn was_drained(&self) -> bool {
+    pub(super) fn was_drained(&self) -> bool {
         let view = self.consensus.view();
         let started_unix_ms = view
             .members()

@@ -15,7 +15,8 @@ use ultrakv_cluster_protocol::placement::block_targets;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
 
-use crate::block::{BlockArenas, BlockLayout, NodeAvailability, delete};
+use crate::block::{BlockArenas, BlockLayout, NodeAvailability};
+use crate::deletion::blocks::defer;
 use crate::domains::Domains;
 use crate::network::dispatch::Transports;
 
@@ -86,14 +87,15 @@ impl BlockLayout for ClusterView {
         self.consensus.view().is_sick(self.consensus.node())
     }
 
-    fn defer_deletion<'a>(
+    fn defer_deletion_in<'a>(
         &'a self,
+        domain: DomainTag,
         addresses: &'a [BlockAddress],
         deadline: Deadline,
     ) -> BoxFuture<'a, bool> {
         // A standalone node's metadata ends with its process.
         Box::pin(async move {
-            !self.is_standalone() && delete::defer(&self.consensus, addresses, deadline).await
+            !self.is_standalone() && defer(&self.consensus, domain, addresses, deadline).await
         })
     }
 

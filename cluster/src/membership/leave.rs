@@ -78,9 +78,11 @@ impl Reconciler {
 }
 
 impl ReconcilerShared {
+    /// Whether the node has left after a drain. One that was forgotten keeps its blocks, and joins again.
     fn has_left(&self, view: &View) -> bool {
         let me = view.members().get(self.me);
         me.is_some_and(|me| me.boot == self.boot && me.state == MemberState::Left)
+            && self.was_drained()
     }
 
     /// Returns whether no folder has blocks any more.

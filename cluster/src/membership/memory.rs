@@ -5,17 +5,16 @@
 //! show one: the token in the data folder, a member's record, and the end of a standalone node's state file. Earlier releases know
 //! nothing of the token, but change the other two. None needs a write at the stop, which a failing disk would prevent.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, Disk};
-use ultrakv_cluster_protocol::metadata::View;
+use ultrakv_cluster_protocol::metadata::internal::Cursor;
 
 use super::ReconcilerShared;
-use super::catch_up::keys_of;
-use super::disk::{STEP_TIMEOUT, has_same_secrets, mark_of};
+use super::disk::{has_same_secrets, mark_of};
+use crate::deletion::STEP_TIMEOUT;
 
 /// A file in the data folder with ids of runs: the last that used the memory folder, and later ones that left it sealed.
 const TOKEN_FILE: &str = "memory-token";
@@ -30,6 +29,9 @@ struct MemoryState {
     is_disk_marked: bool,
     /// What that file has or would have, such as a standalone node's secrets.
     disk_state: Vec<u8>,
+    /// Omitted before the cluster's log of deletions begins, so that earlier releases can read the rest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cursor: Option<Cursor>,
 }
 
 impl MemoryState {
@@ -97,6 +99,10 @@ impl FoundMemory {
         Ok(Self { saved, token_path })
     }
 
+    pub(crate) fn cursor(&self) -> Option<Cursor> {
+        self.saved.as_ref()?.cursor
+    }
+
     /// The last run's state, for a standalone node whose disk tier has none.
     pub(super) fn disk_state(&self) -> Option<Vec<u8>> {
         Some(self.saved.as_ref()?.disk_state.clone())
@@ -112,36 +118,35 @@ fn write_token(path: &Path, runs: &str) {
 }
 
 impl ReconcilerShared {
-    /// Restores the memory folder's blocks, without those whose deletion this node has missed.
-    pub(super) async fn restore_memory(&self, view: &View) {
+    /// Restores the memory folder's blocks, except for those of these deletions.
+    pub(crate) async fn restore_memory(&self, deletions: &[Deletion]) {
         if self.memory.saved.is_none() {
-            return self
-                .cache
-                .discard_memory("the folder is not from this node's last run")
-                .await;
+            return self.discard_memory().await;
         }
+        self.renew_token().await;
+        let mut arenas = self.domains.load().arenas().clone();
+        arenas.retain(|domain, _| !deletions.contains(&Deletion::Domain(*domain)));
+        self.cache.restore_memory(&arenas, deletions).await;
+    }
+
+    /// Starts without the memory folder's blocks, any of which may have been deleted.
+    pub(crate) async fn discard_memory(&self) {
+        if self.memory.saved.is_none() {
+            let reason = "the folder is not from this node's last run";
+            return self.cache.discard_memory(reason).await;
+        }
+        self.renew_token().await;
+        let reason = "the node missed deletions that the cluster does not list";
+        self.cache.discard_memory(reason).await;
+    }
+
+    /// Records that this run has used the folder.
+    async fn renew_token(&self) {
         if let Some(path) = self.memory.token_path.clone() {
             let run = self.boot.to_string();
             let write = tokio::task::spawn_blocking(move || write_token(&path, &run));
             let _slow = tokio::time::timeout(STEP_TIMEOUT, write).await;
         }
-        let domains = self.domains.load().tags().into_iter();
-        let mut arenas = BTreeMap::from_iter(domains.map(|(arena, tag)| (tag, arena)));
-        let mut deletions = Vec::new();
-        if let Some(missed) = view.missed_deletions(self.me) {
-            let Some(keys) = keys_of(missed) else {
-                return self
-                    .cache
-                    .discard_memory("the node missed deletions that the cluster does not list")
-                    .await;
-            };
-            deletions.push(Deletion::of(&keys));
-            deletions.extend(self.erased.begin(view, missed, self.clock.unix().0));
-            for cleared in missed.erasures().filter_map(|it| it.cleared_domain()) {
-                arenas.remove(&cleared);
-            }
-        }
-        self.cache.restore_memory(&arenas, &deletions).await;
     }
 
     /// The state for the next start; `None` if there is no folder, or it is still sealed.
@@ -157,6 +162,7 @@ impl ReconcilerShared {
             has_data: self.memory.token_path.is_some(),
             is_disk_marked: self.disk.is_saved(),
             disk_state: self.disk_state(),
+            cursor: self.cursor(&self.consensus.view(), self.replay.forgotten()),
         };
         rmp_serde::to_vec(&state).ok()
     }

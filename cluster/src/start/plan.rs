@@ -59,8 +59,6 @@ pub struct MemberPlan {
     pub(crate) forget_after_ms: u64,
     pub(crate) is_blocks_only: bool,
     pub(crate) shrinks_on_stop: bool,
-    /// Whether members keep blocks across restarts.
-    pub(crate) is_persistent: bool,
     /// Whether clients on the member's machine reach it through a Unix socket.
     pub(crate) has_local_socket: bool,
 }
@@ -199,7 +197,6 @@ fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
         forget_after_ms: to_millis(all.forget_members_after()),
         is_blocks_only: all.membership().blocks_only,
         shrinks_on_stop: all.membership().shrink_on_stop,
-        is_persistent: all.persistence.enabled || all.lifecycle().memory_path.is_some(),
         has_local_socket: false,
     })
 }

@@ -32,8 +32,11 @@ pub(super) fn find_saved(
     let member_run = plan.member.is_some().then_some(last_run);
     let memory =
         FoundMemory::read(&node.cache(), data, member_run, node.boot_id()).map_err(unusable)?;
-    let disk =
+    let mut disk =
         FoundDisk::read(&node.cache(), member_data, node.boot_id(), &memory).map_err(unusable)?;
+    if let (None, Some(data)) = (member_data, data) {
+        disk.check_skipped(&node.cache(), data).map_err(unusable)?;
+    }
     Ok((disk, memory))
 }
 

@@ -167,7 +167,6 @@ fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
     MemberPlan {
         is_blocks_only: false,
         shrinks_on_stop: false,
-        is_persistent: false,
         has_local_socket: false,
         certs: home.join("certs"),
         data: home.join(data),

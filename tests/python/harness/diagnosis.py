@@ -25,6 +25,11 @@ def problems(node: common.Node) -> list[str]:
     return [finding["code"] for finding in diagnose(node)["findings"] if finding["is_problem"]]
 
 
+def finding(node: common.Node, code: str) -> Any:
+    """The finding with this code, or `None`."""
+    return next((found for found in diagnose(node)["findings"] if found["code"] == code), None)
+
+
 def use(node: common.Node, keys: Iterable[int], query: str = "") -> None:
     """Reads each block, and writes it if it is missing, as an engine does."""
     api = Api(node)

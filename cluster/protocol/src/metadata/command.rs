@@ -2,7 +2,7 @@
 //!
 //! Commands are plain values. Times are Unix milliseconds on the proposer's clock, and the proposer draws any randomness.
 //!
-//! A new command, or a new meaning of an existing one, gets the next [`super::COMMANDS_VERSION`] in [`Command::since`]. It is
+//! [`Command`] is released, so a new command is a variant of `change::Change`, with the next [`super::COMMANDS_VERSION`]. It is
 //! refused until the cluster's version has been raised, which the leader does once every member supports it. A binary that does
 //! not support a command stops at the log entry that contains it, instead of skipping it.
 
@@ -14,6 +14,7 @@ use ultrakv_config::StrategyOptions;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::access::{PinKey, QuotaRecord, TokenDigest};
+use super::change::Change;
 use super::deletions::DeletedBlock;
 use super::jobs::{JobId, JobKind, JobState};
 use super::logs::EntryLogState;
@@ -124,7 +125,7 @@ pub enum Command {
         /// The most bytes per second that the job may move; `None` for no limit.
         bytes_s: Option<u64>,
     },
-    /// A batch of directory records ([`crate::directory::BatchBuilder`]), as bytes.
+    /// A batch of directory records ([`crate::directory::BatchBuilder`]), as bytes, or a command that is newer than this type.
     Directory(DirectoryBatch),
     /// Sets the storage strategy for a service's blocks, overriding the nodes' settings.
     StrategySet {
@@ -156,7 +157,7 @@ pub enum Command {
     DeletionsApplied {
         /// The member that has applied its missed deletions.
         node: NodeId,
-        /// The log index of the last missed deletion that the member applied.
+        /// The position of the last missed deletion that the member applied.
         index: u64,
     },
     /// As `Purge`, but the next generation has the keys of a backup.
@@ -248,6 +249,10 @@ impl Command {
             | Self::DeletionsApplied { .. } => 3,
             Self::StrategySet { .. } => 2,
             Self::SlotChange(change) if change.in_sync.is_empty() => super::EMPTY_MOVES_SINCE,
+            Self::Directory(batch) => match Change::version_in(batch) {
+                Some(version) => version,
+                None => 1,
+            },
             _ => 1,
         }
     }
@@ -266,7 +271,10 @@ impl Command {
     /// Whether this is a control command, which is ordered before directory records.
     #[must_use]
     pub const fn is_control(&self) -> bool {
-        !matches!(self, Self::Directory(_))
+        match self {
+            Self::Directory(batch) => Change::version_in(batch).is_some(),
+            _ => true,
+        }
     }
 }
 

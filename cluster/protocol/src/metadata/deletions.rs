@@ -1,4 +1,5 @@
-//! Block deletions that members missed while they were down. A member applies its own before it serves from its disk again.
+//! A list of missed deletions for each member, which is what a cluster has until its deletion log begins. From then on, a member's list
+//! comes before its records in the log, and ends when the member has applied it.
 
 use std::collections::BTreeMap;
 
@@ -15,35 +16,17 @@ pub const DELETIONS_MAX: usize = 65_536;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedBlock(pub(super) [u8; 32], pub(super) [u8; 32]);
 
-impl DeletedBlock {
-    /// Packs another kind of record. Its first field is a text with which no real key begins.
-    pub(super) fn from_fields(fields: [[u8; 16]; 4]) -> Self {
-        let mut keys = [[0; 32]; 2];
-        keys.as_flattened_mut()
-            .copy_from_slice(fields.as_flattened());
-        let [key, run] = keys;
-        Self(key, run)
-    }
-}
-
 impl From<&BlockAddress> for DeletedBlock {
     fn from(address: &BlockAddress) -> Self {
         Self(*address.key.as_bytes(), *address.run.as_bytes())
     }
 }
 
-/// The first half of the key of a [`DeletedBlock`] that stands for an [`Erasure`].
-const ERASURE: [u8; 16] = *b"UltraKV erase v1";
-/// Stands for all users, and for the blocks of none, in an erasure.
-const EVERYONE: UserId = UserId(*b"UltraKV clear v1");
-/// Stands for all domains in an erasure.
-const ALL_DOMAINS: [u8; 16] = [0; 16];
-
-/// The deletion of all blocks of one user, from [`super::ERASURES_SINCE`] on. It is listed as a block that every member has missed.
+/// The deletion of all blocks of one user, from [`super::ERASURES_SINCE`] on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Erasure {
-    user: UserId,
-    domain: Option<DomainTag>,
+    pub(super) user: UserId,
+    pub(super) domain: Option<DomainTag>,
 }
 
 impl Erasure {
@@ -53,36 +36,18 @@ impl Erasure {
         Self { user, domain }
     }
 
-    /// The deletion of a domain's blocks and cached entries, from [`super::KEPT_WORK_SINCE`] on.
-    #[must_use]
-    pub const fn clearing(domain: DomainTag) -> Self {
-        Self::new(EVERYONE, Some(domain))
-    }
-
-    /// The domain, if this was made by [`Self::clearing`].
-    #[must_use]
-    pub fn cleared_domain(&self) -> Option<DomainTag> {
-        self.domain.filter(|_| self.user == EVERYONE)
-    }
-
     /// The user whose blocks are erased in this domain, if the erasure covers it.
     #[must_use]
     pub fn user_in(&self, domain: DomainTag) -> Option<UserId> {
         let is_covered = self.domain.is_none_or(|own| own == domain);
-        (is_covered && self.user != EVERYONE).then_some(self.user)
+        (is_covered && self.cleared_domain().is_none()).then_some(self.user)
     }
 
-    fn of(DeletedBlock(key, run): &DeletedBlock) -> Option<Self> {
-        let user = key.strip_prefix(&ERASURE)?.first_chunk()?;
-        let domain = run.first_chunk().filter(|tag| **tag != ALL_DOMAINS);
-        Some(Self::new(UserId(*user), domain.copied().map(DomainTag)))
-    }
-}
-
-impl From<&Erasure> for DeletedBlock {
-    fn from(erasure: &Erasure) -> Self {
-        let domain = erasure.domain.map_or(ALL_DOMAINS, |tag| tag.0);
-        Self::from_fields([ERASURE, erasure.user.0, domain, [0; 16]])
+    /// The user, and the only domain that the erasure covers, if it does not cover all.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn target(&self) -> ([u8; 16], Option<DomainTag>) {
+        (self.user.0, self.domain)
     }
 }
 
@@ -124,6 +89,12 @@ impl MissedDeletions {
     /// The erasures among the listed deletions.
     pub fn erasures(&self) -> impl Iterator<Item = Erasure> {
         self.blocks.iter().filter_map(Erasure::of)
+    }
+
+    /// The keys of the listed blocks.
+    pub(super) fn keys(&self) -> impl Iterator<Item = BlockKey> {
+        let blocks = self.blocks.iter().filter(|it| Erasure::of(it).is_none());
+        blocks.map(|block| BlockKey::from_bytes(block.0))
     }
 }
 
@@ -182,38 +153,5 @@ impl Deletions {
         }
         self.0.remove(&node);
         Outcome::Applied(Done::Set)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_erasure_keeps_its_golden_bytes() {
-        for (domain, tag) in [(None, 0), (Some(DomainTag([2; 16])), 2)] {
-            let erasure = Erasure::new(UserId([1; 16]), domain);
-            let block = DeletedBlock::from(&erasure);
-            let golden = [*b"UltraKV erase v1", [1; 16], [tag; 16], [0; 16]];
-            assert_eq!([block.0, block.1].concat(), golden.concat());
-            assert_eq!(Erasure::of(&block), Some(erasure));
-            let other = erasure.user_in(DomainTag([3; 16]));
-            assert_eq!(other.is_some(), domain.is_none());
-        }
-    }
-
-    #[test]
-    fn a_clearing_keeps_its_golden_bytes_and_names_no_user() {
-        let tag = DomainTag([7; 16]);
-        let listed = DeletedBlock::from(&Erasure::clearing(tag));
-        assert_eq!(
-            [listed.0, listed.1].as_flattened(),
-            include_bytes!("../../golden/clearing-v1")
-        );
-        let read = Erasure::of(&listed).unwrap();
-        assert_eq!(
-            (read.cleared_domain(), read.user_in(tag)),
-            (Some(tag), None)
-        );
     }
 }

@@ -1,4 +1,5 @@
-//! What an erasure cannot reach: backups, for which erased users are remembered as keyed digests, and the disks of former members.
+//! What an erasure cannot reach: backups, and the files of former members. The names here are of users who were erased before the
+//! deletion log began.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,17 +7,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use ultrakv_wire::NodeId;
 
-use super::deletions::DeletedBlock;
-use super::state::{Core, View};
+use super::state::Core;
+use super::view::View;
 use super::{Done, JobKind, MEMBERS_MAX, Outcome, TENANTS_SINCE};
-
-/// The final reason of a drain whose node has erased its blocks before it leaves.
-pub const DRAIN_ERASED: &str = "its blocks are erased";
 
 /// The most names that are remembered. A user has four for each purge generation of the service.
 const NAMES_MAX: usize = 1 << 18;
-/// The first half of the key of a [`DeletedBlock`] that stands for an [`ErasedName`].
-const NAME: [u8; 16] = *b"UltraKV named v1";
 
 /// What identifies a user's data in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -28,36 +24,6 @@ pub enum ErasedName {
     Mark([u8; 8]),
     /// The user id of a salt that model servers got.
     Salt([u8; 16]),
-}
-
-impl ErasedName {
-    /// The form in which a `DeletionsMissed` command without nodes records the name: the digest, then its kind and the time.
-    #[must_use]
-    pub fn recorded(self, at_unix_ms: u64) -> DeletedBlock {
-        let (kind, digest) = match self {
-            Self::Entries(namespace) => (0, namespace),
-            Self::Mark(mark) => (1, u128::from(u64::from_le_bytes(mark)).to_le_bytes()),
-            Self::Salt(user) => (2, user),
-        };
-        DeletedBlock::from_fields([
-            NAME,
-            digest,
-            u128::to_le_bytes(kind),
-            u128::from(at_unix_ms).to_le_bytes(),
-        ])
-    }
-
-    fn of(DeletedBlock(key, run): &DeletedBlock) -> Option<(Self, u64)> {
-        let digest = key.strip_prefix(&NAME)?;
-        let (kind, time) = run.split_first_chunk()?;
-        let name = match u128::from_le_bytes(*kind) {
-            0 => Self::Entries(*digest.first_chunk()?),
-            1 => Self::Mark(*digest.first_chunk()?),
-            2 => Self::Salt(*digest.first_chunk()?),
-            _ => return None,
-        };
-        Some((name, u64::from_le_bytes(*time.first_chunk()?)))
-    }
 }
 
 /// The names of erased users, each with the time of its last erasure.
@@ -97,7 +63,7 @@ impl ErasedUsers {
         }
     }
 
-    fn add(&mut self, name: ErasedName, at_unix_ms: u64) {
+    pub(super) fn add(&mut self, name: ErasedName, at_unix_ms: u64) {
         let at = self.names.entry(name).or_default();
         *at = at_unix_ms.max(*at);
         if self.names.len() > NAMES_MAX {
@@ -138,42 +104,36 @@ impl View {
 }
 
 impl Core {
-    pub(super) fn miss_deletions(
-        &mut self,
-        nodes: &[NodeId],
-        blocks: &[DeletedBlock],
-        index: u64,
-    ) -> Outcome {
-        if self.version >= TENANTS_SINCE && nodes.is_empty() {
-            for (name, at_unix_ms) in blocks.iter().filter_map(ErasedName::of) {
-                Arc::make_mut(&mut self.disks.remains.users).add(name, at_unix_ms);
-            }
+    pub(super) fn exclude_from_restores(&mut self, names: Vec<(ErasedName, u64)>) -> Outcome {
+        for (name, at_unix_ms) in names {
+            Arc::make_mut(&mut self.disks.remains.users).add(name, at_unix_ms);
         }
-        let members = self.members.present().map(|(node, _)| node);
-        let members = members.filter(|node| nodes.contains(node));
-        Arc::make_mut(&mut self.disks.deletions).add(members, blocks, index)
-    }
-
-    /// A former member confirms when it has joined again, or else an operator does.
-    pub(super) fn confirm_deletions(&mut self, node: NodeId, index: u64) -> Outcome {
-        let outcome = Arc::make_mut(&mut self.disks.deletions).confirm(node, index);
-        let former = &mut self.disks.remains.former_members;
-        if !former.contains(&node) {
-            return outcome;
-        }
-        Arc::make_mut(former).retain(|it| *it != node);
         Outcome::Applied(Done::Set)
     }
 
-    /// Notes a member that leaves, unless it has no files or has erased them.
-    pub(super) fn note_files_of(&mut self, leaving: NodeId) {
+    /// Returns whether the node was noted.
+    pub(super) fn forget_files_of(&mut self, node: NodeId) -> bool {
+        let former = &mut self.disks.remains.former_members;
+        let was_noted = former.contains(&node);
+        if was_noted {
+            Arc::make_mut(former).retain(|it| *it != node);
+        }
+        was_noted
+    }
+
+    /// Notes a member that leaves, unless it has no files or has erased them. Returns whether it did.
+    pub(super) fn note_files_of(&mut self, leaving: NodeId) -> bool {
         let started_unix_ms = self.members.get(leaving).map_or(0, |it| it.started_unix_ms);
         let is_erased = self.jobs.iter().any(|job| {
             let is_own = matches!(job.kind, JobKind::Drain { node, .. } if node == leaving);
-            is_own && job.created_unix_ms >= started_unix_ms && job.reason == DRAIN_ERASED
+            is_own && job.created_unix_ms >= started_unix_ms && job.has_erased_files()
         });
-        if self.version < TENANTS_SINCE || is_erased || !self.disks.has_log(leaving) {
-            return;
+        let has_files = match &self.log {
+            Some(log) => log.may_have_files(leaving),
+            None => self.disks.has_log(leaving),
+        };
+        if self.version < TENANTS_SINCE || is_erased || !has_files {
+            return false;
         }
         let former = Arc::make_mut(&mut self.disks.remains.former_members);
         former.retain(|it| *it != leaving);
@@ -181,30 +141,13 @@ impl Core {
         if former.len() > MEMBERS_MAX {
             former.remove(0);
         }
+        true
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_and_their_list_keep_their_golden_bytes() {
-        let mut bytes = Vec::new();
-        let mut list = ErasedUsers::default();
-        for name in [
-            ErasedName::Entries([1; 16]),
-            ErasedName::Mark([2; 8]),
-            ErasedName::Salt([3; 16]),
-        ] {
-            let block = name.recorded(9);
-            assert_eq!(ErasedName::of(&block), Some((name, 9)));
-            bytes.extend([block.0, block.1].as_flattened());
-            list.add(name, 9);
-        }
-        bytes.extend(rmp_serde::to_vec(&list).unwrap());
-        assert_eq!(bytes, include_bytes!("../../golden/erased-users-v1"));
-    }
 
     #[test]
     fn a_full_list_knows_from_when_it_is_complete() {

@@ -18,7 +18,8 @@ use super::deletions::Deletions;
 use super::erased::Remains;
 use super::member::MemberState;
 use super::outcome::{Done, FieldName, Outcome, Refusal};
-use super::state::{Core, View};
+use super::state::Core;
+use super::view::View;
 use crate::Epoch;
 use crate::replica::SlotTarget;
 

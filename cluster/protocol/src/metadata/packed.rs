@@ -31,6 +31,18 @@ impl Packed for u8 {
     }
 }
 
+impl<const N: usize> Packed for [u8; N] {
+    const BYTES: usize = N;
+
+    fn put(&self, to: &mut Vec<u8>) {
+        to.extend(self);
+    }
+
+    fn take(bytes: &[u8]) -> Option<Self> {
+        bytes.try_into().ok()
+    }
+}
+
 impl Packed for NodeId {
     const BYTES: usize = 16;
 

@@ -8,6 +8,7 @@ use super::services::KeySource;
 
 /// Not UTF-8, so that it cannot equal a client's block name.
 const NAME: &[u8] = b"\xffultrakv:salt for servers v2";
+const UNNAMED: &[u8] = b"\xffultrakv:salt for servers";
 const FIELD_DIGITS: usize = 16;
 
 /// The part of a salt that all users of a service share.
@@ -43,7 +44,18 @@ fn digest(domain: &EffectiveDomain) -> [u64; 4] {
     words
 }
 
+/// The salt that model servers get for a caller's lossless domain, if its service has no salts that name it.
+#[must_use]
+pub fn unnamed_salt(domain: &EffectiveDomain) -> String {
+    let salt = blake3::Hash::from_bytes(*opaque_key(domain, UNNAMED).as_bytes());
+    salt.to_hex().as_str().to_owned()
+}
+
 impl KeySource {
+    pub(super) fn unnamed_salt(&self, cache_salt: &str) -> String {
+        unnamed_salt(&self.effective(cache_salt.as_bytes()))
+    }
+
     /// The prefix of the salts that derive from these keys.
     #[must_use]
     pub fn salt_prefix(&self) -> SaltPrefix {

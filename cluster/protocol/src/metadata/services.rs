@@ -77,6 +77,10 @@ impl Secret {
         self.0.starts_with(&NAMED_SALTS)
     }
 
+    pub(super) fn derive(&self, purpose: &'static str) -> [u8; 32] {
+        blake3::derive_key(purpose, &self.0)
+    }
+
     /// Derives the tag that identifies this secret's domain at a purge generation.
     #[must_use]
     pub fn tag(&self, generation: u64) -> DomainTag {
@@ -190,7 +194,7 @@ impl Keyring {
     /// A key for one purpose, the same on every node, and of no use for any other. No purge changes it.
     #[must_use]
     pub fn derive(&self, purpose: &'static str) -> [u8; 32] {
-        blake3::derive_key(purpose, &self.secret.0)
+        self.secret.derive(purpose)
     }
 
     /// Incarnations that have not confirmed the purge to this generation and may still hold a metadata lease.

@@ -4,16 +4,18 @@
 //! "UMS" · kind u8 · version u16 · number u32 · XXH3-64 of what precedes and follows u64 · body
 //! ```
 //!
-//! Chunks of kind 0 are consecutive pieces of the MessagePack of everything except slots and directory. Kind 3 holds the slots
-//! and kind 1 the directory; both are absent before the cluster is founded. One chunk of kind 2 ends the snapshot.
+//! Chunks of kind 0 are consecutive pieces of the MessagePack of everything except slots and directory. The log of deletions is a
+//! second value there, once it has begun. Kind 3 holds the slots and kind 1 the directory; both are absent before the cluster is founded.
+//! One chunk of kind 2 ends the snapshot.
 
 use std::sync::Arc;
 
 use ultrakv_base::DebugUnwrap as _;
 
 use super::slots::{SLOTS_PIECES, Slots, SlotsRebuild, piece};
-use super::state::{Core, State, View};
-use super::{BRANCHES_SINCE, COMMANDS_VERSION};
+use super::state::{Core, State};
+use super::view::View;
+use super::{BRANCHES_SINCE, COMMANDS_VERSION, LOG_SINCE};
 use crate::directory;
 
 const MAGIC: [u8; 3] = *b"UMS";
@@ -22,9 +24,9 @@ const KIND_CORE: u8 = 0;
 const KIND_DIRECTORY: u8 = 1;
 const KIND_END: u8 = 2;
 const KIND_SLOTS: u8 = 3;
-/// Size limit for a snapshot's metadata other than the slots and the directory. 1 024 members, as many services, 16 384 tokens and 65 536
-/// pins are well below it.
-const CORE_BYTES_MAX: usize = 128 << 20;
+/// Size limit for a snapshot's metadata other than the slots and the directory. 1 024 members, as many services, 16 384 tokens, 65 536
+/// pins and a full log of deletions are well below it.
+const CORE_BYTES_MAX: usize = 256 << 20;
 
 /// Maximum size of a snapshot chunk, in bytes.
 pub const CHUNK_BYTES_MAX: usize = directory::SNAPSHOT_CHUNK_BYTES_MAX + HEAD_BYTES;
@@ -101,7 +103,7 @@ impl State {
             version: self.view.core.version,
             number: 0,
             // Encoding plain values in memory cannot fail, and an empty result is refused when it is read.
-            core: rmp_serde::to_vec(&self.view.core).debug_unwrap_or_default(),
+            core: encode_core(&self.view.core).debug_unwrap_or_default(),
             cut: 0,
             slots: directory.map(|_| Arc::clone(&self.view.core.slots)),
             piece: 0,
@@ -109,6 +111,22 @@ impl State {
             is_done: false,
         })
     }
+}
+
+fn encode_core(core: &Core) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    let mut bytes = rmp_serde::to_vec(core)?;
+    if let Some(log) = &core.log {
+        rmp_serde::encode::write(&mut bytes, log)?;
+    }
+    Ok(bytes)
+}
+
+fn decode_core(mut bytes: &[u8]) -> Result<Core, rmp_serde::decode::Error> {
+    let mut core: Core = rmp_serde::from_read(&mut bytes)?;
+    if (LOG_SINCE..=COMMANDS_VERSION).contains(&core.version) {
+        core.log = Some(rmp_serde::from_slice(bytes)?);
+    }
+    Ok(core)
 }
 
 impl Freeze {
@@ -268,8 +286,8 @@ impl Rebuild {
         if self.core.is_some() {
             return Ok(());
         }
-        let core: Core = rmp_serde::from_slice(&self.core_bytes)
-            .map_err(|_| damaged("the state cannot be decoded"))?;
+        let core =
+            decode_core(&self.core_bytes).map_err(|_| damaged("the state cannot be decoded"))?;
         if core.version > COMMANDS_VERSION {
             return Err(SnapshotError::Newer {
                 found: core.version,

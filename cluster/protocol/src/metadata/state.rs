@@ -11,15 +11,17 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use super::access::Access;
 use super::command::{Command, Found, JobCreate, MemberJoin, MemberStart, PinSet, ServiceSet};
-use super::deletions::MissedDeletions;
+use super::deletion_log::DeletionLog;
 use super::entry::Entry;
-use super::jobs::{Job, Jobs};
+use super::jobs::Jobs;
 use super::logs::Disks;
-use super::member::{MemberState, Members};
+use super::member::Members;
 use super::outcome::{Done, Outcome, Present, Refusal};
+use super::released::Meaning;
 use super::services::{KeySource, Services, Sharing};
 use super::slots::Slots;
-use super::{BRANCHES_SINCE, ClusterId};
+use super::view::View;
+use super::{BRANCHES_SINCE, ClusterId, LOG_SINCE, TokenDigest};
 use crate::directory::{self, Directory, DirectoryIncarnation, Section};
 
 /// The directory may take the members' total budget divided by this, which lists every block if they have 352 KiB or more.
@@ -41,159 +43,12 @@ pub(super) struct Core {
     /// The members' entry logs and missed deletions. Omitted while empty, so that builds without this field can read the snapshot.
     #[serde(default, skip_serializing_if = "Disks::is_empty")]
     pub(super) disks: Disks,
+    /// `None` before [`LOG_SINCE`]. Snapshots hold it in a value of its own.
+    #[serde(skip)]
+    pub(super) log: Option<Arc<DeletionLog>>,
     /// The slot map. Snapshots hold it in separate pieces.
     #[serde(skip)]
     pub(super) slots: Arc<Slots>,
-}
-
-/// The metadata after one applied command. Cheap to clone and publish. The directory is shared and keeps changing.
-#[derive(Clone, Debug, Default)]
-pub struct View {
-    pub(super) core: Core,
-    pub(super) directory: Option<Arc<Directory>>,
-}
-
-impl View {
-    /// The cluster's id; none before its founding.
-    #[must_use]
-    pub fn cluster(&self) -> Option<ClusterId> {
-        self.core.founded.map(|found| found.cluster)
-    }
-
-    /// The cluster's command version; 0 before the founding.
-    #[must_use]
-    pub const fn version(&self) -> u16 {
-        self.core.version
-    }
-
-    /// The index of the last Raft log entry that was applied.
-    #[must_use]
-    pub const fn applied_index(&self) -> u64 {
-        self.core.applied_index
-    }
-
-    /// A counter that grows with every change of the metadata, other than of the directory's records.
-    #[must_use]
-    pub const fn revision(&self) -> u64 {
-        self.core.revision
-    }
-
-    /// The cluster's members.
-    #[must_use]
-    pub fn members(&self) -> &Members {
-        &self.core.members
-    }
-
-    /// Services and their domains.
-    #[must_use]
-    pub fn services(&self) -> &Services {
-        &self.core.services
-    }
-
-    /// The services and their domains, as a shared pointer.
-    #[must_use]
-    pub const fn shared_services(&self) -> &Arc<Services> {
-        &self.core.services
-    }
-
-    /// The cluster's access tokens, service quotas and hard pins.
-    #[must_use]
-    pub fn access(&self) -> &Access {
-        &self.core.access
-    }
-
-    /// The cluster's access tokens, service quotas and hard pins, as a shared pointer.
-    #[must_use]
-    pub const fn shared_access(&self) -> &Arc<Access> {
-        &self.core.access
-    }
-
-    /// The long-running operations: joins, drains and rebalances.
-    #[must_use]
-    pub fn jobs(&self) -> &Jobs {
-        &self.core.jobs
-    }
-
-    /// The block deletions that a member missed, if any.
-    #[must_use]
-    pub fn missed_deletions(&self, node: NodeId) -> Option<&MissedDeletions> {
-        self.core.disks.deletions.0.get(&node)
-    }
-
-    /// The deletions that members which are not down have yet to apply.
-    pub fn pending_deletions(&self) -> impl Iterator<Item = (NodeId, &MissedDeletions)> {
-        let all = self.core.disks.deletions.0.iter();
-        let all = all.map(|(node, missed)| (*node, missed));
-        all.filter(|(node, _)| {
-            self.members()
-                .get(*node)
-                .is_some_and(|it| it.state.is_alive())
-        })
-    }
-
-    /// The drain that emptied a member, if the member stayed and was given no slots since.
-    pub fn emptied(&self, node: NodeId) -> Option<&Job> {
-        let record = self.members().get(node)?;
-        let counts = self.slots().counts().get(&node);
-        let has_part =
-            counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0);
-        self.jobs().emptied(node, record.started_unix_ms, has_part)
-    }
-
-    /// The full members that share a quota: all but those that are down and have lost their place in the plan.
-    pub fn quota_parts(&self) -> usize {
-        let is_planned = |node| {
-            let counts = self.slots().counts().get(&node);
-            counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0)
-        };
-        let members = self.members().full();
-        let sharing = members.filter(|(node, it)| it.state.is_alive() || is_planned(*node));
-        sharing.count().max(1)
-    }
-
-    /// The members with which `node` shares a quota. Block members share it among themselves, so that their number does not change the
-    /// space for entries.
-    pub fn quota_parts_at(&self, node: NodeId) -> usize {
-        if !self.members().is_blocks_only(node) {
-            return self.quota_parts();
-        }
-        let sharing = self
-            .members()
-            .blocks_only()
-            .filter(|(_, it)| it.state.is_alive());
-        sharing.count().max(1)
-    }
-
-    /// The command that sets the directory's limit, if it is another one and can be changed.
-    pub(crate) fn directory_limit_change(&self, directory_bytes_max: u64) -> Option<Command> {
-        let found = self.core.founded?;
-        let is_due =
-            self.version() >= BRANCHES_SINCE && found.directory_bytes_max != directory_bytes_max;
-        is_due.then_some(Command::Found(Found {
-            version: BRANCHES_SINCE,
-            directory_bytes_max,
-            ..found
-        }))
-    }
-
-    /// The completed drain after which a member is to leave, if it has not left yet.
-    pub fn leaving(&self, node: NodeId) -> Option<&Job> {
-        let record = self.members().get(node);
-        let record = record.filter(|record| record.state != MemberState::Left)?;
-        self.jobs().leaving(node, record.started_unix_ms)
-    }
-
-    /// The slots' current replicas and targets. Keep a view, not a copy, to find out later what changed.
-    #[must_use]
-    pub fn slots(&self) -> &Slots {
-        &self.core.slots
-    }
-
-    /// Which shard holds which block; none before the founding.
-    #[must_use]
-    pub const fn directory(&self) -> Option<&Arc<Directory>> {
-        self.directory.as_ref()
-    }
 }
 
 /// One replica of the metadata.
@@ -259,8 +114,6 @@ impl State {
         let index = core.applied_index;
         let boot = members.get(node).ok_or(Refusal::UnknownMember)?.boot;
         Arc::make_mut(&mut core.members).set_disk(Incarnation { node, boot }, disk)?;
-        core.founded = core.founded.map(|found| Found { cluster, ..found });
-        core.revision += 1;
         for (other, record) in members.present().filter(|(other, _)| *other != node) {
             let incarnation = Incarnation {
                 node: other,
@@ -269,27 +122,35 @@ impl State {
             self.node_down(index, incarnation, record.changed_index);
             self.member_leave(index, incarnation);
         }
+        let core = &mut self.view.core;
+        core.keep_only_reader(node);
+        core.founded = core.founded.map(|found| Found { cluster, ..found });
+        core.revision += 1;
         self.limit_directory();
         Ok(())
     }
 
     fn step(&mut self, index: u64, command: &Command) -> Outcome {
-        let core = &mut self.view.core;
-        if let Command::Found(found) = command {
-            return match core.founded {
-                None => self.found(*found),
-                Some(current) => self.set_directory_limit(current, *found),
-            };
-        }
+        let core = &self.view.core;
         if core.founded.is_none() {
-            return Outcome::Refused(Refusal::NotFounded);
+            return match command {
+                Command::Found(found) => self.found(index, *found),
+                _ => Outcome::Refused(Refusal::NotFounded),
+            };
         }
         let needed = command.since();
         let present = core.version;
         if needed > present {
             return Outcome::Refused(Refusal::VersionNotReached { needed, present });
         }
-        let outcome = self.change(index, command);
+        let outcome = match Meaning::of(command, &self.view) {
+            Meaning::Literal(command) => self.change(index, command),
+            Meaning::Carried(change) => self.view.core.change_log(change),
+            Meaning::Malformed => Outcome::Refused(Refusal::DirectoryBatch),
+            Meaning::SetDirectoryLimit(wanted) => self.set_directory_limit(wanted),
+            Meaning::ExcludeFromRestores(names) => self.view.core.exclude_from_restores(names),
+            Meaning::ConfirmFilesDeleted(node) => self.view.core.confirm_files_deleted(node),
+        };
         let changed = matches!(
             &outcome,
             Outcome::Applied(Done::Set | Done::Slot(_) | Done::Purge { .. })
@@ -307,9 +168,11 @@ impl State {
         }
     }
 
-    /// In a cluster that exists, [`Command::Found`] sets the directory's limit.
-    fn set_directory_limit(&mut self, current: Found, wanted: Found) -> Outcome {
+    fn set_directory_limit(&mut self, wanted: Found) -> Outcome {
         let core = &mut self.view.core;
+        let Some(current) = core.founded else {
+            return Outcome::Refused(Refusal::NotFounded);
+        };
         let is_new_limit = current.cluster == wanted.cluster
             && current.directory_bytes_max != wanted.directory_bytes_max
             && core.version.min(wanted.version) >= BRANCHES_SINCE;
@@ -320,12 +183,10 @@ impl State {
             directory_bytes_max: wanted.directory_bytes_max,
             ..current
         });
-        core.revision += 1;
-        self.limit_directory();
         Outcome::Applied(Done::Set)
     }
 
-    fn found(&mut self, found: Found) -> Outcome {
+    fn found(&mut self, index: u64, found: Found) -> Outcome {
         let core = &mut self.view.core;
         if found.version == 0 {
             return Outcome::Refused(Refusal::VersionNotSpoken {
@@ -333,7 +194,7 @@ impl State {
             });
         }
         core.founded = Some(found);
-        core.version = found.version;
+        core.set_version(found.version, index);
         core.revision += 1;
         self.view.directory = Some(Directory::new(found.directory_bytes_max));
         Outcome::Applied(Done::Set)
@@ -354,7 +215,7 @@ impl State {
                 changed_index,
             } => self.node_down(index, *life, *changed_index),
             Command::MemberLeave { life: incarnation } => self.member_leave(index, *incarnation),
-            Command::VersionRaise { from, to } => self.raise(*from, *to),
+            Command::VersionRaise { from, to } => self.raise(index, *from, *to),
             Command::ServiceSet(set) => self.service_set(set, 0, None),
             Command::ServiceRestore {
                 set,
@@ -379,13 +240,13 @@ impl State {
             Command::PurgeConfirm(confirm) => Arc::make_mut(&mut core.services).confirm(confirm),
             Command::LeaseLost { life: incarnation } => self.lease_lost(*incarnation),
             Command::TokenSet(set) => Arc::make_mut(&mut core.access).set_token(set, index),
-            Command::TokenRemove { digest } => Arc::make_mut(&mut core.access).remove_token(digest),
+            Command::TokenRemove { digest } => core.revoke(digest),
             Command::QuotaSet(set) if core.services.find(&set.service).is_none() => {
                 Outcome::Refused(Refusal::UnknownService)
             }
             Command::QuotaSet(set) => Arc::make_mut(&mut core.access).set_quota(set, index),
             Command::PinSet(set) => self.pin_set(set),
-            Command::DeletionsMissed { nodes, blocks } => core.miss_deletions(nodes, blocks, index),
+            Command::DeletionsMissed { nodes, blocks } => core.list_missed(nodes, blocks, index),
             Command::DeletionsApplied { node, index } => core.confirm_deletions(*node, *index),
             Command::EntryLogSet { life, state } => core.set_log(*life, *state),
             Command::SlotChange(change) => core.change_slot(change),
@@ -411,9 +272,8 @@ impl State {
         let since = core.jobs.latest_unix_ms();
         let was_member = core.members.may_have_had(join.node, version);
         let outcome = Arc::make_mut(&mut core.members).join(join, version, index, since);
-        // Nobody recorded deletions for it while it was no member.
-        if was_member && version >= BRANCHES_SINCE && outcome == Outcome::Applied(Done::Set) {
-            Arc::make_mut(&mut core.disks.deletions).add_unknown(join.node, index);
+        if outcome == Outcome::Applied(Done::Set) {
+            core.add_reader(join.node, was_member && version >= BRANCHES_SINCE, index);
         }
         outcome
     }
@@ -470,8 +330,7 @@ impl State {
         let core = &mut self.view.core;
         let outcome = Arc::make_mut(&mut core.members).leave(incarnation, index);
         if outcome == Outcome::Applied(Done::Set) {
-            Arc::make_mut(&mut core.disks.deletions).confirm(incarnation.node, index);
-            core.note_files_of(incarnation.node);
+            core.retire_reader(incarnation.node);
             core.disks.forget_log(incarnation.node);
             self.close(incarnation.node);
         }
@@ -549,7 +408,7 @@ impl State {
         }
     }
 
-    fn raise(&mut self, from: u16, to: u16) -> Outcome {
+    fn raise(&mut self, index: u64, from: u16, to: u16) -> Outcome {
         let core = &mut self.view.core;
         if core.version != from {
             return Outcome::Stale(Present::Version(core.version));
@@ -562,7 +421,7 @@ impl State {
         if from.checked_add(1) != Some(to) || !is_supported {
             return Outcome::Refused(Refusal::VersionNotSpoken { version: to });
         }
-        core.version = to;
+        core.set_version(to, index);
         Outcome::Applied(Done::Set)
     }
 
@@ -626,6 +485,22 @@ impl State {
 }
 
 impl Core {
+    fn set_version(&mut self, version: u16, index: u64) {
+        self.version = version;
+        if version >= LOG_SINCE && self.log.is_none() {
+            self.log = Some(Arc::new(DeletionLog::begin(index, &self.members)));
+        }
+    }
+
+    fn revoke(&mut self, token: &TokenDigest) -> Outcome {
+        if let Some(log) = &mut self.log
+            && self.access.token(token).is_some()
+        {
+            Arc::make_mut(log).revoked.add(*token);
+        }
+        Arc::make_mut(&mut self.access).remove_token(token)
+    }
+
     /// The directory's limit: the configured one, or a share of the members' budgets if that is more.
     pub(super) fn directory_bytes_max(&self) -> u64 {
         let configured = self.founded.map_or(0, |found| found.directory_bytes_max);

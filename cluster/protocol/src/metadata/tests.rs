@@ -1,5 +1,6 @@
 //! Tests of each command's guarantees, and that replicas that apply the same commands agree, starting from any snapshot.
 
+mod deletion_log;
 mod deletions;
 mod golden;
 mod jobs;

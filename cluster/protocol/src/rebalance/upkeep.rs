@@ -10,7 +10,7 @@ use ultrakv_wire::{Incarnation, NodeId};
 use super::{Rebalancer, incarnation_of};
 use crate::metadata::{BRANCHES_SINCE, COMMANDS_VERSION, Command, MemberState, View};
 
-/// A block member is removed after this long at the latest. That is enough for a restart, in which it keeps its blocks.
+/// A block member is removed after this long at the latest. Its stores stay readers of the log of deletions, so it keeps its blocks.
 const FORGET_BLOCK_MEMBER_MS: u64 = 5 * 60 * 1_000;
 
 /// The settings that a leader applies to the whole cluster.

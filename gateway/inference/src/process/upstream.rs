@@ -12,8 +12,9 @@ use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_base::to_u64;
-use ultrakv_cache::{EffectiveDomain, opaque_key};
+use ultrakv_cache::EffectiveDomain;
 use ultrakv_cluster::metadata::TENANTS_SINCE;
+use ultrakv_cluster::metadata::internal::unnamed_salt;
 use ultrakv_cluster::prompt::IN_MEMORY_SUFFIX;
 
 use crate::admission::{GenerationPermit, SlotRequest, Spent, Work};
@@ -27,15 +28,10 @@ use crate::process::error::ProcessError;
 use crate::process::flight::{FlightResult, Lead};
 use crate::process::generate::elapsed_us;
 
-/// The name that is hashed with a service's domain to derive the cache salt for model servers. It is not UTF-8, so that it cannot equal a
-/// client's block name.
-const SALT: &[u8] = b"\xffultrakv:salt for servers";
-
 /// The `cache_salt` that model servers get for a caller's lossless domain, if its service has no salts that name it.
 #[must_use]
 pub fn server_salt(domain: &EffectiveDomain) -> String {
-    let salt = blake3::Hash::from_bytes(*opaque_key(domain, SALT).as_bytes());
-    salt.to_hex().as_str().to_owned()
+    unnamed_salt(domain)
 }
 
 /// How long the clients that share a response wait for one that has stopped reading.

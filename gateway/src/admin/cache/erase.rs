@@ -76,7 +76,7 @@ impl EraseResponse {
         }
         if let Some(node) = report.former_nodes.first() {
             warnings.push(format!(
-                "the nodes in former_nodes left with their files: delete those, and confirm each as in `ultrakv node forget {node}`"
+                "the nodes in former_nodes left with their files: start them again, or delete the files and confirm each as in `ultrakv node forget {node}`"
             ));
         }
         Self {

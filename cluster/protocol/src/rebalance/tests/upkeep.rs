@@ -76,8 +76,8 @@ fn a_vanished_member_stops_counting_and_is_forgotten_later() {
         },
         ..join_request(3, 4)
     }));
-    let missed = rig.state.view().missed_deletions(node(3)).unwrap().blocks();
-    assert_eq!(missed, None, "any block on its disk may have been deleted");
+    let position = rig.state.view().replay_after(node(3), None);
+    assert!(position.is_some(), "deletions were logged for its stores");
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn the_role_is_refused_before_its_version_and_to_a_full_member() {
 #[test]
 fn a_block_member_of_version_10_joins_from_its_golden_command() {
     let golden = include_bytes!("../../../golden/block-member-v10");
-    let mut rig = Rig::with_third_at(COMMANDS_VERSION);
+    let mut rig = Rig::with_third_at(10);
     rig.assert_applied(rmp_serde::from_slice(golden).unwrap());
     assert!(rig.state.view().members().is_blocks_only(node(10)));
 }

@@ -98,7 +98,6 @@ impl EntryHost {
     }
 
     /// As [`Self::compact_log`], but only if the file may have a record of an entry in one of these namespaces.
-    #[expect(dead_code, reason = "the log of deletions is about to call it")]
     pub(crate) async fn compact_log_of(&self, namespaces: &BTreeSet<[u8; 16]>) -> bool {
         let Some(log) = self.log() else {
             return true;

@@ -1,0 +1,138 @@
+//! Builds the commands that record deletions: in the log, or in the members' lists until that has begun.
+
+use ultrakv_cache::{BlockAddress, EffectiveDomain, UserId};
+use ultrakv_wire::{DomainTag, Incarnation, NodeId};
+
+use super::backlog::Store;
+use super::blocks::{BlockDeletion, key_prefix};
+use super::erasures::{ErasedUser, GENERATIONS_MAX, SALT_BYTES_MAX, erasures, names};
+use super::readers::MemberStores;
+use crate::metadata::change::Change;
+use crate::metadata::{Command, DELETIONS_MAX, Erasure, Keyring, MissedDeletions, View, released};
+
+/// The most blocks in a record, which must fit in one Raft log entry together with the ids of 2 048 readers.
+const RECORD_BLOCKS_MAX: usize = 2_048;
+
+/// The erasure of one user.
+#[derive(Clone, Debug)]
+pub struct ErasureCommands {
+    /// The commands that record it.
+    pub commands: Vec<Command>,
+    /// The blocks that it covers.
+    pub erasures: Vec<Erasure>,
+}
+
+#[doc(hidden)]
+impl View {
+    /// Whether the cluster's deletion log has begun.
+    #[must_use]
+    pub const fn has_deletion_log(&self) -> bool {
+        self.core.log.is_some()
+    }
+
+    /// The commands that record a deletion of blocks for the nodes that have not confirmed it.
+    #[must_use]
+    pub fn record_deletion(
+        &self,
+        domain: DomainTag,
+        addresses: &[BlockAddress],
+        missed_by: &[NodeId],
+        store: Store,
+    ) -> Vec<Command> {
+        if missed_by.is_empty() {
+            return Vec::new();
+        }
+        if !self.has_deletion_log() {
+            return released::list_blocks(missed_by, addresses);
+        }
+        let record = |addresses: &[BlockAddress]| BlockDeletion {
+            domain,
+            missed_by: missed_by.to_vec(),
+            store,
+            keys: addresses.iter().map(|it| key_prefix(&it.key)).collect(),
+        };
+        let records = addresses.chunks(RECORD_BLOCKS_MAX).map(record);
+        records.map(|it| Change::Delete(it).into()).collect()
+    }
+
+    /// Whether a running node may record so many blocks for its own disk. In the members' lists it leaves half of the space free,
+    /// because their overflow empties a whole disk tier.
+    #[must_use]
+    pub fn may_defer(&self, node: NodeId, blocks: usize) -> bool {
+        let count = |node| {
+            let list = self.missed_deletions(node);
+            list.map_or(Some(0), MissedDeletions::count)
+        };
+        let members = self.members().present();
+        let listed: usize = members.filter_map(|(node, _)| count(node)).sum();
+        self.has_deletion_log() || count(node).is_some() && listed + blocks <= DELETIONS_MAX / 2
+    }
+
+    /// The commands that have every member drop a domain's blocks and cached entries.
+    #[must_use]
+    pub fn record_clearing(&self, domain: DomainTag) -> Vec<Command> {
+        if self.has_deletion_log() {
+            return vec![Change::Clear(domain).into()];
+        }
+        released::list_erasures(self, &[Erasure::clearing(domain)])
+    }
+
+    /// The erasure of a user of the service with this keyring. `unnamed_salt` derives the salt that model servers get from a service
+    /// without named salts.
+    #[must_use]
+    pub fn record_erasure(
+        &self,
+        keyring: &Keyring,
+        cache_salt: &str,
+        unnamed_salt: fn(&EffectiveDomain) -> String,
+        now_unix_ms: u64,
+    ) -> ErasureCommands {
+        let keys = keyring.key_source();
+        let domain = keys.effective(cache_salt.as_bytes());
+        let mut erasures = erasures(keyring, cache_salt);
+        // The readers of a record derive all salts themselves.
+        let fits_record = cache_salt.len() <= SALT_BYTES_MAX
+            && unnamed_salt(&domain) == keys.unnamed_salt(cache_salt);
+        if self.has_deletion_log() && fits_record {
+            let user = ErasedUser::new(keyring.secret(), cache_salt, now_unix_ms);
+            let commands = vec![Change::Erase(user).into()];
+            return ErasureCommands { commands, erasures };
+        }
+        let mut excluded = Vec::new();
+        for keys in keyring.all_key_sources().take(GENERATIONS_MAX) {
+            let salt = unnamed_salt(&keys.effective(cache_salt.as_bytes()));
+            let unnamed = Erasure::new(UserId::of(&salt), None);
+            if !erasures.contains(&unnamed) {
+                erasures.push(unnamed);
+            }
+            excluded.extend(names(keys, cache_salt));
+        }
+        let mut commands = released::exclude_from_restores(&excluded, now_unix_ms);
+        commands.extend(released::list_erasures(self, &erasures));
+        ErasureCommands { commands, erasures }
+    }
+
+    /// The command that publishes a member's stores, unless the log has them or has not begun.
+    #[must_use]
+    pub fn publish_stores(
+        &self,
+        incarnation: Incarnation,
+        stores: MemberStores,
+    ) -> Option<Command> {
+        if !self.has_deletion_log() || self.stores_of(incarnation.node) == Some(&stores) {
+            return None;
+        }
+        let change = Change::PublishStores {
+            incarnation,
+            stores,
+        };
+        Some(change.into())
+    }
+
+    /// The command with which the leader starts or ends the time for which former members stay readers, if one is due.
+    #[must_use]
+    pub fn expire_former_members(&self, now_unix_ms: u64) -> Option<Command> {
+        let is_due = self.core.log.as_ref()?.readers.needs_expiry(now_unix_ms);
+        is_due.then(|| Change::ExpireFormerMembers { now_unix_ms }.into())
+    }
+}

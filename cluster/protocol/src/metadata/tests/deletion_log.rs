@@ -1,0 +1,294 @@
+//! Tests of the log of deletions. The simulator checks what stores replay; these check its limits and its bytes.
+
+use std::collections::BTreeMap;
+
+use ultrakv_cache::{BlockAddress, BlockKey};
+use ultrakv_wire::DomainTag;
+
+use super::super::change::Change;
+use super::super::internal::*;
+use super::*;
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
+
+fn node(number: u128) -> NodeId {
+    NodeId::from_u128(number)
+}
+
+fn address(number: u64) -> BlockAddress {
+    let mut key = [0; 32];
+    key[..8].copy_from_slice(&number.to_be_bytes());
+    let key = BlockKey::from_bytes(key);
+    BlockAddress { key, run: key }
+}
+
+fn with_folder() -> MemberStores {
+    MemberStores {
+        disk: Some(DiskState::Whole),
+        has_memory_folder: true,
+        settings: BTreeMap::from([("cluster.copies".to_owned(), "3".to_owned())]),
+    }
+}
+
+impl Rig {
+    /// With the services `a` and `b`, whose salts name them.
+    fn with_log(members: u128) -> Self {
+        let mut rig = Self::of(members);
+        rig.assert_applied(&Command::ServiceRemove {
+            service: "a".to_owned(),
+        });
+        for (name, byte) in [("a", 1), ("b", 2)] {
+            rig.assert_applied(&Command::ServiceSet(ServiceSet {
+                service: name.to_owned(),
+                sharing: alone(name),
+                secret: Secret::generate([byte; 32]),
+            }));
+        }
+        for from in 1..LOG_SINCE {
+            rig.assert_applied(&Command::VersionRaise { from, to: from + 1 });
+        }
+        rig
+    }
+
+    fn commit(&mut self, commands: impl IntoIterator<Item = Command>) {
+        commands.into_iter().for_each(|it| self.assert_applied(&it));
+    }
+
+    fn keyring(&self, service: &str) -> Keyring {
+        self.state
+            .view()
+            .services()
+            .find(service)
+            .unwrap()
+            .1
+            .clone()
+    }
+
+    fn domain(&self, service: &str) -> DomainTag {
+        let keyring = self.keyring(service);
+        keyring.tag(keyring.generation)
+    }
+
+    fn deletion(
+        &self,
+        service: &str,
+        numbers: std::ops::Range<u64>,
+        missed_by: &[NodeId],
+    ) -> Vec<Command> {
+        let addresses = Vec::from_iter(numbers.map(address));
+        let view = self.state.view();
+        view.record_deletion(self.domain(service), &addresses, missed_by, Store::Any)
+    }
+
+    fn erasure(&self, service: &str, salt: &str, at_unix_ms: u64) -> Vec<Command> {
+        let view = self.state.view();
+        view.record_erasure(&self.keyring(service), salt, unnamed_salt, at_unix_ms)
+            .commands
+    }
+
+    fn backlog(&self, number: u128) -> Backlog {
+        let (view, node) = (self.state.view(), node(number));
+        let after = view.deletions_applied(node);
+        view.backlog(node, Store::Any, after, view.deletions_due(node))
+    }
+
+    fn confirm(&mut self, number: u128) {
+        let index = self.state.view().deletions_due(node(number));
+        let node = node(number);
+        self.assert_applied(&Command::DeletionsApplied { node, index });
+    }
+
+    fn forget(&mut self, number: u128) {
+        self.mark_down(incarnation(number, 1));
+        self.assert_applied(&Command::member_leave(incarnation(number, 1)));
+    }
+}
+
+#[test]
+fn a_change_waits_for_its_version_and_older_builds_stop_at_it() {
+    let clearing = Command::from(Change::Clear(DomainTag([1; 16])));
+    assert_eq!(Rig::of(1).refused(&clearing), "cluster_version_not_reached");
+    assert!(clearing.is_control());
+    assert_eq!(clearing.readable_since(), LOG_SINCE);
+    let Command::Directory(DirectoryBatch(mut bytes)) = clearing else {
+        unreachable!()
+    };
+    bytes.pop();
+    let cut = Command::Directory(DirectoryBatch(bytes));
+    assert_eq!(
+        Rig::with_log(1).apply(&cut),
+        Outcome::Refused(Refusal::DirectoryBatch)
+    );
+}
+
+#[test]
+fn a_record_is_kept_once_until_all_its_readers_have_applied_it() {
+    let mut rig = Rig::with_log(3);
+    rig.commit(rig.deletion("a", 0..3_000, &[node(2), node(3)]));
+    assert_eq!(rig.backlog(1), Backlog::default());
+    for reader in [2, 3] {
+        assert_eq!(rig.state.view().logged_blocks(), 3_000);
+        assert_eq!(
+            rig.backlog(reader).blocks[&Some(rig.domain("a"))].len(),
+            3_000
+        );
+        rig.confirm(reader);
+    }
+    assert_eq!(rig.state.view().logged_blocks(), 0);
+}
+
+#[test]
+fn an_overflow_costs_only_the_service_with_the_most_and_only_its_readers() {
+    let mut rig = Rig::with_log(3);
+    rig.commit(rig.deletion("b", 0..10, &[node(2), node(3)]));
+    let many = rig.deletion("a", 0..2_048, &[node(2)]);
+    let mut logged = 0;
+    while rig.state.view().overflowed_domains(node(2)).is_empty() {
+        logged = rig.state.view().logged_blocks();
+        rig.commit(many.clone());
+    }
+    assert!(logged > 5_000_000);
+    let backlog = rig.backlog(2);
+    assert_eq!(backlog.overflowed, BTreeSet::from([rig.domain("a")]));
+    assert_eq!(backlog.blocks, rig.backlog(3).blocks);
+    assert!(!backlog.is_unknown && rig.backlog(3).overflowed.is_empty());
+    rig.confirm(2);
+    assert!(rig.state.view().overflowed_domains(node(2)).is_empty());
+}
+
+#[test]
+fn an_erasure_is_one_record_that_finds_its_user_in_a_backup_of_any_generation() {
+    let mut rig = Rig::with_log(1);
+    let first = rig.keyring("a").key_source();
+    for generation in 0..120 {
+        let sharing = alone("a");
+        assert!(
+            rig.apply(&Command::Purge {
+                sharing,
+                generation
+            })
+            .is_applied()
+        );
+    }
+    for at_unix_ms in [9, 7] {
+        let commands = rig.erasure("a", "ann-secret", at_unix_ms);
+        assert_eq!(commands.len(), 1);
+        rig.commit(commands);
+    }
+    let view = rig.state.view();
+    let users = view.user_erasures().unwrap();
+    assert_eq!(users.len(), 1);
+    let entries = ErasedName::Entries(first.effective(b"ann-secret").entry_name());
+    assert!(users.names_since(first.secret, first, 9).contains(&entries));
+    assert!(users.names_since(first.secret, first, 10).is_empty());
+    let snapshot = chunks(&rig.state).concat();
+    assert!(!snapshot.windows(10).any(|bytes| bytes == b"ann-secret"));
+}
+
+#[test]
+fn too_many_erasures_cost_only_their_service() {
+    let mut rig = Rig::with_log(2);
+    rig.commit(rig.erasure("b", "bob", 1));
+    let mut users = 0;
+    while rig.state.view().overflowed_domains(node(2)).is_empty() {
+        users += 1;
+        rig.commit(rig.erasure("a", &format!("{users:01024}"), users));
+        rig.confirm(1);
+    }
+    let view = rig.state.view();
+    assert_eq!(
+        view.overflowed_domains(node(2)),
+        BTreeSet::from([Some(rig.domain("a"))])
+    );
+    assert!(view.overflowed_domains(node(1)).is_empty());
+    let is_complete = |service, since| {
+        let secret = rig.keyring(service).secret();
+        view.user_erasures()
+            .unwrap()
+            .is_complete_since(secret, since)
+    };
+    assert!(is_complete("b", 0) && !is_complete("a", 256) && is_complete("a", 257));
+}
+
+#[test]
+fn a_forgotten_member_with_files_is_a_reader_for_a_week() {
+    let mut rig = Rig::with_log(4);
+    let view = rig.state.view();
+    rig.commit(view.publish_stores(incarnation(2, 1), with_folder()));
+    rig.commit(view.publish_stores(incarnation(3, 1), MemberStores::default()));
+    let cursor = view.cursor(node(2), 0);
+    (2..=4).for_each(|number| rig.forget(number));
+    assert_eq!(rig.state.view().unerased_members(), [2, 4].map(node));
+    let (node_4, index) = (node(4), 0);
+    rig.assert_applied(&Command::DeletionsApplied {
+        node: node_4,
+        index,
+    });
+    assert_eq!(rig.state.view().deletion_readers(), [1, 2].map(node));
+
+    rig.commit(rig.deletion("a", 0..1, &[node(2)]));
+    rig.commit(rig.state.view().expire_former_members(DAY_MS));
+    let view = rig.state.view();
+    assert_eq!(view.expire_former_members(8 * DAY_MS - 1), None);
+    assert!(view.replay_after(node(2), cursor).is_some());
+    rig.commit(view.expire_former_members(8 * DAY_MS));
+    assert_eq!(rig.state.view().logged_blocks(), 0);
+    rig.assert_applied(&Command::MemberJoin(join_request(2, 2)));
+    let view = rig.state.view();
+    assert_eq!(
+        [cursor, None].map(|it| view.replay_after(node(2), it)),
+        [None; 2]
+    );
+}
+
+#[test]
+fn a_new_cluster_knows_only_the_survivors_cursor_and_all_revoked_tokens() {
+    let mut rig = Rig::with_log(2);
+    let (revoked, unknown) = (TokenDigest([1; 32]), TokenDigest([2; 32]));
+    rig.assert_applied(&Command::TokenSet(TokenSet {
+        digest: revoked,
+        name: "token".to_owned(),
+        scopes: BTreeSet::new(),
+        expires_unix_ms: None,
+        replaces: None,
+    }));
+    rig.assert_applied(&Command::TokenRemove { digest: revoked });
+    let cursors = [1, 2].map(|number| rig.state.view().cursor(node(number), 0));
+    rig.state
+        .force_new_cluster(ClusterId(10), node(1), 8)
+        .unwrap();
+    rig.assert_applied(&Command::MemberJoin(join_request(2, 2)));
+    let view = rig.state.view();
+    assert!(view.replay_after(node(1), cursors[0]).is_some());
+    assert_eq!(view.replay_after(node(2), cursors[1]), None);
+    let tokens = view.revoked_tokens().unwrap();
+    assert!(tokens.contains(&revoked, ClusterId(77)) && tokens.contains(&unknown, ClusterId(9)));
+    assert!(!tokens.contains(&unknown, ClusterId(77)));
+}
+
+#[test]
+fn changes_the_log_and_cursors_keep_their_golden_bytes() {
+    let mut rig = Rig::with_log(2);
+    rig.forget(2);
+    let view = rig.state.view();
+    let mut commands = rig.deletion("a", 1..3, &[node(2)]);
+    commands.extend(view.record_clearing(rig.domain("b")));
+    commands.extend(rig.erasure("a", "ann", 5));
+    commands.extend(view.publish_stores(incarnation(1, 1), with_folder()));
+    commands.extend(view.expire_former_members(6));
+    let mut entry = EntryBuilder::new();
+    assert!(commands.iter().all(|command| entry.push(command)));
+    let (entry, _) = entry.finish();
+    assert_eq!(entry, include_bytes!("../../../golden/commands-v11"));
+    rig.commit(Entry::decode(&entry).unwrap().0);
+
+    let snapshot = chunks(&rig.state);
+    assert_eq!(
+        snapshot[0],
+        include_bytes!("../../../golden/deletion-log-v1")
+    );
+    let view = rebuilt(&snapshot).unwrap().view();
+    assert_eq!(view.core, rig.state.view().core);
+    let cursor = rmp_serde::to_vec(&view.cursor(node(1), 7)).unwrap();
+    assert_eq!(cursor, include_bytes!("../../../golden/cursor-v1"));
+}
