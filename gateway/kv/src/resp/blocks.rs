@@ -2,6 +2,8 @@
 //!
 //! LMCache cannot parse an error, so a cache that is full or busy replies as if it had evicted the block.
 
+use std::collections::BTreeSet;
+
 use axum::http::StatusCode;
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
@@ -26,6 +28,8 @@ use crate::upload::Upload;
 
 /// How long a block that `EXISTS` reported is protected from eviction.
 const LEASE_MS: u32 = 2_000;
+/// The most blocks that one request to the cluster deletes.
+const DELETE_KEYS_MAX: usize = 1_024;
 
 pub(super) const UNSUPPORTED_CONTEXT: &str = "with resp_values: blocks";
 
@@ -66,13 +70,7 @@ pub(super) async fn run(
                 });
             }
         }
-        "del" | "unlink" => {
-            for key in arguments {
-                let addresses = [name::address(&scope.domain, key)];
-                let removed = cluster.remove(&scope.domain, &addresses, scope.deadline);
-                replies.push(Reply::flag(removed.await.map_err(failed)? > 0));
-            }
-        }
+        "del" | "unlink" => return delete(scope, arguments).await,
         "flushdb" | "flushall" => {
             check_flush(arguments)?;
             if scope.state.settings.lifecycle().clear_keeps_work {
@@ -85,6 +83,19 @@ pub(super) async fn run(
         _ => return Err(unsupported(name, UNSUPPORTED_CONTEXT)),
     }
     Ok(combine(name, replies))
+}
+
+/// Deletes many blocks in each request, because one that a store misses costs a commit.
+async fn delete(scope: &Scope<'_>, keys: &[Bytes]) -> Outcome {
+    let keys = Vec::from_iter(BTreeSet::from_iter(keys));
+    let mut removed = 0;
+    for keys in keys.chunks(DELETE_KEYS_MAX) {
+        let addresses = Vec::from_iter(keys.iter().map(|key| name::address(&scope.domain, key)));
+        let cluster = &scope.state.cluster;
+        let outcome = cluster.remove(&scope.domain, &addresses, scope.deadline);
+        removed += outcome.await.map_err(failed)?;
+    }
+    Ok(Reply::count(removed))
 }
 
 async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
