@@ -1,13 +1,15 @@
 //! Lengthens failure timeouts while this node or a peer is slow, as on a machine whose cores are saturated.
 //!
-//! The longest recent delay of a timer or a response gives the *slack*, which is added wherever a node waits before it gives up on
-//! another. Waiting longer is always safe. Tenures and promises not to vote keep their lengths.
+//! The second longest recent delay of a timer or a response gives the *slack*, which is added wherever a node waits before it gives
+//! up on another. A single pause therefore slows no later failover. Waiting longer is always safe. Tenures and promises not to vote
+//! keep their lengths.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use ultrakv_actors::Clock;
+use ultrakv_base::to_micros;
 use ultrakv_wire::NodeId;
 
 /// Delays have a long tail, and a renewal of a tenure adds up several.
@@ -15,6 +17,8 @@ const FACTOR: u32 = 16;
 pub(crate) const SLACK_MAX: Duration = Duration::from_secs(4);
 /// A delay counts in its own window and in the next one.
 const WINDOW_US: u64 = 10_000_000;
+/// After a pause of its own, a node gives its peers this many heartbeats to be heard again.
+const WAKING_HEARTBEATS: u32 = 8;
 
 /// The recent delays of this node and its peers.
 #[derive(Debug)]
@@ -23,8 +27,54 @@ pub(crate) struct Delays {
     clock: Clock,
     /// The delay that the configured timeouts allow for.
     tolerated: Duration,
-    /// The greatest slack by window and node. It is empty while all are quick.
-    peaks: Mutex<BTreeMap<(u64, NodeId), Duration>>,
+    waking: Duration,
+    recent: Mutex<Recent>,
+}
+
+#[derive(Debug, Default)]
+struct Recent {
+    /// It is empty while all nodes are quick.
+    nodes: BTreeMap<NodeId, Peaks>,
+    /// The length of this node's last pause, which is no other node's silence.
+    pause: Duration,
+    pause_counts_until_us: u64,
+}
+
+/// The two longest delays of one node in a window and in the one before it, longest first.
+#[derive(Debug, Default)]
+struct Peaks {
+    window: u64,
+    current: [Duration; 2],
+    previous: [Duration; 2],
+    /// When the last delay ended.
+    ended_us: u64,
+}
+
+impl Peaks {
+    fn advance(&mut self, window: u64) {
+        if window <= self.window {
+            return;
+        }
+        self.previous = std::mem::take(&mut self.current);
+        if window > self.window + 1 {
+            self.previous = Default::default();
+        }
+        self.window = window;
+    }
+
+    fn add(&mut self, delay: Duration) {
+        let [longest, second] = self.current;
+        self.current = [longest.max(delay), longest.min(delay).max(second)];
+    }
+
+    fn second_longest(&self) -> Duration {
+        let [longest, second] = self.current;
+        let [previous_longest, previous_second] = self.previous;
+        longest
+            .min(previous_longest)
+            .max(second)
+            .max(previous_second)
+    }
 }
 
 impl Delays {
@@ -33,7 +83,8 @@ impl Delays {
             me,
             clock,
             tolerated: heartbeat / 2,
-            peaks: Mutex::default(),
+            waking: heartbeat * WAKING_HEARTBEATS,
+            recent: Mutex::default(),
         }
     }
 
@@ -44,12 +95,23 @@ impl Delays {
 
     /// Records a round trip to a peer, or by how much a timer of this node was late.
     pub(crate) fn record(&self, node: NodeId, delay: Duration) {
-        let Some(excess) = delay.checked_sub(self.tolerated) else {
+        if delay <= self.tolerated {
             return;
-        };
-        let mut peaks = self.peaks.lock();
-        let peak = peaks.entry((self.window(), node)).or_default();
-        *peak = excess.saturating_mul(FACTOR).clamp(*peak, SLACK_MAX);
+        }
+        let now_us = self.clock.boot_us();
+        let mut recent = self.recent.lock();
+        if node == self.me {
+            recent.pause = delay;
+            recent.pause_counts_until_us = now_us + to_micros(self.waking);
+        }
+        let peaks = recent.nodes.entry(node).or_default();
+        // Requests that were in flight together were delayed by the same event.
+        if now_us.saturating_sub(to_micros(delay)) < peaks.ended_us {
+            return;
+        }
+        peaks.ended_us = now_us;
+        peaks.advance(now_us / WINDOW_US);
+        peaks.add(delay);
     }
 
     /// The slack for waits that depend on one peer.
@@ -63,15 +125,22 @@ impl Delays {
     }
 
     fn greatest(&self, counts: impl Fn(NodeId) -> bool) -> Duration {
-        let current = self.window();
-        let mut peaks = self.peaks.lock();
-        peaks.retain(|(window, _), _| window + 1 >= current);
-        let counted = peaks.iter().filter(|((_, node), _)| counts(*node));
-        counted.map(|(_, slack)| *slack).max().unwrap_or_default()
-    }
-
-    fn window(&self) -> u64 {
-        self.clock.boot_us() / WINDOW_US
+        let now_us = self.clock.boot_us();
+        let window = now_us / WINDOW_US;
+        let mut recent = self.recent.lock();
+        recent
+            .nodes
+            .retain(|_, peaks| peaks.ended_us / WINDOW_US + 1 >= window);
+        let mut delay = Duration::ZERO;
+        for (_, peaks) in recent.nodes.iter_mut().filter(|(node, _)| counts(**node)) {
+            peaks.advance(window);
+            delay = delay.max(peaks.second_longest());
+        }
+        let mut slack = delay.saturating_sub(self.tolerated).saturating_mul(FACTOR);
+        if now_us < recent.pause_counts_until_us {
+            slack = slack.max(recent.pause);
+        }
+        slack.min(SLACK_MAX)
     }
 }
 
@@ -79,21 +148,46 @@ impl Delays {
 mod tests {
     use super::*;
 
+    const ME: NodeId = NodeId::from_u128(1);
+    const SLOW: NodeId = NodeId::from_u128(2);
+    const QUICK: NodeId = NodeId::from_u128(3);
+
+    const fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    fn delay(delays: &Delays, node: NodeId, length_ms: u64) {
+        delays.clock.advance(ms(length_ms));
+        delays.record(node, ms(length_ms));
+    }
+
     #[test]
-    fn slack_follows_the_recent_delays_of_a_peer_and_of_this_node() {
-        let [me, slow, quick] = [1, 2, 3].map(NodeId::from_u128);
-        let ms = Duration::from_millis;
-        let clock = Clock::manual();
-        let delays = Delays::new(me, clock.clone(), ms(60));
-        let slacks = || [slow, quick].map(|node| delays.slack_for(node).as_millis());
-        delays.record(quick, ms(29));
-        delays.record(slow, ms(130));
-        delays.record(slow, ms(40));
-        clock.advance(ms(10_000));
+    fn slack_follows_the_second_longest_recent_delay_of_a_peer_and_of_this_node() {
+        let delays = Delays::new(ME, Clock::manual(), ms(60));
+        let slacks = || [SLOW, QUICK].map(|node| delays.slack_for(node).as_millis());
+        for (node, length_ms) in [(QUICK, 29), (QUICK, 29), (SLOW, 40), (SLOW, 130)] {
+            delay(&delays, node, length_ms);
+        }
+        assert_eq!(slacks(), [160, 0]);
+        delays.clock.advance(ms(10_000));
+        delay(&delays, SLOW, 200);
         assert_eq!(slacks(), [1_600, 0]);
-        delays.record(me, ms(60_000));
+        delay(&delays, ME, 1_000);
+        delay(&delays, ME, 1_000);
         assert_eq!(slacks(), [4_000, 4_000]);
-        clock.advance(ms(20_000));
+        delays.clock.advance(ms(20_000));
+        assert_eq!(delays.slack(), Duration::ZERO);
+    }
+
+    #[test]
+    fn one_pause_counts_only_with_its_length_and_while_the_node_wakes() {
+        let delays = Delays::new(ME, Clock::manual(), ms(60));
+        delay(&delays, ME, 450);
+        for peer in [SLOW, SLOW, QUICK] {
+            delays.record(peer, ms(450));
+        }
+        assert_eq!(delays.slack(), ms(450));
+        delays.clock.advance(ms(480));
         assert_eq!(delays.slack(), Duration::ZERO);
     }
 }

@@ -251,6 +251,7 @@ impl Consensus {
             heartbeat: plan.timing.heartbeat,
             is_muted: AtomicBool::new(false),
             last_responses: LastResponses::default(),
+            snapshot_token: Arc::default(),
         });
         // Computed before openraft starts: a previous incarnation's promise not to vote may bind this member until then.
         let bound_us = if is_pristine {

@@ -2,13 +2,13 @@
 //!
 //! They carry out what the pure state machines decide.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::{ChangeMembers, ServerState};
 use ultrakv_base::to_micros;
 use ultrakv_cluster_protocol::metadata::{BRANCHES_SINCE, MemberState};
+use ultrakv_wire::NodeId;
 
 use super::handle::{Consensus, Inner};
 use super::network::ClientContext;
@@ -19,6 +19,11 @@ use super::watchdog::{Observation, Watchdog};
 const SLACK_GAUGE: &str = "ultrakv_raft_slack_seconds";
 /// Timeout after which a membership change is re-evaluated. The change may still complete.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A change of members restarts the snapshots that are being sent, so changes of learners wait for them, until this long after the
+/// last change.
+const LEARNER_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The slack is logged from this length on, and again whenever it has doubled.
+const LOGGED_SLACK_MIN: Duration = Duration::from_millis(500);
 /// Interval between checks of the log size.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of staggered snapshot thresholds, spread over the last quarter of the log size limit.
@@ -67,6 +72,8 @@ impl Inner {
         let every = self.timing.election_max / 8;
         let mut known_vote = None;
         let mut voted_us = 0;
+        let mut last_leader = None;
+        let mut logged_slack = Duration::ZERO;
         loop {
             let due_us = clock.boot_us() + to_micros(every);
             tokio::time::sleep(every).await;
@@ -76,15 +83,43 @@ impl Inner {
                 known_vote = Some(vote);
                 voted_us = clock.boot_us();
             }
+            if vote.is_committed() {
+                last_leader = Some(vote.leader_id().node_id.node);
+            }
             let slack = delays.slack();
             // Only its own candidacy is waited for. Otherwise a quick candidate that cannot win would always be a term ahead.
             let awaits_votes =
                 vote.leader_id().node_id == self.id && delays.since(voted_us) < slack / 4;
             let silence = delays.since(self.leader_heard_us.load(Ordering::SeqCst));
-            let is_due = silence >= self.timing.election_max + slack && !awaits_votes;
+            let mut silence_max = self.timing.election_max;
+            // A leader that has announced its stop is not slow, and no entry is served until it has a successor.
+            if !last_leader.is_some_and(|leader| self.has_stepped_aside(leader)) {
+                silence_max += slack;
+            }
+            let is_due = silence >= silence_max && !awaits_votes;
             self.raft.runtime_config().elect(is_due);
             metrics::gauge!(SLACK_GAUGE).set(slack.as_secs_f64());
+            if slack >= LOGGED_SLACK_MIN.max(2 * logged_slack) {
+                logged_slack = slack;
+                let slack_seconds = slack.as_secs_f64();
+                tracing::info!(
+                    slack_seconds,
+                    "this node or a peer is slow, so failovers take longer"
+                );
+            } else if slack.is_zero() && !logged_slack.is_zero() {
+                logged_slack = slack;
+                tracing::info!("failovers take their usual time again");
+            }
         }
+    }
+
+    /// Whether a member is draining, and has handed over all its slots.
+    fn has_stepped_aside(&self, node: NodeId) -> bool {
+        let view = self.published.view();
+        let record = view.members().get(node);
+        let counts = view.slots().counts().get(&node);
+        record.is_some_and(|record| record.state == MemberState::Draining)
+            && counts.is_none_or(|counts| counts.owned + counts.following == 0)
     }
 
     fn report_fatal(&self, reason: String) {
@@ -151,6 +186,7 @@ impl Consensus {
     pub(super) async fn reconcile(&self) {
         let rules = self.inner.rules;
         let mut led: Option<(u64, u64)> = None;
+        let mut learners_wait_until_us = 0;
         loop {
             let notified = self.inner.reconcile_voters.notified();
             let _ = tokio::time::timeout(rules.every, notified).await;
@@ -163,11 +199,15 @@ impl Consensus {
                 .filter(|(led, _)| *led == term)
                 .map_or(now_us, |led| led.1);
             led = Some((term, since_us));
-            let stepped =
-                tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, self.step(since_us)).await;
-            match stepped {
-                // There may be more to do.
-                Ok(true) => self.inner.reconcile_voters.notify_one(),
+            let is_sending_snapshot = self.inner.client_context.is_sending_snapshot();
+            let holds_learners = is_sending_snapshot && now_us < learners_wait_until_us;
+            let step = self.step(since_us, holds_learners);
+            match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, step).await {
+                Ok(true) => {
+                    learners_wait_until_us = self.clock().boot_us() + to_micros(LEARNER_WAIT_MAX);
+                    // There may be more to do.
+                    self.inner.reconcile_voters.notify_one();
+                }
                 Ok(false) => {}
                 Err(_) => tracing::warn!("a change of voters is taking a long time"),
             }
@@ -175,12 +215,13 @@ impl Consensus {
     }
 
     /// Makes one membership change if one is due. Returns whether a change was made.
-    async fn step(&self, since_us: u64) -> bool {
+    async fn step(&self, since_us: u64, holds_learners: bool) -> bool {
         // Stale state would treat current members as non-members.
         if self.confirm_leadership().await.is_err() {
             return false;
         }
-        let leader_view = self.leader_view(since_us);
+        let mut leader_view = self.leader_view(since_us);
+        leader_view.holds_learners = holds_learners;
         self.inner
             .client_context
             .last_responses
@@ -192,11 +233,15 @@ impl Consensus {
         let raft = &self.inner.raft;
         let changed = match &step {
             Step::SetVoters(voters) => raft.change_membership(voters.clone(), true).await,
-            Step::AddLearner(id) => raft.add_learner(*id, self.addresses(*id), false).await,
-            Step::Remove(id) => {
-                // Give the node time to learn that it was removed: an operator may be waiting on its API.
+            Step::AddLearners(ids) => {
+                let nodes = ids.iter().map(|id| (*id, self.addresses(*id)));
+                let change = ChangeMembers::AddNodes(nodes.collect());
+                raft.change_membership(change, true).await
+            }
+            Step::Remove(ids) => {
+                // Give the nodes time to learn that they were removed: an operator may be waiting on their API.
                 tokio::time::sleep(self.inner.rules.every).await;
-                let change = ChangeMembers::RemoveNodes(BTreeSet::from([*id]));
+                let change = ChangeMembers::RemoveNodes(ids.clone());
                 raft.change_membership(change, true).await
             }
         };

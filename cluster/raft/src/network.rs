@@ -66,6 +66,14 @@ pub(super) struct ClientContext {
     pub(super) is_muted: AtomicBool,
     pub(super) last_responses: LastResponses,
     pub(super) delays: Delays,
+    /// Each snapshot that is being sent holds a clone.
+    pub(super) snapshot_token: Arc<()>,
+}
+
+impl ClientContext {
+    pub(super) fn is_sending_snapshot(&self) -> bool {
+        Arc::strong_count(&self.snapshot_token) > 1
+    }
 }
 
 /// Creates the RPC clients for other members.
@@ -160,6 +168,7 @@ impl RaftClient {
             file_bytes: metadata.len(),
         };
         let mut stream = self.open(&head).await?;
+        let _sending = Arc::clone(&self.context.snapshot_token);
         let mut at = 0;
         while at < head.file_bytes {
             let piece = read_piece(&mut file).await;

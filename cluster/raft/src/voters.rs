@@ -51,6 +51,8 @@ pub(super) struct LeaderView {
     pub(super) blocks_only: BTreeSet<RaftId>,
     /// Whether fewer than [`VOTERS_KEPT`] voters may remain when members stop.
     pub(super) may_shrink: bool,
+    /// Whether the adding and removing of learners must wait.
+    pub(super) holds_learners: bool,
 }
 
 impl LeaderView {
@@ -86,10 +88,10 @@ impl LeaderView {
 pub(super) enum Step {
     /// Sets the voters. Also completes a change that another leader began.
     SetVoters(BTreeSet<RaftId>),
-    /// Adds a learner.
-    AddLearner(RaftId),
-    /// Removes a non-voting member.
-    Remove(RaftId),
+    /// Adds learners.
+    AddLearners(BTreeSet<RaftId>),
+    /// Removes non-voting members.
+    Remove(BTreeSet<RaftId>),
 }
 
 /// Returns the next change, or `None` if the membership is at its target.
@@ -99,16 +101,15 @@ pub(super) fn next(view: &LeaderView) -> Option<Step> {
         return Some(Step::SetVoters(voters.clone()));
     }
     let known: BTreeSet<RaftId> = view.known.iter().map(|member| member.id).collect();
-    if let Some(id) = view.wanted.difference(&known).next() {
-        return Some(Step::AddLearner(*id));
+    let joined = &view.wanted - &known;
+    if !joined.is_empty() && !view.holds_learners {
+        return Some(Step::AddLearners(joined));
     }
     if let Some(voters) = better_voters(view, voters) {
         return Some(Step::SetVoters(voters));
     }
-    let removable = known
-        .iter()
-        .find(|id| !view.wanted.contains(id) && !voters.contains(id));
-    removable.map(|id| Step::Remove(*id))
+    let removable = &(&known - &view.wanted) - voters;
+    (!removable.is_empty() && !view.holds_learners).then_some(Step::Remove(removable))
 }
 
 /// Returns a better voter set, if there is one.

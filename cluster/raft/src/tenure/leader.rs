@@ -214,7 +214,8 @@ impl Leadership {
             {
                 continue;
             }
-            tracing::warn!(node = %incarnation.node, "a node's tenure expired; it is marked down until it renews");
+            let slack_ms = slack_us / 1_000;
+            tracing::warn!(node = %incarnation.node, slack_ms, "a node's tenure expired; it is marked down until it renews");
             metrics::counter!("ultrakv_tenure_down_total").increment(1);
             let declared = DownDeclaration {
                 incarnation,

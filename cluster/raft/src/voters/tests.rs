@@ -105,10 +105,10 @@ fn pending_joint_change_is_completed_first() {
 fn joiners_become_learners_and_departed_members_are_removed() {
     let mut one = leader_view(1, 1);
     one.wanted.insert(2.into());
-    assert_eq!(next(&one), Some(Step::AddLearner(2.into())));
+    assert_eq!(next(&one), Some(Step::AddLearners(ids([2]))));
     let mut left = leader_view(4, 3);
     left.wanted.remove(&4.into());
-    assert_eq!(next(&left), Some(Step::Remove(4.into())));
+    assert_eq!(next(&left), Some(Step::Remove(ids([4]))));
     // A voter that left first stops voting; here the learner takes its place at once.
     let mut left = leader_view(4, 3);
     left.wanted.remove(&2.into());
@@ -117,6 +117,21 @@ fn joiners_become_learners_and_departed_members_are_removed() {
     let mut left = leader_view(3, 3);
     left.wanted.remove(&3.into());
     assert_eq!(next(&left), Some(Step::SetVoters(ids([1]))));
+}
+
+#[test]
+fn learners_change_in_batches_and_hold_up_no_change_of_voters() {
+    let mut view = leader_view(60, 5);
+    view.wanted = ids((1..=10).chain(61..=128));
+    view.holds_learners = true;
+    assert_eq!(next(&view), None);
+    view.known[4].is_dead = true;
+    assert_eq!(settled(&mut view), ids([1, 2, 3, 4, 6]));
+    view.holds_learners = false;
+    assert_eq!(next(&view), Some(Step::AddLearners(ids(61..=128))));
+    view.known
+        .extend(ids(61..=128).into_iter().map(healthy_member));
+    assert_eq!(next(&view), Some(Step::Remove(ids(11..=60))));
 }
 
 #[test]
@@ -140,11 +155,11 @@ fn a_lost_disk_is_another_member() {
     let mut lost = leader_view(3, 3);
     lost.wanted = ids([1, 2, 30]);
     lost.known[2].is_caught_up = false;
-    assert_eq!(next(&lost), Some(Step::AddLearner(30.into())));
+    assert_eq!(next(&lost), Some(Step::AddLearners(ids([30]))));
     lost.known.push(healthy_member(30.into()));
     assert_eq!(next(&lost), Some(Step::SetVoters(ids([1, 2, 30]))));
     lost.configs = vec![ids([1, 2, 30])];
-    assert_eq!(next(&lost), Some(Step::Remove(3.into())));
+    assert_eq!(next(&lost), Some(Step::Remove(ids([3]))));
 }
 
 proptest! {
@@ -190,13 +205,13 @@ proptest! {
                     }
                     leader_view.configs = vec![next];
                 }
-                Step::AddLearner(id) => {
-                    prop_assert!(leader_view.wanted.contains(&id));
-                    leader_view.known.push(MemberView { id, is_dead: false, is_caught_up: true });
+                Step::AddLearners(ids) => {
+                    prop_assert!(ids.is_subset(&leader_view.wanted));
+                    leader_view.known.extend(ids.into_iter().map(healthy_member));
                 }
-                Step::Remove(id) => {
-                    prop_assert!(!leader_view.wanted.contains(&id) && !leader_view.configs[0].contains(&id));
-                    leader_view.known.retain(|healthy_member| healthy_member.id != id);
+                Step::Remove(ids) => {
+                    prop_assert!(ids.is_disjoint(&leader_view.wanted) && ids.is_disjoint(&leader_view.configs[0]));
+                    leader_view.known.retain(|member| !ids.contains(&member.id));
                 }
             }
         }
