@@ -67,12 +67,14 @@ blocks:
   memoryFolders: [/dev/shm/ultrakv, /run/ultrakv-memory]
   # How many an upgrade replaces at once. A machine that does not respond counts as one.
   maxUnavailable: 1
+  # Give these members a priority class of 1 000 000, unless `priorityClassName` names one. Creating it needs rights beyond the namespace.
+  createPriorityClass: true
 
 # The full members of `gpu.shared`. They take none of `resources`, `nodeSelector`, `affinity`, `gpu`, `rdma`, `hostNetwork` and
 # `settings.cache.bytes_max`. Any value of a pod below can be set here for them alone, and so can `settings`.
 voters:
-  # Default: one core, and the most of 2Gi, 1/256 of the limit in `resources`, and four times `settings.cache.entry_bytes_max`.
-  # That is never more than `resources` has.
+  # Default: two cores, and the most of 2Gi, 1/256 of the limit in `resources`, and four times `settings.cache.entry_bytes_max`.
+  # A smaller memory limit in `resources`, or a request of less than one core, applies to them too.
   resources: {}
   nodeSelector: {}
 

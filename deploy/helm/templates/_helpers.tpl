@@ -20,6 +20,11 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ .Release.Namespace }}.{{ include "ultrakv.name" . }}
 {{- end }}
 
+{{/* A priority class belongs to no namespace. */}}
+{{- define "ultrakv.priorityClass" -}}
+ultrakv.{{ include "ultrakv.hostName" . }}
+{{- end }}
+
 {{- define "ultrakv.image" -}}
 {{- if kindIs "string" .Values.image -}}
 image: {{ quote .Values.image }}

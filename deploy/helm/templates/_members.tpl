@@ -35,7 +35,7 @@
 {{- toYaml $voter }}
 {{- end }}
 
-{{/* Larger block members need a larger directory, which every voter holds whole. */}}
+{{/* Larger block members need a larger directory, which every voter holds whole. The leader sends it to all members. */}}
 {{- define "ultrakv.voterResources" -}}
 {{- $entries := include "ultrakv.bytes" (dig "cache" "entry_bytes_max" 0 .settings) }}
 {{- $bytes := max 2147483648 (mul 4 $entries) }}
@@ -44,7 +44,7 @@
 {{- $bytes = max $bytes (div $limit 256) | min $limit }}
 {{- end }}
 {{- $cpu := dig "requests" "cpu" "1" (.resources | default dict) | toString -}}
-requests: {cpu: {{ regexMatch "^([0-9]{1,3}m|0(\\..*)?)$" $cpu | ternary $cpu "1" | quote }}}
+requests: {cpu: {{ regexMatch "^([0-9]{1,3}m|0(\\..*)?)$" $cpu | ternary $cpu "2" | quote }}}
 limits: {memory: {{ div $bytes 1048576 }}Mi}
 {{- end }}
 
@@ -63,9 +63,11 @@ persistence: {bytes_max: {{ div (mul 4 (include "ultrakv.bytes" .storage.size)) 
 
 {{- define "ultrakv.blockMember" -}}
 {{- $member := deepCopy .Values }}
-{{- $defaults := dict "dataFolder" "/var/lib/ultrakv" "keepMemory" true "maxUnavailable" 1 "hostNamespaces" true }}
+{{- $defaults := dict "dataFolder" "/var/lib/ultrakv" "keepMemory" true "maxUnavailable" 1 "hostNamespaces" true "createPriorityClass" true }}
 {{- $_ := set $defaults "memoryFolders" (list "/dev/shm/ultrakv" "/run/ultrakv-memory") }}
 {{- $_ = set $member "blocks" (mergeOverwrite $defaults ($member.blocks | default dict)) }}
+{{- $class := ternary (include "ultrakv.priorityClass" .) "" $member.blocks.createPriorityClass }}
+{{- $_ = set $member "priorityClassName" ($member.priorityClassName | default $class) }}
 {{- $settings := mergeOverwrite ($member.settings | default dict) (dict "cluster" (dict "blocks_only" true)) }}
 {{- $paths := list }}
 {{- range $index, $_ := $member.blocks.disks }}

@@ -49,7 +49,7 @@ def test_lint(values):
 
 def test_voters_take_nothing_that_is_meant_for_gpu_machines():
     voter, blocks = pods(*LARGE, "settings.cache.bytes_max=900GiB", "hostNetwork=true")
-    assert container(voter)["resources"] == {"requests": {"cpu": "1"}, "limits": {"memory": "4096Mi"}}
+    assert container(voter)["resources"] == {"requests": {"cpu": "2"}, "limits": {"memory": "4096Mi"}}
     assert [settings(pod)["cache"]["bytes_max"] for pod in (voter, blocks)] == [str(2 << 30), "900GiB"]
     assert container(blocks)["resources"]["limits"] == {"memory": "1Ti", "rdma/hca": 1}
     for pod, is_blocks in (voter, False), (blocks, True):
@@ -80,6 +80,16 @@ def test_block_members_use_the_hosts_namespaces_unless_that_is_turned_off(value,
     _, blocks = pods(*LARGE, f"blocks.hostNamespaces={value}")
     assert {blocks["spec"].get(field, False) for field in ("hostIPC", "hostPID")} == {is_shared}
     assert "topologySpreadConstraints" not in blocks["spec"]
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [("blocks=null", "ultrakv.ns.kv"), ("priorityClassName=mine", "mine"), ("blocks.createPriorityClass=false", None)],
+)
+def test_block_members_have_the_charts_priority_class_unless_they_get_another_or_none(value, name):
+    assert pods(*LARGE, value)[1]["spec"].get("priorityClassName") == name
+    created = [name for kind, name in render(*LARGE, value) if kind == "PriorityClass"]
+    assert created == ["ultrakv.ns.kv"] * (name == "ultrakv.ns.kv")
 
 
 def test_no_member_asks_for_gpus_that_it_has_not_reserved():
