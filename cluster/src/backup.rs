@@ -3,15 +3,19 @@
 //! [`ClusterHandle::export`] gathers an archive from all members, [`Verifier`] checks one, and [`ClusterHandle::restore`] applies
 //! one. Where archives are stored is the caller's concern.
 
+mod ancestry;
 mod archive;
 mod catalog;
+mod clear;
 mod erased;
 mod error;
 mod export;
 mod lineage;
 mod peer;
 mod restore;
+mod slots;
 mod spool;
+mod table;
 
 use std::time::Duration;
 

@@ -2,14 +2,18 @@
 
 import contextlib
 import http.client
+import itertools
 import json
+import os
+import pathlib
 import stat
 import time
 
 import numpy as np
 import pytest
-from harness import nodes, persistence, testbed
-from harness.backups import backup, equal, fill, run
+import redis
+from harness import generated_tier, nodes, persistence, resp, sick_disks, testbed
+from harness.backups import backup, equal, fill, read_records, run, write_records
 from harness.persistence import Api
 from harness.testbed import MIB, chain, payload, wait_until
 from ultra_adaptive_kv_cache_engine import EngineError, UltraAdaptiveKVCacheEngine
@@ -231,3 +235,78 @@ def test_a_backup_without_blocks_has_every_entry_while_a_member_is_down(binary, 
     restored = backup(binary, "restore", path, node=target)["restored"]
     assert (restored["blocks"], restored["entries"]) == (0, 40)
     assert equal(target, names) == (0, 40)
+
+
+def test_an_archive_without_blocks_replaces_entries_and_pins_and_keeps_the_blocks(binary, tmp_path):
+    path, prompts, large = tmp_path / "entries.ukvb", [chain(4) for _ in range(6)], bytes(2 * MIB)
+    with testbed.start_cluster(binary, 3, SERVICES | resp.SETTINGS) as cluster:
+        first, second, third = cluster.nodes
+        names, api = fill(first, 10), Api(second)
+        client = redis.Redis("127.0.0.1", resp.port(second), socket_timeout=120)
+        for user in ("staying", "leaving"):
+            sick_disks.store(first, prompts, user)
+        assert client.set("large", large)
+        assert admin(first, "PUT", "/v1/pins", {"keys": names[:1]})[0] == 200
+        pins = admin(first, "GET", "/v1/pins")
+        backup(binary, "create", path, "--no-blocks", "--service", "default", node=first)
+
+        others = fill(first, 3, "other")
+        later = {"kept?class=kept": b"1", "cached?class=cached": b"2", names[0]: b"4"}
+        assert all(api.entry("PUT", name, value)[0] == 200 for name, value in later.items())
+        assert client.set("large", large + b"3") and client.set("large-later", large) and client.hset("hash", "field", 1)
+        assert api.entry("DELETE", names[1])[0] < 300 and api.block("DELETE", names[2])[0] < 300
+        assert admin(first, "PUT", "/v1/pins", {"keys": names[3:4]})[0] == 200
+        assert first.post("/api/v1/kv-cache/erase", {"cache_salt": "leaving"})[0] == 200
+        backup(binary, "restore", path, node=third)
+
+        assert [sick_disks.count_loadable(second, prompts, user) for user in ("staying", "leaving")] == [6, 0]
+        assert (equal(second, names), equal(second, others, "other")) == ((9, 10), (3, 3))
+        assert [api.entry("GET", name)[0] for name in ("kept", "cached")] == [404, 404]
+        assert client.get("large") == large and not client.exists("large-later", "hash")
+        assert admin(third, "GET", "/v1/pins") == pins
+
+
+def test_an_archive_without_blocks_brings_no_cleared_block_back(binary, start, tmp_path):
+    node, path = persistence.loaded(start(**persistence.settings(2 * MIB, 64 * MIB, tmp_path / "disk"))), tmp_path / "entries.ukvb"
+    names = fill(node, 5)
+    backup(binary, "create", path, "--no-blocks", node=node)
+    for scope in ("computed", "all"):
+        Api(node).store(["before"])
+        persistence.restart(node)
+        assert Api(node).call("POST", f"/api/v1/kv-cache/clear/{scope}")[0] == 200
+        backup(binary, "restore", path, node=node)
+        persistence.restart(node)
+        assert equal(node, names) == (0, 5) and not Api(node).read(["before"])
+
+
+def test_a_backup_streams_before_all_blocks_are_listed(start, tmp_path):
+    """The list of these blocks would not fit into memory, so a node that made it first would have to open its spool."""
+    settings = persistence.settings(2 * MIB, 64 << 30, tmp_path / "disk")
+    (tmp_path / "spool").mkdir()
+    node = persistence.loaded(start(**settings, backup={"spool": str(tmp_path / "spool")}))
+    sick_disks.store(node, [chain(1)])
+    persistence.stop(node)
+    (index,) = (tmp_path / "disk").glob("*.index")
+    generated_tier.generate(index.parent, index.read_bytes()[generated_tier.HEADER_BYTES :], 512 * MIB, 4096)
+    persistence.start(node)
+    with contextlib.closing(http.client.HTTPConnection(node.admin, timeout=120)) as connection:
+        connection.request("POST", "/v1/backups/export")
+        response = connection.getresponse()
+        assert generated_tier.PAYLOAD in response.read(1 << 16)
+        files = [os.readlink(link) for link in pathlib.Path(f"/proc/{node.process.pid}/fd").iterdir() if link.exists()]
+        assert not [file for file in files if file.startswith(str(tmp_path / "spool"))]
+
+
+def test_a_restore_keeps_a_chain_on_one_node_if_the_archive_has_it_in_pieces(binary, own_node, connect, tmp_path):
+    path, chains = tmp_path / "chains.ukvb", [chain(40) for _ in range(6)]
+    for keys in chains:
+        assert connect(own_node).namespace("m").store(keys, [payload(key, 4096) for key in keys]) == 40
+    backup(binary, "create", path, node=own_node)
+    manifest, *blocks, end = read_records(path)
+    pieces = [blocks[first + begin : first + end] for begin, end in [(0, 17), (17, 18), (18, 40)] for first in range(0, 240, 40)]
+    write_records(path, [manifest, *itertools.chain(*pieces), end])
+    with testbed.start_cluster(binary, 3) as cluster:
+        backup(binary, "restore", path, node=cluster.nodes[0])
+        assert [connect(cluster.nodes[1]).namespace("m").lookup(keys) for keys in chains] == [40] * 6
+        wait_until(lambda: sum(testbed.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 240, "the metrics")
+        assert [testbed.metric(node, "ultrakv_blocks") % 40 for node in cluster.nodes] == [0] * 3

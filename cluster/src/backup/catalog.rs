@@ -1,38 +1,32 @@
-//! The blocks of a backup: chooses one copy of each, and orders them chain by chain, in bounded memory.
+//! The blocks of a backup: chooses one copy of each, and orders them while they are still being listed, in bounded memory.
 //!
-//! Each listed copy is a row in a [`Spool`]. A hash table in another finds rows by key, and the rows link themselves into trees. These are
-//! walked depth first, so that parents come before their children and a restore places one chain after the other. All methods may block.
+//! Each block is a row in a [`Table`], and the rows link themselves into trees. A block can be taken once its parent has been. The trees
+//! are walked depth first, so that a restore places one chain after the other. All methods may block.
 
 mod row;
 #[cfg(test)]
 mod tests;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::Path;
 
-use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::peer::ListedBlock;
-use super::spool::Spool;
-use row::{Link, ROW_BYTES, Row, decode_link, encode_link};
+use super::table::{Link, Table};
+use row::{ROW_BYTES, Row, State};
 
 /// The rows that one call handles, so that a cancelled backup ends soon.
 const STEP_ROWS: usize = 4_096;
 
 pub(super) struct Catalog {
-    rows: Spool<ROW_BYTES>,
-    /// Links to rows, with linear probing. It has two places for each row.
-    table: Spool<8>,
-    /// How many rows were entered in the table.
-    indexed: usize,
-    /// How many rows were linked to their parents, from the last one down.
-    linked: usize,
-    /// How many rows were searched for cycles.
-    searched: usize,
-    /// The top of the stack of rows whose parents were taken.
+    rows: Table<ROW_BYTES>,
+    /// The top of the stack of rows that can be taken.
     stack: Link,
+    /// How many rows were searched for missing parents, and then again for cycles.
+    searched: usize,
+    /// Whether all blocks have been added.
+    pub(super) is_complete: bool,
     /// The blocks that are still to be taken.
     pub(super) blocks: u64,
     /// The payload bytes of all blocks.
@@ -42,14 +36,12 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    pub(super) fn new(folder: PathBuf) -> Self {
+    pub(super) fn new(folder: &Path) -> Self {
         Self {
-            rows: Spool::new(folder.clone()),
-            table: Spool::new(folder),
-            indexed: 0,
-            linked: 0,
-            searched: 0,
+            rows: Table::new(folder),
             stack: None,
+            searched: 0,
+            is_complete: false,
             blocks: 0,
             bytes: 0,
             unaddressable: 0,
@@ -57,46 +49,33 @@ impl Catalog {
     }
 
     pub(super) fn add(&mut self, node: NodeId, blocks: &[ListedBlock]) -> io::Result<()> {
-        let rows: Vec<_> = blocks
+        blocks
             .iter()
-            .map(|block| Row::new(node, *block).encode())
-            .collect();
-        self.table
-            .extend(&vec![encode_link(None); 2 * rows.len()])?;
-        self.rows.extend(&rows)
+            .try_for_each(|block| self.add_copy(node, block))
     }
 
-    /// Does a part of the ordering, after the last [`Self::add`]. Returns whether it is finished.
-    pub(super) fn arrange(&mut self) -> io::Result<bool> {
-        for _ in 0..STEP_ROWS {
-            if self.indexed < self.rows.len() {
-                self.index(self.indexed)?;
-                self.indexed += 1;
-            } else if self.linked < self.rows.len() {
-                self.linked += 1;
-                self.link(self.rows.len() - self.linked)?;
-            } else {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    /// Whether [`Self::take`] can make progress without further blocks.
+    pub(super) const fn can_take(&self) -> bool {
+        self.stack.is_some() || self.is_complete && self.blocks > 0
     }
 
-    /// Takes the next blocks, each with the node to read it from.
+    /// Takes the next blocks, each with the node to read it from. It may return none although [`Self::can_take`] holds.
     pub(super) fn take(&mut self) -> io::Result<Vec<(NodeId, ListedBlock)>> {
         let mut taken = Vec::new();
-        while taken.len() < STEP_ROWS && self.blocks > 0 {
-            let row = self.pop()?;
-            let mut next_child = row.first_child;
-            while let Some(number) = next_child {
-                let child = self.row(number)?;
-                next_child = child.next;
-                if child.is_waiting {
-                    self.push(number, child)?;
-                }
+        for _ in 0..STEP_ROWS {
+            if let Some(number) = self.stack {
+                let mut row = self.row(number)?;
+                self.stack = row.below;
+                row.state = State::Taken;
+                self.rows.set(number, row.encode())?;
+                self.push_children(&row)?;
+                self.blocks -= 1;
+                taken.push((row.node, row.block));
+            } else if self.can_take() {
+                self.search_orphans()?;
+            } else {
+                break;
             }
-            self.blocks -= 1;
-            taken.push((row.node, row.block));
         }
         Ok(taken)
     }
@@ -105,81 +84,85 @@ impl Catalog {
         Ok(Row::decode(&self.rows.get(number)?))
     }
 
-    /// The row with this key and its number, or else the free place for it in the table.
-    fn find(&self, key: &[u8; 32]) -> io::Result<Result<(usize, Row), usize>> {
-        let mut place = to_usize(xxh3_64(key)) % self.table.len();
-        while let Some(number) = decode_link(self.table.get(place)?) {
-            let row = self.row(number)?;
-            if row.block.key == *key {
-                return Ok(Ok((number, row)));
-            }
-            place = (place + 1) % self.table.len();
+    /// The row with this key and its number. It is added if it is new.
+    fn entry(&mut self, key: [u8; 32]) -> io::Result<(usize, Row)> {
+        if let Some(number) = self.rows.find(&key)? {
+            return Ok((number, self.row(number)?));
         }
-        Ok(Err(place))
+        let row = Row::absent(key);
+        Ok((self.rows.insert(row.encode())?, row))
     }
 
-    /// Enters a row in the table. The first row with a key gets the best copy: an addressable one with the strongest pin and the greatest
-    /// depth.
-    fn index(&mut self, number: usize) -> io::Result<()> {
-        let mut row = self.row(number)?;
-        let (first_number, first) = match self.find(&row.block.key)? {
-            Ok(found) => found,
-            Err(place) => return self.table.set(place, encode_link(Some(number))),
-        };
+    /// A row keeps the best copy: an addressable one with the strongest pin and the greatest depth.
+    fn add_copy(&mut self, node: NodeId, block: &ListedBlock) -> io::Result<()> {
+        let (number, mut row) = self.entry(block.key)?;
         let rank = |block: &ListedBlock| (block.run.is_some(), block.pin, block.depth);
-        if rank(&row.block) > rank(&first.block) {
-            self.rows.set(first_number, row.encode())?;
+        if rank(block) > rank(&row.block) {
+            row.node = node;
+            row.block = *block;
         }
-        row.is_waiting = false;
+        match (row.state, block.run) {
+            (State::Absent, None) => {
+                self.unaddressable += 1;
+                row.state = State::Unaddressable;
+            }
+            (State::Absent | State::Unaddressable, Some(_)) => {
+                self.unaddressable -= u64::from(row.state == State::Unaddressable);
+                self.blocks += 1;
+                self.bytes += block.bytes;
+                return self.link(number, row);
+            }
+            _ => {}
+        }
         self.rows.set(number, row.encode())
     }
 
-    /// Adds a row to its parent's children, or else to the stack.
-    fn link(&mut self, number: usize) -> io::Result<()> {
-        let mut row = self.row(number)?;
-        if !row.is_waiting {
-            return Ok(());
+    /// Adds a row to its parent's children if it must wait for that, or else to the stack.
+    fn link(&mut self, number: usize, mut row: Row) -> io::Result<()> {
+        let Some(key) = row.block.parent.filter(|key| *key != row.block.key) else {
+            return self.push(number, row);
+        };
+        let (parent_number, mut parent) = self.entry(key)?;
+        if parent.state == State::Taken {
+            return self.push(number, row);
         }
-        if row.block.run.is_none() {
-            self.unaddressable += 1;
-            return Ok(());
-        }
-        self.blocks += 1;
-        self.bytes += row.block.bytes;
-        if let Some(key) = row.block.parent.filter(|key| *key != row.block.key)
-            && let Ok((parent_number, mut parent)) = self.find(&key)?
-            && parent.block.run.is_some()
-        {
-            row.next = parent.first_child;
-            parent.first_child = Some(number);
-            self.rows.set(parent_number, parent.encode())?;
-            return self.rows.set(number, row.encode());
-        }
-        self.push(number, row)
+        row.state = State::Waiting;
+        row.sibling = parent.first_child;
+        parent.first_child = Some(number);
+        self.rows.set(parent_number, parent.encode())?;
+        self.rows.set(number, row.encode())
     }
 
     fn push(&mut self, number: usize, mut row: Row) -> io::Result<()> {
-        row.is_waiting = false;
-        row.next = self.stack;
+        row.state = State::Ready;
+        row.below = self.stack;
         self.stack = Some(number);
         self.rows.set(number, row.encode())
     }
 
-    fn pop(&mut self) -> io::Result<Row> {
-        if let Some(number) = self.stack {
-            let row = self.row(number)?;
-            self.stack = row.next;
-            return Ok(row);
-        }
-        // Blocks remain only if clients gave parents that form a cycle.
-        loop {
-            let mut row = self.row(self.searched)?;
-            if row.is_waiting && row.block.run.is_some() {
-                row.is_waiting = false;
-                self.rows.set(self.searched, row.encode())?;
-                return Ok(row);
+    fn push_children(&mut self, parent: &Row) -> io::Result<()> {
+        let mut next_child = parent.first_child;
+        while let Some(number) = next_child {
+            let child = self.row(number)?;
+            next_child = child.sibling;
+            if child.state == State::Waiting {
+                self.push(number, child)?;
             }
-            self.searched += 1;
+        }
+        Ok(())
+    }
+
+    /// Visits one row, in search of blocks whose parents will never be taken.
+    fn search_orphans(&mut self) -> io::Result<()> {
+        let is_second_pass = self.searched >= self.rows.len();
+        let number = self.searched % self.rows.len();
+        self.searched += 1;
+        let row = self.row(number)?;
+        match row.state {
+            State::Absent | State::Unaddressable => self.push_children(&row),
+            // Blocks remain after the first pass only if clients gave parents that form a cycle.
+            State::Waiting if is_second_pass => self.push(number, row),
+            _ => Ok(()),
         }
     }
 }

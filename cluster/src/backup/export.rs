@@ -1,10 +1,9 @@
 //! Gathers an archive: the metadata, each slot's entries from its owner, and one copy of each block.
 //!
-//! All members' blocks are first listed in a [`Catalog`], which also finds an unreachable member before a byte is sent.
+//! The members' blocks are listed in a [`Catalog`] a round at a time. After each round, those whose ancestors are known are sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
@@ -14,7 +13,7 @@ use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_base::to_usize;
-use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, SLOT_COUNT, UserMark};
+use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, UserMark};
 use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
 use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 use ultrakv_wire::NodeId;
@@ -24,12 +23,16 @@ use super::archive::{
 };
 use super::catalog::Catalog;
 use super::peer::{Found, ListedBlock, Listing, Request, failed, unpack};
+use super::slots::UnreadSlots;
+use super::table::blocking;
 use super::{BackupError, Chunks, RETRY_FOR};
 use crate::domains::UnknownService;
-use crate::entry::{EntryFound, SlotCursor, SlotPage};
+use crate::entry::EntryFound;
 use crate::handle::ClusterHandle;
 
-const REQUEST_SLOTS_MAX: usize = 1_024;
+/// The pages that the first round lists, of up to 1 024 blocks each. Later rounds double, since a longer one cuts fewer chains in two.
+const ROUND_PAGES_MIN: usize = 32;
+const ROUND_PAGES_MAX: usize = 256;
 const REQUEST_BLOCKS_MAX: usize = 256;
 /// The payload limit of one read request. A larger block is read alone.
 const REQUEST_BYTES_MAX: u64 = 4 << 20;
@@ -67,8 +70,10 @@ struct Export {
     internal_domains: BTreeSet<[u8; 32]>,
     /// The keys of the last page of entries that have guarded values.
     guarded_keys: Vec<Key>,
-    /// The slots that are still to be read, each with the last key read from it.
-    slots: BTreeMap<u16, Option<Key>>,
+    slots: UnreadSlots,
+    /// The members whose blocks are still to be listed, each with the shard and the position at which its listing continues.
+    unlisted: VecDeque<(NodeId, usize, u32)>,
+    round_pages: usize,
     catalog: Arc<Mutex<Catalog>>,
     /// The blocks that were taken from the catalog.
     blocks: VecDeque<PendingBlock>,
@@ -78,8 +83,8 @@ struct Export {
 }
 
 impl ClusterHandle {
-    /// Begins a backup of the cluster, or of one service and those that it shares blocks with. Returns the bytes of its blocks,
-    /// as an estimate of its size, and the archive, which is read from the members as it is polled.
+    /// Begins a backup of the cluster, or of one service and those that it shares blocks with. Returns an estimate of its size, or 0
+    /// if it has too many blocks to list them first, and the archive, which is read from the members as it is polled.
     ///
     /// # Errors
     /// If there is no such service, or a member cannot be read. The stream fails if a member fails later.
@@ -111,14 +116,17 @@ impl ClusterHandle {
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<(u64, Chunks), BackupError> {
         let view = self.backup_view().await?;
-        let mut export = self.begin_export(&view, spool, service, guarded)?;
+        let mut export = self.begin_export(&view, &spool, service, guarded)?;
         let alive = view
             .members()
             .present()
             .filter(|(_, it)| it.state.is_alive());
-        let members: Vec<NodeId> = alive.map(|(node, _)| node).collect();
-        export.list_blocks(members).await?;
-        let bytes = export.catalog.lock().bytes;
+        export.unlisted = alive.map(|(node, _)| (node, 0, 0)).collect();
+        export.list_round().await?;
+        let bytes = match export.unlisted.is_empty() {
+            true => export.catalog.lock().bytes,
+            false => 0,
+        };
         Ok((
             bytes,
             stream::try_unfold(export, Export::next_chunk).boxed(),
@@ -135,14 +143,14 @@ impl ClusterHandle {
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<Chunks, BackupError> {
         let view = self.current_view().await?;
-        let export = self.begin_export(&view, std::env::temp_dir(), service, guarded)?;
+        let export = self.begin_export(&view, &std::env::temp_dir(), service, guarded)?;
         Ok(stream::try_unfold(export, Export::next_chunk).boxed())
     }
 
     fn begin_export(
         &self,
         view: &View,
-        spool: PathBuf,
+        spool: &Path,
         service: Option<&str>,
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<Export, BackupError> {
@@ -155,7 +163,9 @@ impl ClusterHandle {
             domains,
             guarded,
             guarded_keys: Vec::new(),
-            slots: (0..SLOT_COUNT).map(|slot| (slot, None)).collect(),
+            slots: UnreadSlots::all(),
+            unlisted: VecDeque::new(),
+            round_pages: ROUND_PAGES_MIN,
             catalog: Arc::new(Mutex::new(Catalog::new(spool))),
             blocks: VecDeque::new(),
             missed_blocks: 0,
@@ -240,16 +250,20 @@ impl Export {
                 self.write_entries().await?;
             } else if !self.blocks.is_empty() {
                 self.write_blocks().await?;
-            } else if self.catalog.lock().blocks > 0 {
-                let taken = self.in_catalog(Catalog::take).await?;
+            } else if self.catalog.lock().can_take() {
+                let taken = blocking(&self.catalog, Catalog::take).await?;
                 self.blocks = taken
                     .iter()
                     .filter_map(|(node, block)| self.pending(*node, block))
                     .collect();
+            } else if !self.unlisted.is_empty() {
+                self.list_round().await?;
+                // An empty chunk shows progress, also in rounds that find only further copies.
+                return Ok(Some((Bytes::new(), self)));
             } else if self.is_ended {
                 return Ok(None);
             } else {
-                let missed_blocks = self.missed_blocks;
+                let missed_blocks = self.missed_blocks + self.catalog.lock().unaddressable;
                 self.encoder
                     .write(&Record::End { missed_blocks }, &[], Bytes::new())?;
                 self.is_ended = true;
@@ -258,40 +272,23 @@ impl Export {
     }
 
     #[boxed]
-    async fn list_blocks(&mut self, members: Vec<NodeId>) -> Result<(), BackupError> {
-        for node in members {
-            let mut next = Some((0, 0));
-            while let Some((shard, from)) = next {
-                let response = self
-                    .cluster
-                    .call_member(node, &Request::List(shard, from))
-                    .await?;
-                let mut listing: Listing = unpack(node, &response)?;
-                next = listing.next;
-                listing
-                    .blocks
-                    .retain(|block| self.domains.contains_key(&block.tag));
-                self.in_catalog(move |catalog| catalog.add(node, &listing.blocks))
-                    .await?;
+    async fn list_round(&mut self) -> Result<(), BackupError> {
+        for _ in 0..self.round_pages {
+            let Some((node, shard, from)) = self.unlisted.pop_front() else {
+                break;
+            };
+            let request = Request::List(shard, from);
+            let response = self.cluster.call_member(node, &request).await?;
+            let Listing { mut blocks, next } = unpack(node, &response)?;
+            if let Some((shard, from)) = next {
+                self.unlisted.push_front((node, shard, from));
             }
+            blocks.retain(|block| self.domains.contains_key(&block.tag));
+            blocking(&self.catalog, move |catalog| catalog.add(node, &blocks)).await?;
         }
-        while !self.in_catalog(Catalog::arrange).await? {}
-        self.missed_blocks = self.catalog.lock().unaddressable;
+        self.round_pages = ROUND_PAGES_MAX.min(2 * self.round_pages);
+        self.catalog.lock().is_complete = self.unlisted.is_empty();
         Ok(())
-    }
-
-    /// Runs a step of the catalog on a thread that may block.
-    async fn in_catalog<T: Send + 'static>(
-        &self,
-        step: impl FnOnce(&mut Catalog) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, BackupError> {
-        let catalog = Arc::clone(&self.catalog);
-        let outcome = tokio::task::spawn_blocking(move || step(&mut catalog.lock())).await;
-        outcome.map_err(io::Error::other)?.map_err(|error| {
-            BackupError::Storage(format!(
-                "cannot keep the list of blocks in backup.spool: {error}"
-            ))
-        })
     }
 
     fn pending(&self, node: NodeId, block: &ListedBlock) -> Option<PendingBlock> {
@@ -315,45 +312,8 @@ impl Export {
         })
     }
 
-    /// The owner of the first slot that is left, and some of its slots.
-    fn next_slots(&self) -> Option<(NodeId, Vec<SlotCursor>)> {
-        let view = self.cluster.inner.reconciler.consensus.view();
-        let owner = |slot: u16| Some(view.slots().get(slot)?.ownership.owner()?.node);
-        let node = owner(*self.slots.keys().next()?)?;
-        let owned = self
-            .slots
-            .iter()
-            .filter(|(slot, _)| owner(**slot) == Some(node));
-        let cursors = owned
-            .take(REQUEST_SLOTS_MAX)
-            .map(|(slot, after)| (*slot, after.clone()));
-        Some((node, cursors.collect()))
-    }
-
-    /// Reads a page that makes progress. Slots may change owners meanwhile.
-    async fn read_entries(&self) -> Result<SlotPage, BackupError> {
-        let until = self.cluster.clock().deadline(RETRY_FOR);
-        loop {
-            if let Some((node, slots)) = self.next_slots() {
-                let response = self
-                    .cluster
-                    .call_member(node, &Request::Entries(slots))
-                    .await?;
-                let page: SlotPage = unpack(node, &response)?;
-                if !page.finished.is_empty() || page.unfinished.is_some() {
-                    return Ok(page);
-                }
-            }
-            if !self.cluster.may_retry(until).await {
-                let reason = "a slot has no owner that serves its entries";
-                return Err(BackupError::Unavailable(reason.to_owned()));
-            }
-        }
-    }
-
     async fn write_entries(&mut self) -> Result<(), BackupError> {
-        let page = self.read_entries().await?;
-        for entry in page.entries {
+        for entry in self.slots.read(&self.cluster).await? {
             if self.internal_domains.contains(&entry.key.domain) {
                 continue;
             }
@@ -368,10 +328,6 @@ impl Export {
                 )?;
             }
         }
-        for slot in page.finished {
-            self.slots.remove(&slot);
-        }
-        self.slots.extend(page.unfinished);
         Ok(())
     }
 

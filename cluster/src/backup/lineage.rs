@@ -1,12 +1,18 @@
 //! Stores the blocks of an archive. Those that it lists chain by chain are placed by branch, and all others by their slots.
 
+use std::path::Path;
+use std::sync::Arc;
+
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use ultrakv_actors::{BlockPut, Domain, PutError, Stored};
 use ultrakv_base::{DebugUnwrap as _, to_u64};
-use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
+use ultrakv_cache::{BlockAddress, BlockKey};
 
+use super::ancestry::Ancestry;
 use super::restore::{BATCH_BYTES, BATCH_RECORDS_MAX, incomplete};
+use super::table::blocking;
 use super::{BackupError, RETRY_FOR};
 use crate::block::{Ack, ChainWriter};
 use crate::handle::ClusterHandle;
@@ -17,6 +23,9 @@ pub(super) struct Lineage<'a> {
     domain: Option<&'a Domain>,
     /// The most recent block of the archive, preceded by the ancestors through which it was reached.
     path: Vec<BlockAddress>,
+    /// The parent of the first block in `path`, until its ancestors have been looked up.
+    origin: Option<BlockKey>,
+    ancestry: Arc<Mutex<Ancestry>>,
     /// The last blocks of the chain that is being restored (`path`), which are not stored yet.
     run: Vec<BlockPut>,
     /// The chain writer that stored the block before `run`; `None` if the chain forks there.
@@ -37,11 +46,13 @@ const fn is_stored(outcome: Stored) -> bool {
 }
 
 impl<'a> Lineage<'a> {
-    pub(super) const fn new(cluster: &'a ClusterHandle) -> Self {
+    pub(super) fn new(cluster: &'a ClusterHandle, spool: &Path) -> Self {
         Self {
             cluster,
             domain: None,
             path: Vec::new(),
+            origin: None,
+            ancestry: Arc::new(Mutex::new(Ancestry::new(spool))),
             run: Vec::new(),
             writer: None,
             single: Vec::new(),
@@ -60,13 +71,19 @@ impl<'a> Lineage<'a> {
             self.finish().await?;
             self.domain = Some(domain);
         }
-        let parent = self.path.iter().rposition(|at| Some(at.key) == put.parent);
-        let ancestors = parent.map_or(0, |parent| parent + 1);
-        if ancestors < self.path.len() {
+        if self
+            .path
+            .last()
+            .is_some_and(|at| Some(at.key) != put.parent)
+        {
             self.end_branch().await?;
-            self.path.truncate(ancestors);
+            let parent = self.path.iter().rposition(|at| Some(at.key) == put.parent);
+            self.path.truncate(parent.map_or(0, |parent| parent + 1));
         } else if !fits(&self.run, &put) {
             self.write_run().await?;
+        }
+        if self.path.is_empty() {
+            self.origin = put.parent;
         }
         self.path.push(put.address);
         self.run.push(put);
@@ -82,6 +99,7 @@ impl<'a> Lineage<'a> {
 
     async fn end_branch(&mut self) -> Result<(), BackupError> {
         if self.path.len() == 1
+            && !self.resumes_chain().await?
             && let Some(put) = self.run.pop()
         {
             // Parents are stored before their children.
@@ -97,6 +115,26 @@ impl<'a> Lineage<'a> {
         self.write_run().await?;
         self.writer = None;
         Ok(())
+    }
+
+    /// Whether `path` follows a block that was placed with its chain.
+    async fn resumes_chain(&self) -> Result<bool, BackupError> {
+        let Some(origin) = self.origin else {
+            return Ok(false);
+        };
+        let found = blocking(&self.ancestry, move |ancestry| ancestry.is_chained(origin));
+        found.await.map_err(incomplete)
+    }
+
+    async fn remember(&self, puts: &[BlockPut], is_chained: bool) -> Result<(), BackupError> {
+        if puts.is_empty() {
+            return Ok(());
+        }
+        let blocks = Vec::from_iter(puts.iter().map(|put| (put.address, put.parent)));
+        let added = blocking(&self.ancestry, move |ancestry| {
+            ancestry.add(&blocks, is_chained)
+        });
+        added.await.map_err(incomplete)
     }
 
     async fn write_single(&mut self) -> Result<(), BackupError> {
@@ -123,7 +161,7 @@ impl<'a> Lineage<'a> {
             self.stored += u64::from(is_stored);
             self.refused += u64::from(!is_stored);
         }
-        Ok(())
+        self.remember(&puts, false).await
     }
 
     async fn write_run(&mut self) -> Result<(), BackupError> {
@@ -132,6 +170,11 @@ impl<'a> Lineage<'a> {
             return Ok(());
         };
         self.write_single().await?;
+        if let Some(origin) = self.origin.take() {
+            let head = blocking(&self.ancestry, move |ancestry| ancestry.path_to(origin));
+            self.path.splice(..0, head.await.map_err(incomplete)?);
+        }
+        self.remember(&run, true).await?;
         let until = self.cluster.clock().deadline(RETRY_FOR);
         let mut rest = run.as_slice();
         let mut count_max = usize::MAX;

@@ -1,4 +1,4 @@
-//! The requests with which a backup reads each member's entries and blocks.
+//! The requests with which a backup reads each member's entries and blocks, and a restore drops its cached entries.
 //!
 //! They travel over the bulk transport as [`Kind::BlockRead`], with the request as the payload. Their header is not that of a block
 //! read, so a node without backups refuses them.
@@ -37,6 +37,8 @@ pub(super) enum Request {
     List(usize, u32),
     /// Reads blocks, each given by its key and run. The response's header is a [`Found`], and its payload the blocks' bytes.
     Read(DomainTag, Vec<([u8; 32], [u8; 32])>),
+    /// Drops a domain's cached entries, also those of which the member has only a copy. The response has no content.
+    DropCached(DomainTag),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -95,6 +97,13 @@ pub(crate) async fn serve(
         }
         Request::List(shard, from) => list(node, shard, from, deadline).await,
         Request::Read(tag, blocks) => read(node, tag, blocks, deadline).await,
+        Request::DropCached(tag) => {
+            node.host
+                .drop_cached(tag, deadline)
+                .await
+                .map_err(refused)?;
+            pack(Kind::Answer, &())
+        }
     }
 }
 

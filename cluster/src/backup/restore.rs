@@ -1,15 +1,17 @@
 //! Applies an archive: purges its domains, installs their keys and metadata, and writes entries and blocks as a client would.
+//! If the archive has no blocks, a domain that has its keys already is not purged: it keeps its blocks, and loses only its entries.
 //!
 //! Writes are routed by this cluster's own layout, so it does not matter how many nodes the archive came from.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::path::Path;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{BlockPut, Domain};
+use ultrakv_actors::{BlockPut, Domain, DomainTag};
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin, SLOT_COUNT};
 use ultrakv_cluster_protocol::metadata::{
     Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
@@ -17,6 +19,7 @@ use ultrakv_cluster_protocol::metadata::{
 use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
+use super::clear::CLEARS_ENTRIES_SINCE;
 use super::erased::ErasedFilter;
 use super::lineage::Lineage;
 use super::{BackupError, Chunks, RETRY_FOR, Summary, Verifier};
@@ -59,6 +62,10 @@ struct Plan {
     commands: Vec<Command>,
     /// For each domain of the archive that is restored, the generation that it gets.
     domains: Vec<Option<(Sharing, u64)>>,
+    /// Whether a domain whose keys are unchanged keeps its blocks.
+    keeps_blocks: bool,
+    /// The domains that are not purged, so that their entries must be deleted.
+    unpurged: BTreeSet<DomainTag>,
     report: Restored,
 }
 
@@ -67,8 +74,16 @@ pub(super) fn incomplete(error: impl Display) -> BackupError {
 }
 
 impl Plan {
-    fn new(view: &View, manifest: &Manifest, service: Option<&str>) -> Result<Self, BackupError> {
-        let mut plan = Self::default();
+    fn new(
+        view: &View,
+        manifest: &Manifest,
+        service: Option<&str>,
+        has_blocks: bool,
+    ) -> Result<Self, BackupError> {
+        let mut plan = Self {
+            keeps_blocks: !has_blocks && view.version() >= CLEARS_ENTRIES_SINCE,
+            ..Self::default()
+        };
         for domain in &manifest.domains {
             let has = |name: &str| domain.services.iter().any(|service| service.name == name);
             let restored = if service.is_none_or(has) {
@@ -97,16 +112,19 @@ impl Plan {
     fn add_domain(&mut self, view: &View, domain: &DomainRecord) -> Result<u64, BackupError> {
         let sharing = &domain.sharing;
         let lacking = || BackupError::Mismatch(format!("the cluster has no {}", sharing.label()));
-        let generation = view
-            .services()
-            .keyring(sharing)
-            .ok_or_else(lacking)?
-            .generation;
-        self.commands.push(Command::DomainRestore {
-            sharing: sharing.clone(),
-            generation,
-            keys: domain.keys,
-        });
+        let keyring = view.services().keyring(sharing).ok_or_else(lacking)?;
+        let mut generation = keyring.generation;
+        if self.keeps_blocks && keyring.key_source() == domain.keys {
+            self.unpurged.insert(keyring.tag(generation));
+            self.remove_other_pins(view, domain);
+        } else {
+            self.commands.push(Command::DomainRestore {
+                sharing: sharing.clone(),
+                generation,
+                keys: domain.keys,
+            });
+            generation = generation.saturating_add(1);
+        }
         // Quotas are set after the pins, which may be older than the quota and exceed it.
         let mut quotas = Vec::new();
         for service in &domain.services {
@@ -149,7 +167,21 @@ impl Plan {
             }));
         }
         self.commands.append(&mut quotas);
-        Ok(generation.saturating_add(1))
+        Ok(generation)
+    }
+
+    /// Removes a domain's pins that the archive lacks.
+    fn remove_other_pins(&mut self, view: &View, domain: &DomainRecord) {
+        let archived = BTreeSet::from_iter(domain.pins.iter().map(|(key, _)| key));
+        for (pin, record) in view.access().pins() {
+            if pin.sharing == domain.sharing && !archived.contains(&pin.key) {
+                self.commands.push(Command::PinSet(PinSet {
+                    pin: pin.clone(),
+                    bytes: None,
+                    at_unix_ms: record.at_unix_ms,
+                }));
+            }
+        }
     }
 
     fn add_tokens(&mut self, view: &View, manifest: &Manifest) {
@@ -250,6 +282,23 @@ impl ClusterHandle {
         chunks: Chunks,
         service: Option<&str>,
     ) -> Result<Restored, BackupError> {
+        self.restore_through(&std::env::temp_dir(), chunks, service, true)
+            .await
+    }
+
+    /// As [`Self::restore`], with the folder in which a long list of blocks is kept meanwhile. Unless the archive `has_blocks`, the
+    /// services whose keys are unchanged keep theirs.
+    ///
+    /// # Errors
+    /// As [`Self::restore`].
+    #[doc(hidden)]
+    pub async fn restore_through(
+        &self,
+        spool: &Path,
+        chunks: Chunks,
+        service: Option<&str>,
+        has_blocks: bool,
+    ) -> Result<Restored, BackupError> {
         let mut reader = Reader {
             chunks,
             verifier: Verifier::default(),
@@ -263,11 +312,12 @@ impl ClusterHandle {
             return Err(BackupError::Mismatch(reason.to_owned()));
         }
         let view = self.backup_view().await?;
-        let mut plan = Plan::new(&view, &manifest, service)?;
+        let mut plan = Plan::new(&view, &manifest, service, has_blocks)?;
         let domains = self.restore_metadata(&plan).await?;
+        self.clear_entries(&plan.unpurged).await?;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        let mut lineage = Lineage::new(self);
+        let mut lineage = Lineage::new(self, spool);
         let mut erased = ErasedFilter::new(&self.inner.reconciler, &manifest);
         loop {
             let item = reader.read().await.map_err(incomplete)?;

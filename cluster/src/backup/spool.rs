@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use ultrakv_base::to_u64;
 
 const MEMORY_BYTES_MAX: usize = 16 << 20;
+/// The free space is checked whenever the file has grown by this much.
+const CHECK_BYTES: u64 = 64 << 10;
 /// The disk space that a backup or a restore must leave free, or a 20th of a small disk: the Raft log may be on the same disk.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
@@ -49,8 +51,8 @@ impl<const N: usize> Spool<N> {
         self.length
     }
 
-    pub(super) fn extend(&mut self, items: &[[u8; N]]) -> io::Result<()> {
-        let is_large = (self.length + items.len()) * N > MEMORY_BYTES_MAX;
+    pub(super) fn push(&mut self, item: [u8; N]) -> io::Result<()> {
+        let is_large = (self.length + 1) * N > MEMORY_BYTES_MAX;
         if let Some(folder) = self.folder.take_if(|_| is_large) {
             match tempfile::tempfile_in(folder) {
                 Ok(file) => self.file = Some(file),
@@ -62,12 +64,14 @@ impl<const N: usize> Spool<N> {
         }
         if self.file.is_some() {
             let (file, offset) = self.locate(self.length)?;
-            check_space(file)?;
-            file.write_all_at(items.as_flattened(), offset)?;
+            if offset % CHECK_BYTES < to_u64(N) {
+                check_space(file)?;
+            }
+            file.write_all_at(&item, offset)?;
         } else {
-            self.first.extend(items);
+            self.first.push(item);
         }
-        self.length += items.len();
+        self.length += 1;
         Ok(())
     }
 
@@ -105,7 +109,9 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         for (folder, in_memory) in [("", 4_096), ("absent", 5_120)] {
             let mut spool = Spool::new(root.path().join(folder));
-            (0..5).for_each(|byte| spool.extend(&vec![[byte; 4_096]; 1_024]).unwrap());
+            for byte in (0..5).flat_map(|byte| [byte; 1_024]) {
+                spool.push([byte; 4_096]).unwrap();
+            }
             spool.set(4_097, [9; 4_096]).unwrap();
             assert_eq!(spool.first.len(), in_memory);
             assert_eq!(

@@ -69,7 +69,7 @@ pub struct HostPlan {
     pub timing: Timing,
     /// The limit on slots being copied to this node at once. Each has a chunk of 256 KiB in flight.
     pub joins_max: usize,
-    /// How long a request is retried while no owner serves its slot. This must be longer than a failover.
+    /// How long a request is retried while no owner serves its slot, without the slack. This must be longer than a failover.
     pub unserved_ms_max: u64,
 }
 

@@ -256,9 +256,20 @@ impl EntryRouter {
         only_if: OnlyIf,
         deadline: Deadline,
     ) -> Result<bool, EntryError> {
+        self.delete_key(Key::of(domain, name), only_if, deadline)
+            .await
+    }
+
+    /// As [`Self::delete`], for a key in any namespace.
+    pub(crate) async fn delete_key(
+        &self,
+        key: Key,
+        only_if: OnlyIf,
+        deadline: Deadline,
+    ) -> Result<bool, EntryError> {
         let watch = self.inner.clock.stopwatch();
         let op = Op::Delete { only_if };
-        let (_, existed) = self.write(Key::of(domain, name), op, deadline).await?;
+        let (_, existed) = self.write(key, op, deadline).await?;
         self.inner.seconds.delete.record(watch.elapsed());
         Ok(existed)
     }
@@ -378,8 +389,7 @@ impl EntryRouter {
         let inner = &self.inner;
         let slot = entry_slot(&key.name);
         let is_read = op.is_read();
-        let timeout = Duration::from_millis(inner.shared.plan.unserved_ms_max);
-        let give_up = deadline.min(inner.clock.deadline(timeout));
+        let began = inner.clock.now();
         let mut terms = self.terms(deadline);
         if is_read {
             terms.ack = EntryAck::All;
@@ -413,6 +423,7 @@ impl EntryRouter {
                 Attempt::InDoubt(error) => return Err(EntryError::OutcomeUnknown(error)),
             };
             counter!(RETRIES, "cause" => cause.label()).increment(1);
+            let give_up = deadline.min(inner.failover_deadline(began));
             inner.wait(slot, epoch, cause, attempt, give_up).await;
             if give_up.passed(inner.clock.now()) {
                 return Err(cause.error());
@@ -423,6 +434,13 @@ impl EntryRouter {
 }
 
 impl Inner {
+    /// Until when a request waits for its slot to be served. Slack lengthens a failover, and so this too.
+    fn failover_deadline(&self, began: Now) -> Deadline {
+        let wait_ms = self.shared.plan.unserved_ms_max + self.shared.links.tenure.slack_ms();
+        let left_ms = wait_ms.saturating_sub(self.clock.now().since_ms(began));
+        self.clock.deadline(Duration::from_millis(left_ms))
+    }
+
     /// Whether a write would wait for an entry log that is missing or failing.
     fn lacks_disk(&self, slot: u16, key: &Key, op: &Op, ack: EntryAck) -> bool {
         let is_required = ack == EntryAck::Disk && !op.is_read();

@@ -206,9 +206,12 @@ impl Backups {
         spool.rewind().await?;
         let chunks = running.meter("restoring", summary.bytes, file_chunks(spool));
         let cluster = self.cluster.clone();
+        let folder = self.spool_folder();
         // In a task of its own, so that a caller that disconnects does not leave it half done.
         let restore = tokio::spawn(async move {
-            let restored = cluster.restore(chunks, service.as_deref()).await;
+            let restored = cluster
+                .restore_through(&folder, chunks, service.as_deref(), summary.blocks > 0)
+                .await;
             match &restored {
                 Ok(report) => tracing::info!(?report, "a backup was restored"),
                 Err(error) => tracing::warn!(%error, "a restore failed"),

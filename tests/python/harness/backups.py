@@ -1,9 +1,14 @@
 """Helpers for the tests and benchmarks of backups."""
 
 import json
+import struct
 import subprocess
 
+from xxhash import xxh3_64_intdigest as checksum
+
 from harness.persistence import Api, content
+
+PREAMBLE_BYTES = 20
 
 
 def run(binary, *arguments, node=None, env=None):
@@ -35,3 +40,21 @@ def equal(node, names, service="default"):
     api = Api(node, service)
     blocks = sum(block == content(name) for name, block in api.read(names).items())
     return blocks, sum(api.call("GET", f"/v1/kv/entries/{name}") == (200, content(name)[:100]) for name in names)
+
+
+def read_records(path):
+    """The records of an archive, without their checksums."""
+    data, records = path.read_bytes()[PREAMBLE_BYTES:], []
+    while data:
+        length = 8 + sum(struct.unpack_from("<II", data))
+        records.append(data[:length])
+        data = data[length + 8 :]
+    return records
+
+
+def write_records(path, records):
+    """Replaces the records of an archive."""
+    data = path.read_bytes()[:PREAMBLE_BYTES]
+    for record in records:
+        data += record + checksum(record, int.from_bytes(data[-8:], "little")).to_bytes(8, "little")
+    path.write_bytes(data)

@@ -1,55 +1,65 @@
 //! A row of the catalog and its encoding, which lasts only as long as one backup.
 
 use bytes::{Buf as _, BufMut as _};
-use ultrakv_base::to_u64;
 use ultrakv_wire::{DomainTag, NodeId};
 
 use crate::backup::archive::PinKind;
 use crate::backup::peer::ListedBlock;
+use crate::backup::table::{Link, decode_link, encode_link};
 
-pub(super) const ROW_BYTES: usize = 158;
+pub(super) const ROW_BYTES: usize = 166;
 
-/// The number of a row.
-pub(super) type Link = Option<usize>;
-
-pub(super) fn encode_link(link: Link) -> [u8; 8] {
-    link.map_or(0, |number| to_u64(number) + 1).to_le_bytes()
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// The block is known only as a parent.
+    Absent,
+    /// No copy so far lists its run.
+    Unaddressable,
+    /// Its parent has not been taken.
+    Waiting,
+    /// It is on the stack.
+    Ready,
+    Taken,
 }
 
-pub(super) fn decode_link(bytes: [u8; 8]) -> Link {
-    usize::try_from(u64::from_le_bytes(bytes))
-        .ok()?
-        .checked_sub(1)
-}
-
-/// One copy of a block.
+/// A block, and its best copy so far.
 pub(super) struct Row {
     pub(super) node: NodeId,
     pub(super) block: ListedBlock,
-    /// False for a duplicate, and once the row is on the stack or taken.
-    pub(super) is_waiting: bool,
+    pub(super) state: State,
     pub(super) first_child: Link,
-    /// The next child of the same parent, or the row below this one on the stack.
-    pub(super) next: Link,
+    /// The next child of the same parent.
+    pub(super) sibling: Link,
+    /// The row below this one on the stack.
+    pub(super) below: Link,
 }
 
 impl Row {
-    pub(super) const fn new(node: NodeId, block: ListedBlock) -> Self {
+    pub(super) const fn absent(key: [u8; 32]) -> Self {
         Self {
-            node,
-            block,
-            is_waiting: true,
+            node: NodeId::from_u128(0),
+            block: ListedBlock {
+                tag: DomainTag([0; 16]),
+                key,
+                run: None,
+                parent: None,
+                depth: 0,
+                pin: PinKind::None,
+                bytes: 0,
+            },
+            state: State::Absent,
             first_child: None,
-            next: None,
+            sibling: None,
+            below: None,
         }
     }
 
     pub(super) fn encode(&self) -> [u8; ROW_BYTES] {
         let mut row = [0; ROW_BYTES];
         let mut bytes = row.as_mut_slice();
+        bytes.put_slice(&self.block.key);
         bytes.put_u128_le(self.node.to_u128());
         bytes.put_slice(&self.block.tag.0);
-        bytes.put_slice(&self.block.key);
         for key in [self.block.run, self.block.parent] {
             bytes.put_u8(key.is_some().into());
             bytes.put_slice(&key.unwrap_or_default());
@@ -61,19 +71,27 @@ impl Row {
             PinKind::Hard => 2,
         });
         bytes.put_u64_le(self.block.bytes);
-        bytes.put_u8(self.is_waiting.into());
-        bytes.put_slice(&encode_link(self.first_child));
-        bytes.put_slice(&encode_link(self.next));
+        bytes.put_u8(match self.state {
+            State::Absent => 0,
+            State::Unaddressable => 1,
+            State::Waiting => 2,
+            State::Ready => 3,
+            State::Taken => 4,
+        });
+        for link in [self.first_child, self.sibling, self.below] {
+            bytes.put_slice(&encode_link(link));
+        }
         row
     }
 
     pub(super) fn decode(row: &[u8; ROW_BYTES]) -> Self {
         let bytes = &mut row.as_slice();
+        let key = field(bytes);
         Self {
             node: NodeId::from_u128(bytes.get_u128_le()),
             block: ListedBlock {
                 tag: DomainTag(field(bytes)),
-                key: field(bytes),
+                key,
                 run: optional_key(bytes),
                 parent: optional_key(bytes),
                 depth: bytes.get_u16_le(),
@@ -84,9 +102,16 @@ impl Row {
                 },
                 bytes: bytes.get_u64_le(),
             },
-            is_waiting: bytes.get_u8() == 1,
+            state: match bytes.get_u8() {
+                0 => State::Absent,
+                1 => State::Unaddressable,
+                2 => State::Waiting,
+                3 => State::Ready,
+                _ => State::Taken,
+            },
             first_child: decode_link(field(bytes)),
-            next: decode_link(field(bytes)),
+            sibling: decode_link(field(bytes)),
+            below: decode_link(field(bytes)),
         }
     }
 }

@@ -25,13 +25,42 @@ fn block(number: u32, parent: Option<u32>) -> ListedBlock {
     }
 }
 
-fn take_all(catalog: &mut Catalog) -> Vec<(NodeId, ListedBlock)> {
-    while !catalog.arrange().unwrap() {}
+fn take_ready(catalog: &mut Catalog) -> Vec<(NodeId, ListedBlock)> {
     let mut taken = Vec::new();
-    while catalog.blocks > 0 {
+    while catalog.can_take() {
         taken.extend(catalog.take().unwrap());
     }
     taken
+}
+
+fn take_all(catalog: &mut Catalog) -> Vec<(NodeId, ListedBlock)> {
+    catalog.is_complete = true;
+    take_ready(catalog)
+}
+
+#[test]
+fn blocks_come_out_during_the_listing_but_never_before_their_parents_or_twice() {
+    let mut catalog = Catalog::new(Path::new(""));
+    let mut step = |blocks: &[(u32, Option<u32>)]| {
+        let blocks = Vec::from_iter(
+            blocks
+                .iter()
+                .map(|(number, parent)| block(*number, *parent)),
+        );
+        catalog.add(NODES[0], &blocks).unwrap();
+        catalog.is_complete = blocks.is_empty();
+        Vec::from_iter(
+            take_ready(&mut catalog)
+                .iter()
+                .map(|(_, block)| block.key[0]),
+        )
+    };
+    assert_eq!(
+        step(&[(2, Some(1)), (1, None), (4, Some(3)), (9, Some(8))]),
+        [1, 2]
+    );
+    assert_eq!(step(&[(1, None), (3, Some(2)), (8, Some(7))]), [3, 4]);
+    assert_eq!(step(&[]), [8, 9]);
 }
 
 #[test]
@@ -48,7 +77,7 @@ fn shuffled_copies_beyond_memory_come_out_once_and_chain_by_chain() {
         .map(|number| block(number, parent(number)))
         .collect();
     let folder = tempfile::tempdir().unwrap();
-    let mut catalog = Catalog::new(folder.path().to_owned());
+    let mut catalog = Catalog::new(folder.path());
     catalog.add(NODES[0], &blocks[..70_000]).unwrap();
     catalog.add(NODES[1], &blocks[50_000..]).unwrap();
     let mut path = Vec::new();
@@ -77,7 +106,7 @@ fn the_best_copy_is_chosen_and_cycles_lose_no_block() {
     };
     let cycles = [(4, 5), (5, 6), (6, 5), (7, 7), (8, 5)]
         .map(|(number, parent)| block(number, Some(parent)));
-    let mut catalog = Catalog::new(PathBuf::new());
+    let mut catalog = Catalog::new(Path::new(""));
     catalog
         .add(
             NODES[0],

@@ -189,8 +189,7 @@ impl EntryRouter {
     ) -> Result<(u64, Vec<Bytes>), EntryError> {
         let clock = &self.inner.clock;
         let end = u64::from(SLOT_COUNT) << SLOT_SHIFT;
-        let timeout = Duration::from_millis(self.inner.shared.plan.unserved_ms_max);
-        let give_up = deadline.min(clock.deadline(timeout));
+        let give_up = deadline.min(self.inner.failover_deadline(clock.now()));
         let scan = Scan {
             domain: Key::of(domain, &[]),
             slots: Vec::new(),

@@ -14,8 +14,8 @@ use crate::entry::ttl::Elapsed;
 
 /// How long a write's response is still awaited after its owner has lost the slot. An owner that hands a slot over responds first.
 const LATE_MS_MAX: u64 = 50;
-/// The factor on `LATE_MS_MAX` while the owner's node is not down. On a busy machine the response may arrive well after the slot update.
-const LATE_FACTOR_ALIVE: u32 = 20;
+/// The same while the owner's node is not down, without the slack. On a busy machine the response may arrive well after the slot update.
+const LATE_ALIVE_MS_MAX: u64 = 1_000;
 
 impl Inner {
     pub(super) async fn attempt_remote(
@@ -113,7 +113,9 @@ impl Inner {
     async fn lost(&self, slot: u16, owner: Incarnation) {
         self.replaced(slot, |state| state.in_sync.contains(&owner))
             .await;
-        for _ in 0..LATE_FACTOR_ALIVE {
+        let began = self.clock.now();
+        let tenure = &self.shared.links.tenure;
+        while self.clock.now().since_ms(began) < LATE_ALIVE_MS_MAX + tenure.slack_ms() {
             tokio::time::sleep(Duration::from_millis(LATE_MS_MAX)).await;
             if !self
                 .shared
