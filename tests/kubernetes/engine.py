@@ -50,22 +50,27 @@ class Prompts:
 
 
 def entry(method, name):
-    """The body of the response, or `None` after a failure."""
-    connection = http.client.HTTPConnection(SERVICE, 7800, timeout=10)
-    with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(connection):
-        is_write = method == "PUT"
-        path = f"/v1/kv/entries/{name}" + "?class=kept" * is_write
-        connection.request(method, path, name if is_write else None, {"authorization": f"Bearer {TOKEN}"})
-        response = connection.getresponse()
-        return response.read().decode() if response.status < 300 else None
-    return None
+    """Whether the request succeeded, and the body of the response or the reason of the failure."""
+    is_write = method == "PUT"
+    path = f"/v1/kv/entries/{name}" + "?class=kept" * is_write
+    with contextlib.closing(http.client.HTTPConnection(SERVICE, 7800, timeout=10)) as connection:
+        try:
+            connection.request(method, path, name if is_write else None, {"authorization": f"Bearer {TOKEN}"})
+            response = connection.getresponse()
+            body = response.read().decode()
+        except (OSError, http.client.HTTPException) as error:
+            return False, type(error).__name__
+    return (True, body) if response.status < 300 else (False, json.loads(body)["code"])
 
 
 def write_entries():
     with (RESULTS / f"{POD}.entries").open("a", buffering=1) as log:
         for number in itertools.count():
             name = f"{POD}-{number}"
-            print(name, "failed" if entry("PUT", name) is None else "written", file=log)
+            is_written, reason = entry("PUT", name)
+            print(name, "written" if is_written else reason, file=log)
+            if not is_written:
+                logging.warning("the write of %s failed: %s", name, reason)
             time.sleep(0.3)
 
 
@@ -86,8 +91,9 @@ def serve():
 def check_entries():
     lines = [line.split() for log in RESULTS.glob("*.entries") for line in log.read_text().splitlines()]
     written = [name for name, outcome in lines if outcome == "written"]
-    lost = (name for name in written if not any(entry("GET", name) == name for _ in range(3)))
-    return {"written": len(written), "failed": len(lines) - len(written), "lost": list(itertools.islice(lost, 5))}
+    failures = collections.Counter(outcome for _, outcome in lines if outcome != "written")
+    lost = (name for name in written if not any(entry("GET", name) == (True, name) for _ in range(3)))
+    return {"written": len(written), "failed": failures, "lost": list(itertools.islice(lost, 5))}
 
 
 def store(first, count):

@@ -1,8 +1,8 @@
 //! Lengthens failure timeouts while this node or a peer is slow, as on a machine whose cores are saturated.
 //!
 //! The second longest recent delay of a timer or a response gives the *slack*, which is added wherever a node waits before it gives
-//! up on another. A single pause therefore slows no later failover. Waiting longer is always safe. Tenures and promises not to vote
-//! keep their lengths.
+//! up on another. A single delay counts only briefly, so it slows no later failover. Waiting longer is always safe. Tenures and
+//! promises not to vote keep their lengths.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +17,8 @@ const FACTOR: u32 = 16;
 pub(crate) const SLACK_MAX: Duration = Duration::from_secs(4);
 /// A delay counts in its own window and in the next one.
 const WINDOW_US: u64 = 10_000_000;
-/// After a pause of its own, a node gives its peers this many heartbeats to be heard again.
-const WAKING_HEARTBEATS: u32 = 8;
+/// The last delay counts for this many heartbeats, in which the nodes that it held up are heard again.
+const RECOVERY_HEARTBEATS: u32 = 16;
 
 /// The recent delays of this node and its peers.
 #[derive(Debug)]
@@ -27,17 +27,9 @@ pub(crate) struct Delays {
     clock: Clock,
     /// The delay that the configured timeouts allow for.
     tolerated: Duration,
-    waking: Duration,
-    recent: Mutex<Recent>,
-}
-
-#[derive(Debug, Default)]
-struct Recent {
+    recovery: Duration,
     /// It is empty while all nodes are quick.
-    nodes: BTreeMap<NodeId, Peaks>,
-    /// The length of this node's last pause, which is no other node's silence.
-    pause: Duration,
-    pause_counts_until_us: u64,
+    peaks: Mutex<BTreeMap<NodeId, Peaks>>,
 }
 
 /// The two longest delays of one node in a window and in the one before it, longest first.
@@ -46,6 +38,7 @@ struct Peaks {
     window: u64,
     current: [Duration; 2],
     previous: [Duration; 2],
+    last: Duration,
     /// When the last delay ended.
     ended_us: u64,
 }
@@ -83,8 +76,8 @@ impl Delays {
             me,
             clock,
             tolerated: heartbeat / 2,
-            waking: heartbeat * WAKING_HEARTBEATS,
-            recent: Mutex::default(),
+            recovery: heartbeat * RECOVERY_HEARTBEATS,
+            peaks: Mutex::default(),
         }
     }
 
@@ -99,16 +92,14 @@ impl Delays {
             return;
         }
         let now_us = self.clock.boot_us();
-        let mut recent = self.recent.lock();
-        if node == self.me {
-            recent.pause = delay;
-            recent.pause_counts_until_us = now_us + to_micros(self.waking);
-        }
-        let peaks = recent.nodes.entry(node).or_default();
+        let mut all = self.peaks.lock();
+        let peaks = all.entry(node).or_default();
         // Requests that were in flight together were delayed by the same event.
         if now_us.saturating_sub(to_micros(delay)) < peaks.ended_us {
+            peaks.last = peaks.last.max(delay);
             return;
         }
+        peaks.last = delay;
         peaks.ended_us = now_us;
         peaks.advance(now_us / WINDOW_US);
         peaks.add(delay);
@@ -127,20 +118,18 @@ impl Delays {
     fn greatest(&self, counts: impl Fn(NodeId) -> bool) -> Duration {
         let now_us = self.clock.boot_us();
         let window = now_us / WINDOW_US;
-        let mut recent = self.recent.lock();
-        recent
-            .nodes
-            .retain(|_, peaks| peaks.ended_us / WINDOW_US + 1 >= window);
+        let mut all = self.peaks.lock();
+        all.retain(|_, peaks| peaks.ended_us / WINDOW_US + 1 >= window);
         let mut delay = Duration::ZERO;
-        for (_, peaks) in recent.nodes.iter_mut().filter(|(node, _)| counts(**node)) {
+        for (_, peaks) in all.iter_mut().filter(|(node, _)| counts(**node)) {
             peaks.advance(window);
             delay = delay.max(peaks.second_longest());
+            if self.since(peaks.ended_us) < self.recovery {
+                delay = delay.max(peaks.last);
+            }
         }
-        let mut slack = delay.saturating_sub(self.tolerated).saturating_mul(FACTOR);
-        if now_us < recent.pause_counts_until_us {
-            slack = slack.max(recent.pause);
-        }
-        slack.min(SLACK_MAX)
+        let excess = delay.saturating_sub(self.tolerated);
+        excess.saturating_mul(FACTOR).min(SLACK_MAX)
     }
 }
 
@@ -168,9 +157,11 @@ mod tests {
         for (node, length_ms) in [(QUICK, 29), (QUICK, 29), (SLOW, 40), (SLOW, 130)] {
             delay(&delays, node, length_ms);
         }
+        delays.clock.advance(ms(1_000));
         assert_eq!(slacks(), [160, 0]);
         delays.clock.advance(ms(10_000));
         delay(&delays, SLOW, 200);
+        delays.clock.advance(ms(1_000));
         assert_eq!(slacks(), [1_600, 0]);
         delay(&delays, ME, 1_000);
         delay(&delays, ME, 1_000);
@@ -180,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn one_pause_counts_only_with_its_length_and_while_the_node_wakes() {
+    fn one_pause_counts_only_briefly_however_many_requests_it_delays() {
         let delays = Delays::new(ME, Clock::manual(), ms(60));
         delay(&delays, ME, 450);
         for peer in [SLOW, SLOW, QUICK] {
             delays.record(peer, ms(450));
         }
-        assert_eq!(delays.slack(), ms(450));
-        delays.clock.advance(ms(480));
+        assert_eq!(delays.slack(), SLACK_MAX);
+        delays.clock.advance(ms(960));
         assert_eq!(delays.slack(), Duration::ZERO);
     }
 }

@@ -399,6 +399,7 @@ impl ClusterHandle {
     pub async fn step_aside(&self, deadline: Deadline) -> SteppedAside {
         let reconciler = &self.inner.reconciler;
         reconciler.stepping_aside.send_replace(true);
+        self.inner.tenures.step_aside();
         let held = || {
             let view = reconciler.consensus.view();
             let mine = view.slots().counts().get(&reconciler.me);

@@ -30,6 +30,7 @@ class Release:
         self.results = kubernetes.folder / "share/results"
         self.values = list(SMALL)
         self.began = time.monotonic()
+        self.failed_writes = 0
 
     def log(self, text):
         print(f"{time.monotonic() - self.began:4.0f} s  {text}", flush=True)
@@ -109,5 +110,6 @@ class Release:
         """Asserts that no engine has loaded a wrong block or lost an entry, and returns the number of entries."""
         entries = self.engine(machine, "check_entries")
         self.log(f"entries: {entries}")
+        self.failed_writes = sum(entries["failed"].values())
         assert entries["written"] and not entries["lost"] and not list(self.results.glob("*.wrong"))
         return entries["written"]

@@ -173,6 +173,7 @@ impl Leadership {
                 }
             },
         }
+        let began_us = self.consensus.clock().boot_us();
         if self.consensus.leading().is_none() {
             drop(queue.take());
         } else if self.round(queue).await {
@@ -183,13 +184,13 @@ impl Leadership {
             });
             let since_us = last.map_or(now_us, |(since_us, _)| since_us);
             self.steady_us = Some((since_us, now_us));
-            self.declare_overdue(now_us.saturating_sub(since_us));
+            self.declare_overdue(began_us, now_us.saturating_sub(since_us));
         }
     }
 
     /// Declares nodes with expired tenures down. Call it right after a confirmed round; `steady_us` is how long rounds have been
-    /// confirmed without a long gap.
-    fn declare_overdue(&mut self, steady_us: u64) {
+    /// confirmed without a long gap. Tenures are judged as of `began_us`, since later requests had no part in the round.
+    fn declare_overdue(&mut self, began_us: u64, steady_us: u64) {
         let view = self.consensus.view();
         for obsolete in self
             .uncertain
@@ -205,7 +206,7 @@ impl Leadership {
             let is_due = steady_us >= self.grantor.steady_us_min(incarnation) + slack_us
                 && self
                     .grantor
-                    .is_overdue(incarnation, now_us.saturating_sub(slack_us));
+                    .is_overdue(incarnation, began_us.saturating_sub(slack_us));
             let Some(record) = view.members().get(incarnation.node).filter(|_| is_due) else {
                 continue;
             };

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -71,6 +71,7 @@ struct Shared {
     delivered_index: watch::Receiver<u64>,
     /// Everything committed by this time is applied locally. In µs of `CLOCK_BOOTTIME`; 0 for never.
     fresh_us: AtomicU64,
+    is_stepping_aside: AtomicBool,
 }
 
 /// This node's tenure service: renews and publishes its own tenure, and grants tenures while it leads.
@@ -104,6 +105,7 @@ impl Tenures {
             holder: Mutex::new(Holder::new(plan.me, tenure_us)),
             queue: Arc::clone(&queue),
             fresh_us: AtomicU64::new(0),
+            is_stepping_aside: AtomicBool::new(false),
             consensus: consensus.clone(),
             delivered_index,
             plan,
@@ -178,6 +180,12 @@ impl Tenures {
         let response = response.ok_or_else(|| refused("tenure_not_granted", message))?;
         PeerMessage::response(&response, Bytes::new())
             .map_err(|error| refused("tenure_unreadable", &error.to_string()))
+    }
+
+    /// Notes that this node is about to stop. If it is marked down meanwhile, it returns as draining, and so is given no slots.
+    #[doc(hidden)]
+    pub fn step_aside(&self) {
+        self.shared.is_stepping_aside.store(true, Ordering::SeqCst);
     }
 
     /// Stops the background loops, and ends this node's tenure.
@@ -367,12 +375,16 @@ impl Shared {
     /// Proposes to mark this incarnation up again: it is running and holds nothing.
     fn mark_up(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let up = Command::member_state(self.plan.me, MemberState::Down, MemberState::Up);
+            let change = |from, to| Command::member_state(self.plan.me, from, to);
+            let mut commands = vec![change(MemberState::Down, MemberState::Up)];
+            if self.is_stepping_aside.load(Ordering::SeqCst) {
+                commands.push(change(MemberState::Up, MemberState::Draining));
+            }
             let deadline = self
                 .consensus
                 .clock()
                 .deadline(self.plan.back_every + self.consensus.slack());
-            match self.consensus.propose(vec![up], deadline).await {
+            match self.consensus.propose(commands, deadline).await {
                 Ok(outcomes) => {
                     tracing::info!(
                         ?outcomes,
