@@ -152,6 +152,12 @@ impl Arena {
         self.pages - self.limit - self.closed.pages()
     }
 
+    /// The end of the allocated pages, or the limit if that is higher.
+    fn stranded_end(&self) -> u32 {
+        let free_tail = self.closed.last().filter(|range| range.end() == self.pages);
+        free_tail.map_or(self.pages, |range| range.first)
+    }
+
     fn set_limit(&mut self, limit: u32) {
         let limit = limit.min(self.pages);
         let between = PageRange {

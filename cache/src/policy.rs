@@ -215,6 +215,12 @@ pub trait Policy: fmt::Debug + Send {
         BlockUses::default()
     }
 
+    /// Whether [`Policy::uses`] has each block's true age.
+    #[doc(hidden)]
+    fn tracks_uses(&self) -> bool {
+        false
+    }
+
     /// Gives a block that was just admitted the hits that it had before a restart. The default ignores them.
     fn restore_hits(&mut self, _id: BlockId, _hits: u8) {}
 

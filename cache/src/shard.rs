@@ -37,6 +37,7 @@ mod capacity;
 mod chunks;
 mod demote;
 mod entries;
+mod files;
 mod holds;
 mod limits;
 mod listing;
@@ -185,6 +186,7 @@ pub struct Shard {
     preferred_part: Option<u8>,
     backing: Backing,
     chunks: chunks::Chunks,
+    files: Option<files::Files>,
     unverified: restart::Unverified,
     samples: samples::Samples,
     leases: Leases,
@@ -201,6 +203,8 @@ pub struct Shard {
     timed_blocks: u64,
     /// The last stored block, if it continues a chain and is still present.
     newest: Option<BlockId>,
+    /// The end of the chain that lower limits have begun to evict, until the next request.
+    cut_next: Option<BlockId>,
     /// Number of regions with a purge in progress.
     purging: u32,
     /// The table indices of retired arenas, to be closed once they are empty.
@@ -228,7 +232,7 @@ enum Backing {
     Sparse,
     /// Memory that a device pins, and that is taken and returned by the [chunk](chunks). Other pages are discarded only on request.
     Pinned,
-    /// Memory that is allocated as a whole. Pages are discarded only on request.
+    /// Memory that is allocated before its use, as [files](files) are. Pages are discarded only on request.
     Fixed,
 }
 
@@ -261,6 +265,7 @@ impl Shard {
             preferred_part: None,
             backing: Backing::Sparse,
             chunks: chunks::Chunks::default(),
+            files: None,
             unverified: restart::Unverified::default(),
             samples: samples::Samples::default(),
             leases: Leases::default(),
@@ -274,6 +279,7 @@ impl Shard {
             working: orders::WorkingSet::default(),
             timed_blocks: 0,
             newest: None,
+            cut_next: None,
             purging: 0,
             retired: Vec::new(),
             sweep_at: 0,

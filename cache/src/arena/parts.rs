@@ -40,6 +40,23 @@ impl Parts {
         self.parts.iter().map(Arena::stranded_pages).sum()
     }
 
+    /// The end of the allocated pages in the part where that is highest, and at least the limit.
+    pub(crate) fn stranded_end(&self) -> u32 {
+        self.parts
+            .iter()
+            .map(Arena::stranded_end)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Marks each part's pages from `first` on as no longer resident. They must be free, and beyond the limit.
+    pub(crate) fn discard_from(&mut self, first: u32) {
+        for part in &mut self.parts {
+            let pages = part.pages.saturating_sub(first);
+            part.resident_closed.remove(PageRange { first, pages });
+        }
+    }
+
     /// Whether some of these pages lie beyond their part's limit.
     pub(crate) fn is_stranded(&self, extents: &Extents) -> bool {
         let mut ranges = extents.as_slice().iter();

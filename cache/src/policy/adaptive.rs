@@ -590,6 +590,10 @@ impl Policy for Adaptive {
         }
     }
 
+    fn tracks_uses(&self) -> bool {
+        true
+    }
+
     fn restore_hits(&mut self, id: BlockId, hits: u8) {
         for _ in 0..hits {
             self.records[id.0].history_mut().hit(self.request);

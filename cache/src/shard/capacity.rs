@@ -158,6 +158,7 @@ impl Shard {
     /// Removes a block from every table. Its history passes to its parent. Its pages are freed now, or when the last lease ends.
     pub(super) fn drop_block(&mut self, id: BlockId, is_evicted: bool) {
         self.newest.take_if(|newest| *newest == id);
+        self.cut_next.take_if(|next| *next == id);
         self.unverified.remove(id);
         self.demoting.runs.remove(&id.0);
         self.demoting.parents.remove(&id.0);

@@ -45,17 +45,18 @@ pub(super) struct Chunks {
 }
 
 impl Shard {
-    /// The leading bytes of each part of a pinned pool that blocks may use.
+    /// The leading bytes of each part that blocks may use, if the pool is pinned or in files.
     #[doc(hidden)]
     pub fn pinned_part_bytes(&self) -> Option<u64> {
         let bytes = u64::from(self.part_limit()) * u64::from(self.config.page_bytes);
-        self.chunks.is_limited.then_some(bytes)
+        (self.chunks.is_limited || self.files.is_some()).then_some(bytes)
     }
 
-    /// Whether a pinned pool has memory beyond its budget.
+    /// Whether a pool that is pinned or in files has memory beyond its budget.
     #[doc(hidden)]
     pub fn has_emptying_chunks(&self) -> bool {
-        !self.chunks.emptying.is_empty()
+        let are_files_longer = self.files.is_some_and(|it| it.pages > self.part_limit());
+        are_files_longer || !self.chunks.emptying.is_empty()
     }
 
     /// Whether a step that follows at once may release more: the last one did, or the search for stranded blocks is under way.
@@ -71,11 +72,34 @@ impl Shard {
     }
 
     fn chunk_pages(&self) -> u32 {
-        u32::try_from(self.pages(to_u64(CHUNK_BYTES))).unwrap_or(u32::MAX)
+        let bytes = self.files.map_or(to_u64(CHUNK_BYTES), |it| it.chunk_bytes);
+        u32::try_from(self.pages(bytes)).unwrap_or(u32::MAX)
+    }
+
+    /// The whole chunks of each part that the budget leaves to blocks, in pages.
+    pub(super) fn wanted_part_limit(&self) -> u32 {
+        let block_pages = self.pages(self.budget.bytes_max - self.usage.entry_bytes);
+        self.in_whole_chunks(block_pages.div_ceil(self.arena_parts.max(1).into()))
+    }
+
+    /// Rounds a number of pages up to whole chunks, within a part.
+    pub(super) fn in_whole_chunks(&self, pages: u64) -> u32 {
+        let pages = pages.next_multiple_of(self.chunk_pages().into());
+        u32::try_from(pages)
+            .unwrap_or(u32::MAX)
+            .min(self.region_pages())
+    }
+
+    /// Whether the pool's limit may stay. A spare chunk does, so that entries which come and go do not have it taken again and again.
+    pub(super) fn is_limit_near(&self, wanted: u32) -> bool {
+        (wanted..=wanted.saturating_add(self.chunk_pages())).contains(&self.part_limit())
     }
 
     /// Sets the pool's limit to the chunks that the budget leaves to blocks.
     pub(super) fn follow_budget_in_chunks(&mut self) {
+        if let Some(files) = self.files {
+            return self.follow_budget_in_files(files);
+        }
         if self.backing != Backing::Pinned {
             if self.chunks.is_limited {
                 self.regions.change_shared(|pool| pool.set_limit(u32::MAX));
@@ -83,12 +107,7 @@ impl Shard {
             }
             return;
         }
-        let block_pages = self.pages(self.budget.bytes_max - self.usage.entry_bytes);
-        let part_pages = block_pages.div_ceil(self.arena_parts.max(1).into());
-        let wanted = part_pages.next_multiple_of(self.chunk_pages().into());
-        let wanted = u32::try_from(wanted)
-            .unwrap_or(u32::MAX)
-            .min(self.region_pages());
+        let wanted = self.wanted_part_limit();
         if !self.chunks.is_limited {
             self.regions.open_shared(self.empty_pool());
             self.chunks.is_limited = true;
@@ -96,9 +115,7 @@ impl Shard {
             let used_end = self.regions.shared().map_or(0, Parts::used_end);
             return self.move_part_limit(used_end, wanted);
         }
-        // A spare chunk stays, so that entries which come and go do not have it pinned again and again.
-        let tolerated = wanted..=wanted.saturating_add(self.chunk_pages());
-        if !tolerated.contains(&self.part_limit()) {
+        if !self.is_limit_near(wanted) {
             self.move_part_limit(self.part_limit(), wanted);
         }
     }
@@ -175,7 +192,7 @@ impl Shard {
         let mut usage = self.usage_after_demotion();
         while !batch.is_empty()
             && !self.fits_beside(&usage, &need)
-            && let Some(victim) = self.victim(None, None)
+            && let Some(victim) = self.victim_of_cut()
         {
             let (bytes, tokens) = self.demote(victim);
             usage.bytes -= bytes;

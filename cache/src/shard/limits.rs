@@ -36,9 +36,34 @@ impl Shard {
         if self.usage.entry_bytes > budget.entry_bytes_max {
             return self.evict_entry(None).is_some();
         }
+        if let Some(victim) = self.victim_of_cut() {
+            self.evict_victim(victim);
+            return true;
+        }
         // Entries do not count towards the token and block limits, so those never evict one.
-        let lacks_bytes = self.usage.bytes > budget.bytes_max;
-        self.evict_block(None).is_some() || lacks_bytes && self.evict_entry(None).is_some()
+        self.usage.bytes > budget.bytes_max && self.evict_entry(None).is_some()
+    }
+
+    /// The next block to evict for lower limits. The policy chooses a leaf, and its ancestors follow unless they are shared or were used
+    /// without it. Left to itself, a policy may take the last turn of every conversation, and leave none whole.
+    pub(super) fn victim_of_cut(&mut self) -> Option<BlockId> {
+        let next = self.cut_next.take().filter(|id| self.is_plain_leaf(*id));
+        let victim = next.or_else(|| self.victim(None, None))?;
+        let order = self.order_of(victim);
+        let policy = self.policy(order);
+        let follows = |parent: &BlockId| {
+            policy.tracks_uses()
+                && self.order_of(*parent) == order
+                && policy.uses(*parent).age >= policy.uses(victim).age
+        };
+        self.cut_next = self.forest.parent(victim).filter(follows);
+        Some(victim)
+    }
+
+    /// Whether a block is a leaf without a pin or a reader.
+    fn is_plain_leaf(&self, id: BlockId) -> bool {
+        let record = &self.table.records[id.0];
+        self.forest.is_leaf(id) && record.pin() == Pin::None && record.leases == 0
     }
 
     /// Returns the usage of unevictable data: hard-pinned blocks with their ancestors, and kept entries. Scans all blocks if any is

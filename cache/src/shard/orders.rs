@@ -87,6 +87,7 @@ impl Shard {
 
     /// Starts a request that uses these blocks. Every policy's request clock advances, whichever domain made the request.
     pub(super) fn begin_request(&mut self, blocks: &[BlockId]) {
+        self.cut_next = None;
         self.policy.begin(self.now);
         if self.has_one_order() {
             return;

@@ -102,6 +102,62 @@ fn a_restored_block_is_verified_once_and_never_shares_pages() {
     assert!(fixture.shard.unverified_among(&keys).is_empty());
 }
 
+#[test]
+fn files_are_cut_only_behind_the_last_block_and_used_only_once_they_have_grown() {
+    let bytes = |pages: u64| pages * u64::from(PAGE_BYTES);
+    let resize = |fixture: &mut Fixture, pages| {
+        fixture.event(Event::Resize {
+            ticket: TICKET,
+            budget: config(pages).budget,
+        });
+    };
+    let mut fixture = fixed(PolicyKind::LRU, 32);
+    fixture.shard.set_file_bytes(bytes(16), bytes(2));
+    for number in 0..32 {
+        assert_eq!(fixture.put(Fixture::block(number, 1)), STORED);
+    }
+    resize(&mut fixture, 16);
+    assert_eq!(fixture.shard.pinned_part_bytes(), Some(bytes(8)));
+    assert_eq!(fixture.shard.wanted_file_bytes(), Some(bytes(16)));
+
+    fixture.event(Event::Remove {
+        ticket: TICKET,
+        keys: (0..32).map(key).collect(),
+    });
+    assert_eq!(fixture.shard.wanted_file_bytes(), Some(bytes(8)));
+    fixture.shard.set_file_bytes(bytes(8), bytes(2));
+    assert_eq!(fixture.shard.stats().resident_bytes, bytes(16));
+
+    resize(&mut fixture, 32);
+    assert_eq!(fixture.shard.pinned_part_bytes(), Some(bytes(8)));
+    assert_eq!(fixture.shard.wanted_file_bytes(), Some(bytes(16)));
+    fixture.shard.set_file_bytes(bytes(16), bytes(2));
+    assert_eq!(fixture.shard.pinned_part_bytes(), Some(bytes(16)));
+}
+
+#[test]
+fn a_lower_budget_takes_whole_conversations_but_no_prefix_that_is_used_alone() {
+    let mut fixture = fixed(PolicyKind::named("adaptive").unwrap(), 64);
+    for turn in 0..4 {
+        for number in (0..16).map(|conversation| conversation * 4 + turn) {
+            let parent = (turn > 0).then(|| key(number - 1));
+            fixture.event(Event::Touch {
+                keys: Vec::from_iter(parent),
+            });
+            let block = Fixture::block(number, 1);
+            assert_eq!(fixture.put(ReserveBlock { parent, ..block }), STORED);
+        }
+    }
+    fixture.event(Event::Touch { keys: vec![key(1)] });
+    fixture.event(Event::Resize {
+        ticket: TICKET,
+        budget: config(34).budget,
+    });
+    assert!(fixture.holds(1));
+    let whole = (0..16).filter(|conversation| fixture.holds(conversation * 4 + 3));
+    assert_eq!(whole.count(), 8);
+}
+
 proptest! {
     #[test]
     fn a_full_shard_is_restored_in_a_larger_one_and_only_its_free_pages_are_cleared(
