@@ -62,6 +62,8 @@ pub use handle::{
     Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, LentPages, NEXT_MAX, PutError,
     Stored,
 };
+#[doc(hidden)]
+pub use handle::{LossReason, LostCache, LostStore};
 pub use memory_folder::{MemoryFolder, MemoryFolderError};
 pub use node::{Node, StartError, StopReason};
 pub use persistence::Disk;

@@ -134,9 +134,6 @@ impl Node {
             plan.reserve_demotion_headroom();
             disk.attach(boot_id, plan.devices.len(), plan.watcher.clone());
         }
-        if let Some(folder) = folder.as_ref().filter(|it| it.is_in_use()) {
-            folder.touch_all();
-        }
         let (cache, branch) = cache_branch(&plan, disk, gpus, folder);
 
         let args = SupervisorArgs {
@@ -150,6 +147,9 @@ impl Node {
         })?;
         tree.started(ROOT, "NodeSupervisor", boot_id, root.get_cell());
         tracing::info!(%boot_id, shards = cache.shards(), "node started");
+        if let Some(folder) = cache.memory_folder().filter(|it| it.is_in_use()) {
+            cache.start_empty(folder);
+        }
 
         let (end, ended) = watch::channel(None);
         let task_tree = tree.clone();

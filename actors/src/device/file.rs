@@ -1,7 +1,7 @@
 //! Host memory in a file on tmpfs or hugetlbfs, which outlasts the process.
 //!
-//! A page that such a file system cannot provide at its first use ends the process with `SIGBUS`. So all pages are allocated before any
-//! is used, and a discard only clears them.
+//! A page that such a file system cannot provide at its first use ends the process with `SIGBUS`. So all pages of the file are
+//! allocated, and a discard only clears them. The mapping may be longer than the file, which can then grow.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use rustix::fs::{FallocateFlags, fallocate};
-use ultrakv_base::to_u64;
+use ultrakv_base::{to_u64, to_usize};
 use ultrakv_gpu::HostArena;
 
 use super::mapping::{MappedSlice, Mapping};
@@ -37,6 +37,10 @@ pub(crate) fn allocate(file: &File, mut bytes: Range<u64>) -> io::Result<()> {
 pub(crate) struct FileMemory {
     file: File,
     mapping: Arc<Mapping>,
+    /// The file's length. The bytes from here on must not be used.
+    file_bytes: Arc<AtomicU64>,
+    /// Whether the mapping has a NUMA policy.
+    is_placed: bool,
     /// The bytes from here on are zero.
     written_bytes: AtomicU64,
     /// Set once nothing will be written any more, so that discarded pages can be freed.
@@ -45,30 +49,73 @@ pub(crate) struct FileMemory {
 }
 
 impl FileMemory {
-    /// Gives a file this size and maps it. New pages come from the NUMA node, if possible. After an error, it is no larger than before.
+    /// Maps the first `size_bytes` of a file, which keeps its length. New pages come from the NUMA node, if possible.
     pub(crate) fn open(
         file: File,
         size_bytes: u64,
         written_bytes: u64,
         numa_node: Option<u16>,
     ) -> io::Result<Self> {
-        let former_bytes = file.metadata()?.len();
-        let mapping = match map_whole(&file, size_bytes, numa_node) {
-            Ok(mapping) => Arc::new(mapping),
-            Err(error) => return file.set_len(former_bytes).and(Err(error)),
+        let metadata = file.metadata()?;
+        let mapping = Arc::new(Mapping::of_file(&file, 0, size_bytes)?);
+        // On hugetlbfs, a mapping extends its file.
+        file.set_len(metadata.len())?;
+        let file_bytes = Arc::new(AtomicU64::new(metadata.len()));
+        let pinned = (Arc::clone(&mapping), Arc::clone(&file_bytes));
+        let may_pin = move |bytes: Range<usize>| {
+            let (_mapping, file_bytes) = &pinned;
+            to_u64(bytes.end) <= file_bytes.load(Ordering::SeqCst)
         };
-        let pinned = Arc::clone(&mapping);
-        let may_pin = move |_| {
-            let _mapping = &pinned;
-            true
-        };
-        Ok(Self {
+        let memory = Self {
             file,
             pins: HostArena::new(mapping.addresses(), may_pin),
+            is_placed: numa_node.is_some_and(|node| place(&mapping, node)),
             mapping,
+            file_bytes,
             written_bytes: written_bytes.into(),
             is_released: false.into(),
-        })
+        };
+        let has_holes = metadata.blocks() * STAT_BLOCK_BYTES < metadata.len();
+        if has_holes {
+            memory.allocate(0..metadata.len())?;
+        }
+        Ok(memory)
+    }
+
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.file_bytes.load(Ordering::SeqCst)
+    }
+
+    /// Gives the file this length, within the mapping. No page beyond it may be in use. After an error, the file is no larger than before.
+    pub(crate) fn resize(&self, bytes: u64) -> io::Result<()> {
+        let former = self.file_bytes();
+        if bytes < former {
+            self.file.set_len(bytes)?;
+            self.file_bytes.store(bytes, Ordering::SeqCst);
+            self.written_bytes.fetch_min(bytes, Ordering::Relaxed);
+            self.pins.released(to_usize(bytes)..to_usize(former));
+        } else if bytes > former {
+            self.file.set_len(bytes)?;
+            if let Err(error) = self.allocate(former..bytes) {
+                self.file.set_len(former)?;
+                return Err(error);
+            }
+            self.file_bytes.store(bytes, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {
+        if self.is_placed {
+            // hugetlbfs follows a mapping's policy only for pages that are allocated through it.
+            self.touch(bytes.start, bytes.end - bytes.start);
+        }
+        allocate(&self.file, bytes)
+    }
+
+    /// Whether the file has been removed from its folder.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|it| it.nlink() == 0)
     }
 
     pub(crate) fn written_bytes(&self) -> u64 {
@@ -81,23 +128,13 @@ impl FileMemory {
     }
 }
 
-fn map_whole(file: &File, size_bytes: u64, numa_node: Option<u16>) -> io::Result<Mapping> {
-    file.set_len(size_bytes)?;
-    let mapping = Mapping::of_file(file, 0, size_bytes)?;
-    if file.metadata()?.blocks() * STAT_BLOCK_BYTES >= size_bytes {
-        return Ok(mapping);
+/// Has a mapping take its pages from a NUMA node, and returns whether the kernel agreed.
+fn place(mapping: &Mapping, node: u16) -> bool {
+    let placed = mapping.prefer_numa_node(node);
+    if let Err(error) = &placed {
+        tracing::warn!(node, %error, "memory is not placed beside its GPUs; that needs CAP_SYS_NICE in a container");
     }
-    if let Some(node) = numa_node {
-        match mapping.prefer_numa_node(node) {
-            // hugetlbfs follows a mapping's policy only for pages that are allocated through it.
-            Ok(()) => _ = mapping.populate(0..mapping.addresses().len()),
-            Err(error) => {
-                tracing::warn!(node, %error, "memory is not placed beside its GPUs; that needs CAP_SYS_NICE in a container")
-            }
-        }
-    }
-    allocate(file, 0..size_bytes)?;
-    Ok(mapping)
+    placed.is_ok()
 }
 
 impl Memory for FileMemory {

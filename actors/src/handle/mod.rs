@@ -13,6 +13,7 @@ mod flush;
 mod gate;
 mod gpu;
 mod holds;
+mod losses;
 mod policy;
 mod put;
 mod quotas;
@@ -35,6 +36,7 @@ pub use budget::BudgetError;
 pub(crate) use budget::NodeLimits;
 pub(crate) use disk::DiskTier;
 pub(crate) use gate::{Gate, Permit};
+pub use losses::{LossReason, LostCache, LostStore};
 pub use policy::NEXT_MAX;
 pub use put::{Admission, BlockPut, PutError, Stored};
 pub use writer::{BlockWriter, LentPages};
@@ -91,6 +93,7 @@ struct Inner {
     /// The ends of the chains that are being written block by block, to find each next block's stored ancestor.
     tips: Mutex<Tips<()>>,
     deletion_times: Mutex<DeletionTimes>,
+    losses: Mutex<Vec<LostCache>>,
 }
 
 /// Request latency histograms, by operation.
@@ -125,6 +128,7 @@ impl CacheHandle {
                 seconds,
                 tips: Mutex::default(),
                 deletion_times: Mutex::default(),
+                losses: Mutex::default(),
             }),
         }
     }
@@ -194,8 +198,12 @@ impl CacheHandle {
             let permit = shard.gate.order()?;
             match shard.call(&permit, arena, deadline, ShardMsg::Purge).await {
                 Ok(purged) => Ok(purged),
-                // An incarnation that ended has lost its blocks, and the next one finds the arena closed.
-                Err(RequestError::Stopped) => Ok(ArenaPurge::default()),
+                // An incarnation that ended has lost its blocks, unless they are saved, and the next one finds the arena closed.
+                Err(RequestError::Stopped)
+                    if !self.memory_folder().is_some_and(MemoryFolder::is_saved) =>
+                {
+                    Ok(ArenaPurge::default())
+                }
                 Err(cause) => Err(cause),
             }
         });

@@ -14,7 +14,10 @@ use super::retain::STEP_BLOCKS;
 use crate::clock::Deadline;
 use crate::memory_folder::{NodeState, Phase};
 use crate::shard::{BlockLease, ShardMsg, is_intact};
-use crate::{DomainTag, Encoding, MemoryFolder, RequestError};
+use crate::{DomainTag, Encoding, LossReason, LostStore, MemoryFolder, RequestError};
+
+/// The bytes of an earlier run that one step of the shard clears, in a few milliseconds.
+const CLEAR_STEP_BYTES: u64 = 16 << 20;
 
 #[derive(Debug, thiserror::Error)]
 enum RestoreError {
@@ -71,7 +74,8 @@ impl CacheHandle {
             Ok((state, index)) => self.restore_blocks(state, index, arenas, deletions).await,
             Err(error) => Err(error.into()),
         };
-        let outcome = match restored {
+        let kept = self.apply_budget_to_restored().await;
+        let outcome = match restored.and(kept) {
             Ok(blocks) => {
                 tracing::info!(
                     blocks,
@@ -81,20 +85,24 @@ impl CacheHandle {
                 format!("restored {blocks} blocks")
             }
             Err(error) => {
-                tracing::warn!(%error, "not all blocks in memory are restored");
-                format!("not all blocks are restored: {error}")
+                let outcome = format!("not all blocks are restored: {error}");
+                self.note_lost_cache(LostStore::Memory, LossReason::Damaged(outcome.clone()));
+                outcome
             }
         };
         self.end_restore(folder, Phase::InUse(outcome)).await;
     }
 
-    /// Starts without the last run's blocks.
+    /// Starts without the last run's blocks. That counts as a lost cache, unless the caller has noted one.
     pub async fn discard_memory(&self, reason: &str) {
         let Some(folder) = self.memory_folder() else {
             return;
         };
         if folder.begin_restore().is_some() {
-            tracing::warn!(reason, "the memory starts empty");
+            let losses = self.lost_caches();
+            if losses.iter().all(|it| it.store != LostStore::Memory) {
+                self.note_lost_cache(LostStore::Memory, LossReason::Discarded(reason.to_owned()));
+            }
             self.end_restore(folder, Phase::empty(reason)).await;
         }
     }
@@ -102,8 +110,36 @@ impl CacheHandle {
     /// Opens the folder to writers, and clears the pages of the blocks that were left out in the background.
     async fn end_restore(&self, folder: &MemoryFolder, next: Phase) {
         folder.end_restore(next).await;
-        let cache = self.clone();
-        tokio::spawn(async move { cache.scrub_memory().await });
+        tokio::spawn(self.clone().clear_old_pages());
+    }
+
+    /// Begins a run whose folder has no blocks to restore.
+    pub(crate) fn start_empty(&self, folder: &MemoryFolder) {
+        folder.touch_all();
+        if let Some(reason) = folder.loss() {
+            self.note_lost_cache(LostStore::Memory, reason);
+            tokio::spawn(self.clone().clear_old_pages());
+        }
+    }
+
+    /// Clears what earlier runs left in free pages. That can be all the memory, so the steps are shorter than an erasure's.
+    async fn clear_old_pages(self) -> Result<(), RequestError> {
+        let shard = self.block_shard();
+        let permit = shard.gate.order()?;
+        let clear = |bytes| shard.call(&permit, bytes, Deadline::NEVER, ShardMsg::DiscardFree);
+        let free_bytes = clear(Some(0)).await??;
+        for _ in 0..free_bytes / CLEAR_STEP_BYTES {
+            clear(Some(CLEAR_STEP_BYTES)).await??;
+        }
+        self.scrub_memory().await
+    }
+
+    /// Evicts the restored blocks that do not fit, and returns the number of the others.
+    async fn apply_budget_to_restored(&self) -> Result<u64, RestoreError> {
+        let shard = self.block_shard();
+        let permit = shard.gate.order()?;
+        let kept = shard.call(&permit, (), Deadline::NEVER, ShardMsg::EndRestore);
+        Ok(kept.await?)
     }
 
     /// Writes retained blocks to a disk tier that the last run did not have.
@@ -141,7 +177,7 @@ impl CacheHandle {
         mut index: IndexReader,
         arenas: &BTreeMap<DomainTag, ArenaId>,
         deletions: &[Deletion],
-    ) -> Result<u64, RestoreError> {
+    ) -> Result<(), RestoreError> {
         // A prompt that expired meanwhile would keep the pins of its later blocks.
         let _changing = self.inner.retention.changing.lock().await;
         self.inner.retention.restore(&state.retained);
@@ -154,7 +190,6 @@ impl CacheHandle {
         }
         let shard = self.block_shard();
         let permit = shard.gate.order()?;
-        let mut restored = 0;
         let mut for_disk = Vec::new();
         // The index is in memory, so reading a frame does not wait.
         while let Some(mut blocks) = index.next_blocks(arenas, deletions, self.unix_ms())? {
@@ -169,14 +204,14 @@ impl CacheHandle {
                     Pin::Hard | Pin::Soft | Pin::None => {}
                 }
             }
-            restored = shard
+            shard
                 .call(&permit, blocks, Deadline::NEVER, ShardMsg::Restore)
                 .await?;
         }
         if !for_disk.is_empty() {
             tokio::spawn(self.clone().move_to_disk(for_disk));
         }
-        Ok(restored)
+        Ok(())
     }
 
     /// Verifies the leases at these positions. A damaged block becomes a miss, and leaves memory.
@@ -210,10 +245,11 @@ impl CacheHandle {
             .await;
     }
 
-    /// Seals the memory folder of a node that has stopped, with the blocks of these domains. The next start gets `state` back.
+    /// Seals the memory folder with the blocks of these domains. The next start gets `state` back. A node that still runs then fails all
+    /// requests for blocks. It waits for no disk, and a second call changes nothing.
     ///
     /// # Errors
-    /// If the shard has failed or still runs at the deadline, or the index cannot be written.
+    /// If the shard has failed or is still busy at the deadline, or the index cannot be written.
     pub async fn save_memory(
         &self,
         domains: BTreeMap<ArenaId, DomainTag>,
@@ -226,7 +262,7 @@ impl CacheHandle {
         let shard = self.block_shard();
         let clock = shard.clock.clone();
         let watch = clock.stopwatch();
-        let _stopped = timeout(clock.remaining(deadline), shard.memory.lock()).await?;
+        let paused = timeout(clock.remaining(deadline), shard.pause()).await?;
         let state = NodeState {
             contracts: self
                 .coder()
@@ -237,8 +273,10 @@ impl CacheHandle {
             retained: self.inner.retention.encode().unwrap_or_default(),
             owner: state,
         };
-        let blocks =
-            tokio::task::spawn_blocking(move || folder.save(state, &domains, &clock)).await??;
+        let seal = move || paused.seal(&folder, state, &domains, &clock);
+        let Some(blocks) = tokio::task::spawn_blocking(seal).await?? else {
+            return Ok(());
+        };
         tracing::info!(
             blocks,
             seconds = watch.elapsed().as_secs_f64(),

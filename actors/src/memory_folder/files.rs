@@ -129,8 +129,18 @@ impl Files {
     }
 
     pub(super) fn remove(&self) -> io::Result<()> {
-        self.list()?
-            .into_iter()
-            .try_for_each(|(path, _)| fs::remove_file(path))
+        self.remove_except_parts(0)
+    }
+
+    /// Removes the node's files, except those of the first `count` parts that this user can use.
+    pub(super) fn remove_except_parts(&self, count: usize) -> io::Result<()> {
+        let names = (0..count).map(|number| format!("{PART_PREFIX}{number}"));
+        let kept = Vec::from_iter(names.filter(|name| self.open(name, false).is_ok()));
+        for (path, _) in self.list()? {
+            if !kept.iter().any(|name| path.ends_with(name)) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 }

@@ -1,15 +1,16 @@
 //! The folder whose files are the memory of a node's blocks, so that those outlast a clean restart.
 //!
 //! ```text
-//!   open ── sealed ──► Sealed ── restore ──► Restoring ──► InUse ── save ──► sealed again
-//!     └──── otherwise, with new files ─────────────────────┘ └── the node leaves ──► Released
+//!   open ── sealed ──► Sealed ── restore ──► Restoring ──► InUse ── save ──► Saved
+//!     └──── otherwise, without blocks ─────────────────────┘ └── the node leaves ──► Released
 //! ```
 //!
-//! The seal is the index's name. It is removed before any page or block changes, and returns after the shard has stopped. So a start
-//! that fails early loses nothing, and a crash leaves nothing that could be trusted.
+//! The seal is the index's name. It is removed before any page or block changes, and returns once none can. So a start that fails
+//! early loses nothing, and a crash leaves nothing that could be trusted.
 
 mod files;
 mod open;
+mod resize;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +25,7 @@ use ultrakv_disk::memory_index::{IndexError, IndexReader, IndexWriter};
 
 use self::files::Files;
 use crate::device::{FileAppender, FileMemory, Memory, Region};
-use crate::{BlockWatcher, Clock, DomainTag};
+use crate::{BlockWatcher, Clock, DomainTag, LossReason};
 
 /// The bytes that are mapped at a time in the background. The process cannot change its mappings meanwhile.
 const TOUCH_BYTES: u64 = 2 << 20;
@@ -122,6 +123,8 @@ pub(crate) enum Phase {
     Restoring,
     /// Blocks can be stored. The text says how this run began.
     InUse(String),
+    /// The files are sealed for the next run, so no block may be stored or deleted.
+    Saved,
     /// The node has left its cluster.
     Released,
 }
@@ -147,8 +150,13 @@ struct Inner {
     files: Files,
     parts: Vec<Arc<FileMemory>>,
     page_bytes: u32,
-    part_bytes: u64,
+    /// The unit in which the parts' files grow and shrink.
+    chunk_bytes: u64,
     index_bytes: u64,
+    /// Whether the folder had no files when it was opened.
+    is_new: bool,
+    /// Why the blocks that it had then could not be used.
+    loss: Option<LossReason>,
     watcher: Option<Arc<dyn BlockWatcher>>,
     phase: watch::Sender<Phase>,
     /// The last run's summary, until the restore takes it.
@@ -182,6 +190,28 @@ impl MemoryFolder {
         matches!(*self.inner.phase.borrow(), Phase::InUse(_))
     }
 
+    /// Whether the folder had no files when it was opened.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.inner.is_new
+    }
+
+    /// Whether a file of blocks was deleted while in use. Its blocks can be read, but will not outlast the process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        self.is_in_use() && self.inner.parts.iter().any(|part| part.is_deleted())
+    }
+
+    pub(crate) fn is_saved(&self) -> bool {
+        *self.inner.phase.borrow() == Phase::Saved
+    }
+
+    pub(crate) fn loss(&self) -> Option<LossReason> {
+        self.inner.loss.clone()
+    }
+
     /// Says what became of the last run's blocks, for operators.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -192,6 +222,7 @@ impl MemoryFolder {
             }
             Phase::Restoring => "restoring the blocks".to_owned(),
             Phase::InUse(beginning) => beginning,
+            Phase::Saved => "saved for the next start".to_owned(),
             Phase::Released => "freed, because the node has left".to_owned(),
         }
     }
@@ -220,8 +251,9 @@ impl MemoryFolder {
         let _closed = phase.wait_for(Phase::is_restored).await;
     }
 
+    /// The size of each part's mapping, up to which its file can grow.
     pub(crate) fn part_bytes(&self) -> u64 {
-        self.inner.part_bytes
+        self.inner.parts.first().map_or(0, |part| part.size_bytes())
     }
 
     /// A region without claims over the memory.
@@ -249,8 +281,8 @@ impl MemoryFolder {
     /// Maps all pages on other threads, so that requests do not wait for page faults.
     pub(crate) fn touch_all(&self) {
         for part in &self.inner.parts {
+            let bytes = part.file_bytes();
             let part = Arc::downgrade(part);
-            let bytes = self.inner.part_bytes;
             tokio::task::spawn_blocking(move || {
                 for offset in (0..bytes.div_ceil(TOUCH_BYTES)).map(|step| step * TOUCH_BYTES) {
                     let Some(part) = part.upgrade() else { return };
@@ -299,16 +331,35 @@ impl MemoryFolder {
         *self.inner.stopped_shard.lock() = shard;
     }
 
-    /// Writes the index of the stopped shard, seals the folder, and returns the number of blocks. It blocks.
+    /// Seals a folder that is in use, and returns the number of its blocks. It blocks. The caller keeps the block shard from running, and
+    /// passes its tables unless it has stopped.
     pub(crate) fn save(
         &self,
+        running: Option<&mut Shard>,
+        node: NodeState,
+        domains: &BTreeMap<ArenaId, DomainTag>,
+        clock: &Clock,
+    ) -> io::Result<Option<usize>> {
+        let phase = self.phase();
+        if !matches!(phase, Phase::InUse(_)) {
+            return Ok(None);
+        }
+        let mut stopped = self.inner.stopped_shard.lock();
+        let shard = running.or(stopped.as_mut());
+        let shard = shard.ok_or_else(|| io::Error::other("the shard did not stop cleanly"))?;
+        let blocks = self.write_index(shard, node, domains, clock)?;
+        self.advance(&phase, Phase::Saved);
+        Ok(Some(blocks))
+    }
+
+    fn write_index(
+        &self,
+        shard: &mut Shard,
         node: NodeState,
         domains: &BTreeMap<ArenaId, DomainTag>,
         clock: &Clock,
     ) -> io::Result<usize> {
         let inner = &*self.inner;
-        let shard = inner.stopped_shard.lock().take();
-        let mut shard = shard.ok_or_else(|| io::Error::other("the shard did not stop cleanly"))?;
         let summary = Summary {
             page_bytes: inner.page_bytes,
             written_bytes: inner

@@ -96,6 +96,9 @@ pub(super) fn step_blocks(state: &mut ShardState, message: ShardMsg) {
 /// Handles one message. Returns whether the shard extension has more work for another step.
 #[expect(clippy::too_many_lines, reason = "one arm a message, and nothing else")]
 fn step(state: &mut ShardState, message: ShardMsg) -> bool {
+    if state.refuses(&message) {
+        return false;
+    }
     let mut has_more_work = false;
     match message {
         ShardMsg::Match(request) => respond(state, request, match_chain),
@@ -132,6 +135,7 @@ fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             respond(state, request, |state, ()| state.shard.chains_by_value())
         }
         ShardMsg::Restore(request) => respond(state, request, ShardState::restore),
+        ShardMsg::EndRestore(request) => respond(state, request, |state, ()| state.end_restore()),
         ShardMsg::Verified(request) => respond(state, request, ShardState::record_verified),
         ShardMsg::Samples(request) => respond(state, request, ShardState::take_samples),
         ShardMsg::Unhashed(request) => respond(state, request, ShardState::lend_unhashed),
@@ -343,6 +347,7 @@ fn evict(state: &mut ShardState, step: EvictionStep) -> EvictionOutcome {
     }
 
     state.settle_budget();
+    state.resize_folder();
     state.set_demotion(Demotion::Background);
     let budget = state.budget;
     let usage = state.shard.usage_after_demotion();

@@ -54,8 +54,10 @@ pub(crate) enum ShardMsg {
     Announce(ShardRequest<(u32, u32), BlockPage>),
     /// Returns all blocks as chains, the most valuable first.
     Rank(ShardRequest<(), Vec<Vec<RankedBlock>>>),
-    /// Takes over blocks from a memory folder's index, and returns the number of all blocks.
-    Restore(ShardRequest<Vec<SavedBlock>, u64>),
+    /// Takes over blocks of the last run, whatever the budget.
+    Restore(ShardRequest<Vec<SavedBlock>, ()>),
+    /// Applies the budget to the restored blocks, and returns the number that is left.
+    EndRestore(ShardRequest<(), u64>),
     /// Gives restored blocks their samples, or none if they are damaged.
     Verified(ShardRequest<Vec<(BlockKey, Option<Sample>)>, ()>),
     /// Returns the samples of the blocks with these keys and checksums, and queues the blocks for a full hash.

@@ -24,6 +24,7 @@ mod report;
 mod reserve;
 mod restore;
 mod samples;
+mod seal;
 mod share;
 mod state;
 mod timed;

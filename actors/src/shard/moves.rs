@@ -1,4 +1,4 @@
-//! Chooses the blocks that move to other pages unchanged: to empty pinned chunks beyond the budget, or to become contiguous.
+//! Chooses the blocks that move to other pages unchanged: to empty the chunks beyond the budget, or to become contiguous.
 
 use std::sync::atomic::Ordering;
 

@@ -55,7 +55,6 @@ impl ShardState {
             // Sets the limit.
             self.feed(Event::Tick);
         }
-        // A memory folder has no limit, and is pinned as a whole.
         let bytes = self.shard.pinned_part_bytes().unwrap_or(u64::MAX);
         let now = self.link.port.clock.now();
         let has_waited = self

@@ -79,7 +79,7 @@ pub(crate) struct ShardPort {
 pub(crate) struct Incarnation {
     pub(crate) boot_id: BootId,
     actor: ActorRef<ShardMsg>,
-    state: Weak<tokio::sync::Mutex<ShardState>>,
+    pub(super) state: Weak<tokio::sync::Mutex<ShardState>>,
     /// A channel that closes when the shard incarnation's state is dropped.
     ended: watch::Receiver<()>,
     /// Leases whose readers are done. At most one `Released` message is pending for them, and the list is bounded by the number of

@@ -86,6 +86,12 @@ pub(crate) struct ShardState {
     pub(super) is_ticking: bool,
     /// Set during a shard step, and so left set by a panic. The shard's state is not used again after that.
     pub(super) is_in_step: bool,
+    /// Set from the first block that the memory folder restores to the last.
+    pub(super) is_restoring: bool,
+    /// Set once the memory folder is sealed for the next run.
+    pub(super) is_sealed: bool,
+    /// Set while the memory folder's files cannot be resized.
+    pub(super) is_folder_stuck: bool,
     extension: Option<Box<dyn ShardExtension>>,
     /// The node's quotas. The state machine has this shard's part of them.
     pub(super) quotas: Arc<ShardQuotas>,
@@ -139,6 +145,9 @@ impl ShardState {
             is_evicting: false,
             is_ticking: false,
             is_in_step: true,
+            is_restoring: false,
+            is_sealed: link.folder.as_ref().is_some_and(MemoryFolder::is_saved),
+            is_folder_stuck: false,
             extension: None,
             quotas: Arc::default(),
             published: Published::default(),
@@ -436,7 +445,8 @@ impl ShardState {
 
     fn apply_budget(&mut self) -> Fit {
         self.follow_other_shards();
-        let budget = self.demote_from_spare(self.budget_left(self.link.port.settings().budget));
+        let budget = self.budget_left(self.link.port.settings().budget);
+        let budget = self.demote_from_spare(self.raise_for_restore(budget));
         if self.settled == Some(budget) {
             self.link
                 .port
