@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::timeout;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     ActorInfo, BlockPut, BootId, Coder, Domain, LeasedBlock, Node, PolicyReport, PrefetchHandle,
@@ -39,6 +40,10 @@ use crate::storage::Folders;
 const DISK_LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a start waits for the blocks of a memory folder. That is enough for tens of millions.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a stop waits for Raft, which has synced all that it acknowledged.
+const RAFT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stop waits for its peers to learn that the connections are closed.
+const TRANSPORTS_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interface to the cluster for the API layers. Cheap to clone.
 #[derive(Clone)]
@@ -141,8 +146,7 @@ impl ClusterHandle {
                 || cache.memory_folder().is_some() && !reports.is_idle()
         };
         while is_unlisted() && !deadline.passed(clock.now()) {
-            let _no_change =
-                tokio::time::timeout(Duration::from_millis(10), changes.changed()).await;
+            let _no_change = timeout(Duration::from_millis(10), changes.changed()).await;
         }
     }
 
@@ -576,21 +580,53 @@ impl ClusterHandle {
         }
     }
 
-    /// Stops Raft and the transports on this node, and syncs its entry log. Call it after the listeners are closed and before the
-    /// actors stop.
+    /// Stops Raft and the transports on this node, seals its memory folder, and syncs its entry log. Call it after the listeners are closed
+    /// and before the actors stop. The seal waits for no disk, and nothing is waited for beyond the deadline.
     pub async fn shut_down(&self, deadline: Deadline) {
-        let reconciler = &self.inner.reconciler;
-        self.inner.tenures.shutdown().await;
-        reconciler.consensus.shutdown().await;
-        if let Some(transports) = &reconciler.transports {
+        let seal_and_sync = async {
+            self.close_transports(deadline).await;
+            tokio::join!(self.seal_memory(deadline), self.close_entry_log(deadline));
+        };
+        tokio::join!(self.stop_raft(deadline), seal_and_sync);
+    }
+
+    async fn stop_raft(&self, deadline: Deadline) {
+        let stop = async {
+            self.inner.tenures.shutdown().await;
+            self.inner.reconciler.consensus.shutdown().await;
+        };
+        let within = self.clock().remaining(deadline).min(RAFT_STOP_TIMEOUT);
+        if timeout(within, stop).await.is_err() {
+            tracing::warn!("Raft did not stop in time; the disk of node.data may hang");
+        }
+    }
+
+    async fn close_transports(&self, deadline: Deadline) {
+        if let Some(transports) = &self.inner.reconciler.transports {
+            let deadline = deadline.min(self.clock().deadline(TRANSPORTS_CLOSE_TIMEOUT));
             transports.quic.close(deadline).await;
             transports.bulk.close(deadline).await;
         }
-        reconciler.host.close_log().await;
     }
 
-    /// Stops the node's actors after [`Self::shut_down`], and seals its memory folder. It waits up to `within` for the actors.
-    /// Returns whether all succeeded.
+    async fn close_entry_log(&self, deadline: Deadline) {
+        let close = self.inner.reconciler.host.close_log();
+        if timeout(self.clock().remaining(deadline), close)
+            .await
+            .is_err()
+        {
+            tracing::warn!("the last writes of entries did not reach the disk");
+        }
+    }
+
+    /// Seals the memory folder, if there is one, and returns `false` if that fails. Requests for blocks fail from then on.
+    #[doc(hidden)]
+    pub async fn seal_memory(&self, deadline: Deadline) -> bool {
+        self.inner.reconciler.seal_memory(deadline).await
+    }
+
+    /// Stops the node's actors after [`Self::shut_down`], and waits up to `within` for them. Returns whether they stopped in time, and the
+    /// memory folder is sealed.
     pub async fn stop_node(&self, within: Duration) -> bool {
         self.inner
             .reconciler

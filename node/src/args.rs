@@ -228,7 +228,7 @@ The first node of a cluster, and each further one:
 On SIGTERM or Ctrl-C the node reports not ready and hands its slots to other members
 (limits.drain_timeout). It keeps serving for at least limits.shutdown_delay, then
 refuses new connections and finishes its requests (limits.shutdown_timeout).
-A second signal stops it at once.")]
+A second Ctrl-C skips the waiting.")]
 pub(crate) struct StartArguments {
     /// Settings.
     #[command(flatten)]

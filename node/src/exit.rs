@@ -7,6 +7,8 @@ use std::ffi::c_int;
 use std::fmt;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
+use std::thread;
+use std::time::Duration;
 
 use crate::output;
 
@@ -115,6 +117,17 @@ fn exit_at_once(status: Status) -> ! {
     // There is nowhere to report a failure of this.
     let _ = io::stdout().flush();
     _exit(status.number().into())
+}
+
+/// Ends the process as failed after this time, whatever it waits for then.
+pub(crate) fn at_the_latest(within: Duration) {
+    let watch = move || {
+        thread::sleep(within);
+        exit_at_once(Status::Failed)
+    };
+    if let Err(error) = thread::Builder::new().name("exit".to_owned()).spawn(watch) {
+        tracing::warn!(%error, "the rest of the stop has no time limit");
+    }
 }
 
 /// Returns the exit code of a success. A failure is printed to stderr, and ends the process.

@@ -86,14 +86,20 @@ fn cgroup_bytes(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let lowest = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (mount, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
-            "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+        let (mount, files): (_, &[_]) = match controllers {
+            // Above `memory.high`, the kernel stalls the node until it frees memory.
+            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
+            "memory" => ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
             _ => return None,
         };
         let limit = |group: &Path| {
-            let text = fs::read_to_string(root.join(mount).join(group).join(file));
-            text.ok()?.trim().parse::<u64>().ok()
+            let folder = root.join(mount).join(group);
+            let texts = files
+                .iter()
+                .filter_map(|file| fs::read_to_string(folder.join(file)).ok());
+            texts
+                .filter_map(|text| text.trim().parse::<u64>().ok())
+                .min()
         };
         Path::new(group).ancestors().filter_map(limit).min()
     };
@@ -124,6 +130,8 @@ mod tests {
         assert!(warns_with(3 << 29, "the machine's memory of 2.0 GiB"));
         write("sys/fs/cgroup/pod/memory.max", "536870912\n");
         assert!(warns_with(0, "the cgroup's memory limit of 512.0 MiB"));
+        write("sys/fs/cgroup/pod/node/memory.high", "402653184\n");
+        assert!(warns_with(0, "the cgroup's memory limit of 384.0 MiB"));
         write("sys/fs/cgroup/memory/memory.limit_in_bytes", "268435456\n");
         assert!(warns_with(0, "the cgroup's memory limit of 256.0 MiB"));
     }

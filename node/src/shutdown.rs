@@ -1,23 +1,36 @@
-//! Graceful shutdown: signals, order and timeouts.
+//! Graceful shutdown: order and timeouts.
 //!
 //! The node first reports not ready. A member then hands over its slots while the listeners are still open, so that every
 //! request is served or forwarded. Once load balancers have had time to notice, it stops accepting connections, finishes the
-//! requests in progress, stops the actors and seals the memory folder. Without such a folder, memory is written to the disk tier all
-//! the while. A second signal exits at once.
+//! requests in progress and seals the memory folder. Only then does it wait for its disks, and stop the actors. Without such a folder,
+//! memory is written to the disk tier all the while.
+//!
+//! The steps after the requests end within 10 s of their deadline, which the Helm chart's grace period relies on.
 
 use std::io::Read as _;
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
 use ultrakv_actors::{CacheHandle, Clock, Deadline, RequestError};
 use ultrakv_cluster::{ClusterHandle, SteppedAside};
+use ultrakv_gateway::Gateway;
 
 use crate::boot::Running;
-use crate::exit::{Failure, Status};
+use crate::exit::{self, Failure, Status};
+use crate::signals::Interrupts;
+use crate::telemetry;
 
+/// The time beyond the requests' deadline for the gateway to put down its tasks, and to write its last records.
+const GATEWAY_AFTER: Duration = Duration::from_secs(4);
+/// The time beyond the requests' deadline for that, and for the entry log to reach its disk.
+const DISKS_AFTER: Duration = Duration::from_secs(6);
 /// The timeout for stopping the actors once no request is left: they only have to write their final stats.
-const ACTORS_WITHIN: Duration = Duration::from_secs(5);
+const ACTORS_WITHIN: Duration = Duration::from_secs(3);
+/// The time from then until the process must have ended. Closing a file on a disk that hangs takes for ever.
+const EXIT_WITHIN: Duration = Duration::from_secs(1);
+/// The time for the requests of a node that cannot go on.
+const ABANDON_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often new blocks are written to disk while requests finish.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,48 +44,6 @@ pub(crate) struct Grace {
     pub(crate) hand_over: Duration,
     /// The timeout for finishing requests in progress and writing memory to disk.
     pub(crate) finish: Duration,
-}
-
-/// Handlers for SIGTERM and SIGINT.
-pub(crate) struct Interrupts {
-    terminate: Signal,
-    interrupt: Signal,
-    has_received: bool,
-}
-
-impl Interrupts {
-    /// Replaces the default handlers of both signals.
-    ///
-    /// # Errors
-    /// If the system refuses, which it does only for signals that cannot be caught.
-    pub(crate) fn listen() -> Result<Self, Failure> {
-        let on = |kind, name: &str| {
-            signal(kind).map_err(|error| Failure::caused(&format!("listening for {name}"), &error))
-        };
-        Ok(Self {
-            terminate: on(SignalKind::terminate(), "SIGTERM")?,
-            interrupt: on(SignalKind::interrupt(), "SIGINT")?,
-            has_received: false,
-        })
-    }
-
-    /// Waits for the next signal, and returns its name.
-    pub(crate) async fn next(&mut self) -> &'static str {
-        let name = tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-        };
-        self.has_received = true;
-        name
-    }
-
-    /// Waits for the second signal. A parent may close stdin and send one signal, and those arrive in either order.
-    async fn second(&mut self) -> &'static str {
-        if !self.has_received {
-            self.next().await;
-        }
-        self.next().await
-    }
 }
 
 /// Waits until stdin closes, which means that the parent process has exited or wants this one to stop.
@@ -94,7 +65,7 @@ pub(crate) async fn stdin_closed() {
     }
 }
 
-/// Shuts the components down in order; a second signal ends the process at once.
+/// Shuts the components down in order. After a second SIGINT, it only seals the memory folder.
 ///
 /// # Errors
 /// If requests or actors had to be dropped at the deadline.
@@ -103,13 +74,35 @@ pub(crate) async fn close(
     grace: Grace,
     interrupts: &mut Interrupts,
 ) -> Result<(), Failure> {
+    let cluster = running.cluster.clone();
     tokio::select! {
         outcome = close_in_order(running, grace) => outcome,
-        name = interrupts.second() => {
-            tracing::warn!(signal = name, "received a second signal: exiting now");
+        () = interrupts.hurried() => {
+            tracing::warn!("received a second SIGINT: exiting now");
+            cluster.seal_memory(cluster.clock().deadline(ACTORS_WITHIN)).await;
+            exit::at_the_latest(EXIT_WITHIN);
             Err(Failure::reported(Status::Failed))
         }
     }
+}
+
+/// Stops a node that cannot go on. It hands nothing over, and the others take over when it stops responding.
+pub(crate) async fn abandon(running: Running) {
+    let cluster = &running.cluster;
+    running.gateway.announce_stop();
+    stop_serving(running.gateway, cluster, ABANDON_WITHIN).await;
+    cluster.stop_node(ACTORS_WITHIN).await;
+}
+
+/// Finishes the requests `within` this time, seals the memory folder and syncs the entry log. Returns whether all requests finished.
+async fn stop_serving(gateway: Gateway, cluster: &ClusterHandle, within: Duration) -> bool {
+    let clock = cluster.clock();
+    let disks_deadline = clock.deadline(within + DISKS_AFTER);
+    let close = gateway.shutdown(clock.deadline(within));
+    let finished = timeout(within + GATEWAY_AFTER, close).await;
+    cluster.shut_down(disks_deadline).await;
+    exit::at_the_latest(clock.remaining(disks_deadline) + ACTORS_WITHIN + EXIT_WITHIN);
+    finished.unwrap_or(false)
 }
 
 async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
@@ -127,10 +120,8 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
         hand_over(&cluster, clock.deadline(grace.hand_over)).await;
         // Load balancers keep sending requests here until they have polled `/readyz` again.
         notice.await;
-        let deadline = clock.deadline(grace.finish);
-        closing.send_replace(deadline);
-        let finished = gateway.shutdown(deadline).await;
-        cluster.shut_down(clock.deadline(ACTORS_WITHIN)).await;
+        closing.send_replace(clock.deadline(grace.finish));
+        let finished = stop_serving(gateway, &cluster, grace.finish).await;
         drop(closing);
         finished
     };
@@ -212,13 +203,14 @@ async fn flush(
         if is_closed {
             return outcome;
         }
-        let _unchanged = tokio::time::timeout(FLUSH_INTERVAL, deadlines.changed()).await;
+        let _unchanged = timeout(FLUSH_INTERVAL, deadlines.changed()).await;
     }
 }
 
 /// Seals the memory folder of a node whose listeners did not open, so that a bad setting does not cost its blocks.
 pub(crate) async fn abandon_start(cluster: &ClusterHandle) {
     if cluster.cache().memory_folder().is_some() {
+        telemetry::detach_log();
         cluster
             .shut_down(cluster.clock().deadline(ACTORS_WITHIN))
             .await;

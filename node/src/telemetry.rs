@@ -1,6 +1,7 @@
 //! Sets up logging to stderr and the metrics recorder behind `/metrics`.
 
 mod ecs;
+mod output;
 mod span_fields;
 
 use std::io::{self, IsTerminal as _};
@@ -12,6 +13,8 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use ultrakv_config::{LogFormat, LogSettings};
 
+use self::output::Output;
+pub(crate) use self::output::{detach_log, flush_log};
 use crate::exit::{Failure, Status};
 
 /// Bounds of histograms in seconds: a response hit takes a tenth of a millisecond, a long generation minutes. The
@@ -66,13 +69,13 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
     let started: Result<(), TryInitError> = if text {
         let ansi = io::stderr().is_terminal()
             && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        base.with(Layer::new().with_writer(io::stderr).with_ansi(ansi))
+        base.with(Layer::new().with_writer(|| Output).with_ansi(ansi))
             .try_init()
     } else if settings.ecs {
         let layer = Layer::new()
             .fmt_fields(span_fields::SpanFields)
             .event_format(ecs::Ecs);
-        base.with(layer.with_writer(io::stderr)).try_init()
+        base.with(layer.with_writer(|| Output)).try_init()
     } else {
         base.with(
             Layer::new()
@@ -80,7 +83,7 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
                 .flatten_event(true)
                 .with_span_list(false)
                 .fmt_fields(span_fields::SpanFields)
-                .with_writer(io::stderr),
+                .with_writer(|| Output),
         )
         .try_init()
     };

@@ -439,7 +439,7 @@ impl ClusterHandle {
         if let Some(folder) = self.cache().memory_folder() {
             checks.push(Check {
                 name: "memory",
-                ok: true,
+                ok: folder.is_in_use(),
                 entries_only: false,
                 detail: folder.describe(),
             });

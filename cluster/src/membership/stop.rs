@@ -1,24 +1,36 @@
-//! Stops this node's actors, and seals its memory folder.
+//! Seals this node's memory folder, and stops its actors.
 
 use std::time::Duration;
 
-use ultrakv_actors::Node;
+use tokio::time::timeout;
+use ultrakv_actors::{Deadline, Node};
 
 use super::ReconcilerShared;
 
 impl ReconcilerShared {
+    /// As [`crate::ClusterHandle::seal_memory`].
+    pub(crate) async fn seal_memory(&self, deadline: Deadline) -> bool {
+        let seal = async {
+            let left = self.clock.remaining(deadline);
+            let Some(state) = timeout(left, self.memory_state()).await? else {
+                return Ok(());
+            };
+            let domains = self.domains.load().tags();
+            self.cache.save_memory(domains, state, deadline).await
+        };
+        let sealed = seal.await;
+        if let Err(error) = &sealed {
+            tracing::error!(%error, "the memory is not saved; the next start will be empty");
+        }
+        sealed.is_ok()
+    }
+
     /// As [`crate::ClusterHandle::stop_node`].
     pub(crate) async fn stop_node(&self, node: &Node, within: Duration) -> bool {
-        let deadline = || self.clock.deadline(within);
-        let state = self.memory_state().await;
-        let domains = self.domains.load().tags();
-        let is_clean = node.stop(deadline()).await;
-        if let Some(state) = state
-            && let Err(error) = self.cache.save_memory(domains, state, deadline()).await
-        {
-            tracing::error!(%error, "the memory is not saved; the next start will be empty");
-            return false;
-        }
-        is_clean
+        let deadline = self.clock.deadline(within);
+        // A restore may have begun since the first attempt.
+        let is_sealed = self.seal_memory(deadline).await;
+        let is_clean = node.stop(deadline).await;
+        is_sealed && is_clean
     }
 }

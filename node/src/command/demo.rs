@@ -28,7 +28,7 @@ use crate::args::DemoArguments;
 use crate::exit::{Failure, Status};
 use crate::hub::{self, Part};
 use crate::output;
-use crate::shutdown::Interrupts;
+use crate::signals::Interrupts;
 
 /// The timeout for the whole demo, from the first process to the last response.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(600);

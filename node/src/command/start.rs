@@ -8,7 +8,8 @@ use crate::announce::Announcement;
 use crate::args::StartArguments;
 use crate::boot::{self, Running};
 use crate::exit::{Failure, Status};
-use crate::shutdown::{self, Grace, Interrupts};
+use crate::shutdown::{self, Grace};
+use crate::signals::Interrupts;
 use crate::{heap, memory, numa, settings, telemetry};
 
 /// Starts the node and serves until it is stopped.
@@ -32,6 +33,7 @@ pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
     let outcome = runtime.block_on(serve(arguments, loaded));
     // A generation that was cut off by the deadline may still be computing on a blocking thread; it is not waited for.
     runtime.shutdown_background();
+    telemetry::flush_log();
     outcome
 }
 
@@ -69,6 +71,7 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
     let running = tokio::select! {
         running = &mut boot => running?,
         name = interrupts.next() => {
+            telemetry::detach_log();
             // Once the restore has begun, only an orderly stop keeps the blocks.
             if sealed_folder.is_some_and(|it| !MemoryFolder::is_sealed(&it))
                 && let Ok(running) = tokio::time::timeout(grace.finish, boot).await
@@ -82,23 +85,13 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
     if is_numa_aware {
         numa::bind(&running);
     }
-    announce(arguments, &running)?;
-    let stdin = async {
-        if arguments.stop_with_stdin {
-            shutdown::stdin_closed().await;
-        } else {
-            std::future::pending::<()>().await;
-        }
-    };
-    let trigger = tokio::select! {
-        name = interrupts.next() => name,
-        () = stdin => "stdin closed",
-        never = heap::purge() => match never {},
-        reason = running.node.stopped() => return Err(actors_stopped(reason)),
-        error = running.cluster.failed() => {
-            // Exit at once: the node cannot hand anything over, and the others take over when it stops responding.
-            let failure = Failure::caused("running as a cluster member", &error);
-            return Err(failure.code(error.code()).hint(error.hint()));
+    let trigger = wait_for_stop(arguments, &running, &mut interrupts).await;
+    telemetry::detach_log();
+    let trigger = match trigger {
+        Ok(trigger) => trigger,
+        Err(failure) => {
+            shutdown::abandon(running).await;
+            return Err(failure);
         }
     };
     tracing::info!(
@@ -109,6 +102,35 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
         "stopping"
     );
     shutdown::close(running, grace, &mut interrupts).await
+}
+
+/// Announces the node, and returns what asks it to stop.
+///
+/// # Errors
+/// As soon as the node cannot go on.
+async fn wait_for_stop(
+    arguments: &StartArguments,
+    running: &Running,
+    interrupts: &mut Interrupts,
+) -> Result<&'static str, Failure> {
+    announce(arguments, running)?;
+    let stdin = async {
+        if arguments.stop_with_stdin {
+            shutdown::stdin_closed().await;
+        } else {
+            std::future::pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        name = interrupts.next() => Ok(name),
+        () = stdin => Ok("stdin closed"),
+        never = heap::purge() => match never {},
+        reason = running.node.stopped() => Err(actors_stopped(reason)),
+        error = running.cluster.failed() => {
+            let failure = Failure::caused("running as a cluster member", &error);
+            Err(failure.code(error.code()).hint(error.hint()))
+        }
+    }
 }
 
 /// Returns the failure for a node whose actors have stopped.

@@ -13,7 +13,7 @@ use super::folder::Folder;
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
 use crate::hub::{self, Part};
-use crate::shutdown::Interrupts;
+use crate::signals::Interrupts;
 use crate::{output, settings};
 
 /// The least distance between the ports of consecutive nodes.
