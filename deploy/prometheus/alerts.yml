@@ -93,6 +93,14 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The cluster has no leader, so entries are unavailable."}
+      - alert: CacheLost
+        expr: time() - ultrakv_cache_lost_timestamp_seconds < 3600
+        labels: {severity: warning}
+        annotations: {summary: "A node lost its blocks in {{ $labels.store }} ({{ $labels.reason }}); `ultrakv doctor` says more."}
+      - alert: MemoryFolderDeleted
+        expr: ultrakv_memory_folder_deleted == 1
+        labels: {severity: warning}
+        annotations: {summary: "A node's memory folder was deleted, so its next start will be empty."}
       - alert: DiskTierFailing
         expr: ultrakv_entry_log_ready == 0 or ultrakv_disk_ready == 0 or ultrakv_disk_folders_failed > 0
         for: 10m

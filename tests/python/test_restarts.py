@@ -3,12 +3,13 @@
 import json
 import os
 import pathlib
+import re
 import shutil
 import socket
 import tarfile
 
 import pytest
-from harness import persistence, prompts, restarts, testbed
+from harness import diagnosis, persistence, prompts, restarts, testbed
 from harness.persistence import Api, refused_start, stop
 from harness.restarts import beginning, loadable, start_with, store, whole
 from harness.testbed import KIB, MIB, wait_until
@@ -117,25 +118,63 @@ def put_an_old_copy_back(node, folder):
     shutil.copytree(copy, folder, dirs_exist_ok=True)
 
 
+def findings(node, code):
+    return [finding["detail"] for finding in diagnosis.diagnose(node)["findings"] if finding["code"] == code and finding["is_problem"]]
+
+
+def losses(node):
+    """The stores and reasons in the metric."""
+    metrics = node.get("/metrics", "admin")[1].decode()
+    return re.findall(r'(?m)^ultrakv_cache_lost_timestamp_seconds\{store="(\w+)",reason="(\w+)"\} [1-9]', metrics)
+
+
 @pytest.mark.parametrize(
-    ("event", "reason"),
+    ("event", "label", "reason"),
     [
-        (crash, "did not stop cleanly"),
-        (run_without_the_folder, "not from this node's last run"),
-        (become_another_node, "not from this node's last run"),
-        (put_an_old_copy_back, "not from this node's last run"),
-        (lambda _, folder: restarts.flip_bit(folder / "memory-index", 8 * 9000), "index is damaged"),
-        (lambda _, folder: os.truncate(folder / "memory-0", 4096), "cut short"),
-        (lambda node, _: node.command.append("--set=cache.page_bytes=4KiB"), "cache.page_bytes was 1024"),
+        (crash, "unclean_stop", "did not stop cleanly"),
+        (run_without_the_folder, "discarded", "not from this node's last run"),
+        (become_another_node, "discarded", "not from this node's last run"),
+        (put_an_old_copy_back, "discarded", "not from this node's last run"),
+        (lambda _, folder: restarts.flip_bit(folder / "memory-index", 8 * 9000), "damaged", "index is damaged"),
+        (lambda _, folder: os.truncate(folder / "memory-0", 4096), "damaged", "cut short"),
+        (lambda node, _: node.command.append("--set=cache.page_bytes=4KiB"), "incompatible", "cache.page_bytes was 1024"),
     ],
 )
-def test_a_node_starts_empty_and_says_why(stopped, folder, event, reason):
+def test_a_node_starts_empty_and_says_why(stopped, folder, event, label, reason):
     event(stopped, folder)
     stopped.start()
     assert reason in beginning(stopped) and reason in stopped.log.read_text()
+    assert [reason in detail for detail in findings(stopped, "cache_lost")] == [True]
+    assert losses(stopped) == [("memory", label)]
     assert not any(loadable(stopped, TEN))
     wait_until(lambda: not prompts.files_with("-secret", folder), "the old bytes to go")
     store(stopped, TEN)
+
+
+def test_deleted_folders_are_reported_at_once_and_at_the_next_start(binary, folder, tmp_path):
+    with testbed.start_node(binary, restarts.settings(folder) | disk(tmp_path / "disk"), arguments=["--data", tmp_path / "data"]) as node:
+        assert losses(node) == []
+        persistence.restart(node)
+        assert losses(node) == diagnosis.problems(node) == []
+        shutil.rmtree(folder)
+        shutil.rmtree(tmp_path / "disk")
+        assert findings(node, "memory_folder_deleted") and findings(node, "disk_folder_deleted")
+        wait_until(lambda: testbed.metric(node, "ultrakv_memory_folder_deleted") == 1, "the metric")
+        node.close()
+        node.start()
+        assert "the memory folder started empty: its files are gone" in findings(node, "cache_lost")
+        assert ("memory", "missing") in losses(node)
+
+
+def test_a_start_after_a_crash_reuses_the_files_and_an_erasure_reaches_their_old_bytes(binary, folder):
+    with testbed.start_node(binary, restarts.settings(folder, 64 * MIB)) as node, (folder / "memory-0").open("r+b") as memory:
+        store(node, TEN, "ann")
+        testbed.kill(node)
+        os.pwrite(memory.fileno(), b"ann-secret", 64 * MIB - 10)
+        node.start()
+        prompts.erase(node, "ann")
+        assert os.fstat(memory.fileno()).st_nlink == 1
+        assert not prompts.files_with("ann-secret", folder)
 
 
 def test_a_damaged_block_is_a_miss_and_can_be_stored_again(stopped, folder):

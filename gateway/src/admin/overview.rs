@@ -2,6 +2,7 @@
 
 mod cluster_checks;
 mod gpu_checks;
+mod loss_checks;
 mod node_checks;
 mod sample;
 

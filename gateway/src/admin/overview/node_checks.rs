@@ -34,6 +34,7 @@ pub(super) async fn findings(
     caching(&mut found, state, stats);
     memory(&mut found, state, stats);
     found.extend(stored_work(state).await);
+    found.extend(super::loss_checks::findings(state));
     found.extend(super::gpu_checks::findings(gpus));
     for warning in state.certificates.warnings(state.clock.unix()) {
         found.push(of_warning("certificates", warning.code, &warning));
