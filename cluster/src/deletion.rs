@@ -9,6 +9,7 @@
 //! [`stores`] has what the node tells the cluster about its durable stores.
 
 pub(crate) mod blocks;
+mod diagnosis;
 pub(crate) mod purge;
 pub(crate) mod replay;
 pub(crate) mod stores;

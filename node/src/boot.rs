@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use ultrakv_actors::{
-    Clock, Disk, DiskError, Gpus, LossReason, LostStore, MemoryFolder, MemoryFolderError, Node,
-    NodePlan, buffer_limit,
+    Clock, Disk, DiskError, Gpus, MemoryFolder, MemoryFolderError, Node, NodePlan, buffer_limit,
 };
 use ultrakv_base::to_usize;
 use ultrakv_cache::Dtype;
@@ -24,9 +23,6 @@ use ultrakv_model::{Encoder, Engine, EngineOptions, ModelSource};
 use crate::exit::{Failure, Status};
 use crate::hub::{self, Part};
 use crate::{memory, shutdown, version};
-
-/// The file that a run with a memory folder leaves in `node.data`.
-const MEMORY_TOKEN: &str = "memory-token";
 
 /// A running node.
 pub(crate) struct Running {
@@ -133,7 +129,6 @@ async fn start_actors(
     let node = Node::start_in(plan, disk, gpus, folder)
         .await
         .map_err(|error| Failure::caused("starting the actors", &error))?;
-    note_missing_memory(settings, &node);
     let plan = ClusterPlan {
         reports,
         ..cluster_plan
@@ -142,16 +137,6 @@ async fn start_actors(
         .await
         .map_err(|error| cluster_failure(&error))?;
     Ok((node, cluster))
-}
-
-/// Reports a memory folder that is new although the last run had one. The cluster's start replaces the evidence.
-fn note_missing_memory(settings: &Settings, node: &Node) {
-    let cache = node.cache();
-    let is_new = cache.memory_folder().is_some_and(MemoryFolder::is_new);
-    let data = settings.node.data.as_ref();
-    if is_new && data.is_some_and(|data| data.join(MEMORY_TOKEN).exists()) {
-        cache.note_lost_cache(LostStore::Memory, LossReason::Missing);
-    }
 }
 
 pub(crate) fn memory_failure(error: &MemoryFolderError) -> Failure {

@@ -132,9 +132,9 @@ def losses(node):
     ("event", "label", "reason"),
     [
         (crash, "unclean_stop", "did not stop cleanly"),
-        (run_without_the_folder, "discarded", "not from this node's last run"),
-        (become_another_node, "discarded", "not from this node's last run"),
-        (put_an_old_copy_back, "discarded", "not from this node's last run"),
+        (run_without_the_folder, "not_last_run", "not from this node's last run"),
+        (become_another_node, "not_last_run", "not from this node's last run"),
+        (put_an_old_copy_back, "not_last_run", "not from this node's last run"),
         (lambda _, folder: restarts.flip_bit(folder / "memory-index", 8 * 9000), "damaged", "index is damaged"),
         (lambda _, folder: os.truncate(folder / "memory-0", 4096), "damaged", "cut short"),
         (lambda node, _: node.command.append("--set=cache.page_bytes=4KiB"), "incompatible", "cache.page_bytes was 1024"),

@@ -53,7 +53,7 @@ pub enum LossReason {
     #[error("it is not from this node's last run")]
     NotLastRun,
     /// Its cursor names a log of deletions that the cluster does not have.
-    #[error("the member was away for more than 7 days, or is from another cluster")]
+    #[error("the cluster does not know what was deleted while the member was away")]
     UnknownLog,
     /// A service's part of the log of deletions was cut before the store had applied it. Only that service's blocks are lost.
     #[error("it missed more deletions of that service than the cluster keeps")]

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{BlockPut, Domain, DomainTag};
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin, SLOT_COUNT};
+use ultrakv_cluster_protocol::metadata::internal::RevokedTokens;
 use ultrakv_cluster_protocol::metadata::{
     Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
 };
@@ -79,6 +80,7 @@ impl Plan {
         manifest: &Manifest,
         service: Option<&str>,
         has_blocks: bool,
+        revoked: &RevokedTokens,
     ) -> Result<Self, BackupError> {
         let mut plan = Self {
             keeps_blocks: !has_blocks && view.version() >= CLEARS_ENTRIES_SINCE,
@@ -98,7 +100,7 @@ impl Plan {
         }
         // Tokens are not restored into the cluster that made the backup: those that it lacks were revoked.
         if service.is_none() && view.cluster() != Some(manifest.cluster) {
-            plan.add_tokens(view, manifest);
+            plan.add_tokens(view, manifest, revoked);
         }
         // A trial on a copy finds whatever the metadata would refuse.
         let mut trial = State::resume(view.clone());
@@ -184,9 +186,10 @@ impl Plan {
         }
     }
 
-    fn add_tokens(&mut self, view: &View, manifest: &Manifest) {
+    fn add_tokens(&mut self, view: &View, manifest: &Manifest, revoked: &RevokedTokens) {
         for (digest, token) in &manifest.tokens {
-            if view.access().token(digest).is_none() {
+            if view.access().token(digest).is_none() && !revoked.contains(digest, manifest.cluster)
+            {
                 self.report.tokens += 1;
                 self.commands.push(Command::TokenSet(TokenSet {
                     digest: *digest,
@@ -312,7 +315,8 @@ impl ClusterHandle {
             return Err(BackupError::Mismatch(reason.to_owned()));
         }
         let view = self.backup_view().await?;
-        let mut plan = Plan::new(&view, &manifest, service, has_blocks)?;
+        let revoked = self.inner.reconciler.withdrawn().tokens;
+        let mut plan = Plan::new(&view, &manifest, service, has_blocks, &revoked)?;
         let domains = self.restore_metadata(&plan).await?;
         self.clear_entries(&plan.unpurged).await?;
         let mut batch = Vec::new();

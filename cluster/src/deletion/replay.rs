@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
-use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, RequestError};
+use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, LossReason, LostStore, RequestError};
 use ultrakv_cluster_protocol::metadata::internal::{Backlog, Store};
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, View};
 
@@ -193,7 +193,7 @@ impl ReconcilerShared {
         self.erased
             .remember(&records.backlog.erasures, self.clock.unix().0);
         self.restore_memory(&records.deletions).await;
-        self.report_overflow(&view, &records);
+        self.report_overflow(LostStore::Memory, &view, &records);
         self.cache.release_deleted(records.deletions).await;
     }
 
@@ -223,14 +223,14 @@ impl ReconcilerShared {
         let is_kept = is_known && self.disk.is_from_last_run();
         if is_kept {
             disk.leave_out(Arc::clone(&records.deletions)).await?;
-            self.report_overflow(view, &records);
-        } else if self.disk.has_served() {
-            tracing::warn!(
-                "the disk tier may have missed deletions that the cluster does not know; it starts empty"
-            );
         }
         if !disk.load(is_kept.then(Vec::new)).await {
             return Err(RequestError::Stopped);
+        }
+        if is_kept {
+            self.report_overflow(LostStore::Disk, view, &records);
+        } else if let Some(reason) = self.disk.loss() {
+            self.cache.note_lost_cache(LostStore::Disk, reason);
         }
         self.cache.release_deleted(records.deletions).await;
         self.disk.end_skipped().await;
@@ -244,17 +244,13 @@ impl ReconcilerShared {
         Ok(())
     }
 
-    fn report_overflow(&self, view: &View, records: &Records) {
+    fn report_overflow(&self, store: LostStore, view: &View, records: &Records) {
         for (service, _, keyring) in view.services().iter() {
-            if records
-                .backlog
-                .overflowed
-                .contains(&keyring.tag(keyring.generation))
-            {
-                tracing::warn!(
-                    service,
-                    "the log of deletions overflowed; dropping this service's blocks"
-                );
+            let domain = keyring.tag(keyring.generation);
+            if records.backlog.overflowed.contains(&domain) {
+                let service = service.to_owned();
+                let reason = LossReason::LogOverflow { service };
+                self.cache.note_lost_cache(store, reason);
             }
         }
     }

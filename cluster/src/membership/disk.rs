@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{CacheHandle, Deadline, Disk, MemoryFolder};
+use ultrakv_actors::{CacheHandle, Deadline, Disk, LossReason, MemoryFolder};
 use ultrakv_cluster_protocol::metadata::internal::{Cursor, RevokedTokens, UserErasures};
 use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};
@@ -62,6 +62,8 @@ pub(crate) struct FoundDisk {
     /// The id in the data folder that ties it to its disk tier. If it differs from the saved one, the member ran without this disk tier,
     /// whose blocks may have been deleted meanwhile.
     token: Option<String>,
+    /// Whether the data folder had such an id before this run.
+    had_token: bool,
     /// The [`SKIPPED_FILE`], if there is one.
     skipped: Option<PathBuf>,
     /// Whether this process's last attempt to save left a state file; `None` before the first.
@@ -139,9 +141,15 @@ impl FoundDisk {
         }
     }
 
-    /// Whether any run has loaded this disk tier.
-    pub(crate) fn has_served(&self) -> bool {
-        self.saved != DiskState::default()
+    /// Why the disk tier starts empty, given that it does; `None` if that is because it is new.
+    pub(crate) fn loss(&self) -> Option<LossReason> {
+        if self.saved == DiskState::default() {
+            return self.had_token.then_some(LossReason::Missing);
+        }
+        Some(match self.is_from_last_run() {
+            true => LossReason::UnknownLog,
+            false => LossReason::NotLastRun,
+        })
     }
 
     /// Reads the saved state, and keeps the id in a member's data folder only if its disk tier has the same id. Does blocking I/O.
@@ -166,6 +174,7 @@ impl FoundDisk {
         };
         let saved = cache.disk().map(saved_state).unwrap_or_default();
         let mut token = fs::read_to_string(&path).ok();
+        let had_token = token.is_some();
         if token != saved.token || token.is_none() && cache.disk().is_some() {
             fs::write(&path, token.insert(boot.to_string()))?;
             fs::File::open(&path)?.sync_all()?;
@@ -173,6 +182,7 @@ impl FoundDisk {
         Ok(Self {
             saved,
             token,
+            had_token,
             cursor: cache.disk().and_then(saved_cursor),
             ..Self::default()
         })

@@ -5,11 +5,15 @@
 //! show one: the token in the data folder, a member's record, and the end of a standalone node's state file. Earlier releases know
 //! nothing of the token, but change the other two. None needs a write at the stop, which a failing disk would prevent.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, Disk};
+use ultrakv_actors::{
+    BootId, CacheHandle, Deadline, Deletion, Disk, LossReason, LostStore, MemoryFolder,
+};
+use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::metadata::internal::Cursor;
 
 use super::ReconcilerShared;
@@ -84,6 +88,10 @@ impl FoundMemory {
             .and_then(|folder| rmp_serde::from_slice::<MemoryState>(&folder.saved_state()?).ok());
         let saved =
             saved.filter(|saved| saved.is_last_run(token.as_deref(), member_run.as_deref(), cache));
+        let had_folder = token.as_ref().is_some_and(|token| !token.is_empty());
+        if had_folder && cache.memory_folder().is_some_and(MemoryFolder::is_new) {
+            cache.note_lost_cache(LostStore::Memory, LossReason::Missing);
+        }
         if let Some(path) = &token_path {
             if saved.is_none() && path.exists() {
                 fs::remove_file(path)?;
@@ -111,8 +119,19 @@ impl FoundMemory {
 
 /// The token needs no sync, since the memory does not outlast the machine either.
 fn write_token(path: &Path, runs: &str) {
-    let created = path.parent().map_or(Ok(()), fs::create_dir_all);
-    if let Err(error) = created.and_then(|()| fs::write(path, runs)) {
+    // In place, which a full disk still allows.
+    let write = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mut options = fs::File::options();
+        let mut file = options
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path)?;
+        file.write_all(runs.as_bytes())?;
+        file.set_len(to_u64(runs.len()))
+    };
+    if let Err(error) = write() {
         tracing::error!(%error, "node.data cannot be written, so the memory will not outlast this run");
     }
 }
@@ -131,13 +150,14 @@ impl ReconcilerShared {
 
     /// Starts without the memory folder's blocks, any of which may have been deleted.
     pub(crate) async fn discard_memory(&self) {
-        if self.memory.saved.is_none() {
-            let reason = "the folder is not from this node's last run";
-            return self.cache.discard_memory(reason).await;
+        let mut reason = LossReason::NotLastRun;
+        if self.memory.saved.is_some() {
+            self.renew_token().await;
+            reason = LossReason::UnknownLog;
         }
-        self.renew_token().await;
-        let reason = "the node missed deletions that the cluster does not list";
-        self.cache.discard_memory(reason).await;
+        let text = reason.to_string();
+        self.cache.note_lost_cache(LostStore::Memory, reason);
+        self.cache.discard_memory(&text).await;
     }
 
     /// Records that this run has used the folder.

@@ -3,6 +3,7 @@
 mod cluster_checks;
 mod gpu_checks;
 mod loss_checks;
+mod member_checks;
 mod node_checks;
 mod sample;
 
@@ -101,6 +102,9 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     }
     overview.misses = MissCount::ranked(std::mem::take(&mut overview.misses));
     overview.findings.extend(cluster_checks::capacity(&nodes));
+    overview
+        .findings
+        .extend(member_checks::findings(&sources.cluster));
     let tasks = &sources.tasks;
     let deadline = sources.cluster.clock().deadline(COUNT_TIME);
     join_all(overview.activity.iter_mut().map(|service| async move {

@@ -54,7 +54,9 @@ fn of_loss(loss: &LostCache, now: UnixMs) -> Finding {
         LossReason::NotLastRun | LossReason::Discarded(_) => {
             "keep node.data, cache.memory_path and persistence.path together in every run"
         }
-        LossReason::UnknownLog => "bring stopped members back sooner, and check cluster.join",
+        LossReason::UnknownLog => {
+            "bring stopped members back within 7 days, and check cluster.join"
+        }
         LossReason::LogOverflow { .. } => {
             "erase users or clear the service, instead of deleting many single blocks"
         }

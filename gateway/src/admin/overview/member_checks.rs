@@ -1,0 +1,40 @@
+//! The checks of what the members have published, and of the cluster's log of deletions.
+
+use ultrakv_cluster::ClusterHandle;
+
+use crate::overview::Finding;
+
+pub(super) fn findings(cluster: &ClusterHandle) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for (key, values) in cluster.differing_settings() {
+        let values = values.iter().map(|(value, names)| describe(value, names));
+        let detail = format!("{key} is {}", Vec::from_iter(values).join(", but "));
+        let advice = "give all members the same value, and restart those that had another";
+        found.push(Finding::problem(
+            "quorum",
+            "settings_differ",
+            detail,
+            advice,
+        ));
+    }
+    for (service, nodes) in cluster.overflowed_services() {
+        let detail = format!(
+            "the service {service} has deleted more than the cluster can log; absent members that will drop its blocks: {nodes}"
+        );
+        let advice = "bring the members back, or erase users or clear the service instead of deleting single blocks";
+        found.push(Finding::problem(
+            "disk",
+            "deletion_log_overflow",
+            detail,
+            advice,
+        ));
+    }
+    found
+}
+
+fn describe(value: &str, members: &[String]) -> String {
+    match members {
+        [only] => format!("{value} on {only}"),
+        _ => format!("{value} on {} members", members.len()),
+    }
+}
