@@ -25,7 +25,8 @@ def make_slow(node):
             time.sleep(PAUSE_SECONDS)
         return testbed.metric(node, "ultrakv_raft_slack_seconds") > 3.5
 
-    testbed.wait_until(has_slack, "the slack")
+    for _ in range(2):
+        testbed.wait_until(has_slack, "the slack")
 
 
 def test_writes_outlast_the_stop_of_the_leader_of_slow_members(binary):
