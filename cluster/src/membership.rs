@@ -217,6 +217,7 @@ impl Reconciler {
         }
         self.shared.follow_domains(&view, self.is_leaving(&view));
         self.erase_after_leaving(&view);
+        self.shared.note_folder_losses(&view);
         self.shared.apply_quotas(&view);
         self.follow_pins(&view);
         self.follow_slots(&view).await;

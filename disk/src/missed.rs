@@ -88,6 +88,8 @@ pub(crate) struct Missed {
     users: Items,
     /// The domains whose blocks are all deleted.
     domains: BTreeSet<DomainTag>,
+    /// Those of them that stand for too many single blocks. It is not saved.
+    pub(crate) overflowed: BTreeSet<DomainTag>,
     /// Whether the files may have the bytes of erased blocks, although their rows are gone.
     has_remains: bool,
 }
@@ -173,9 +175,7 @@ impl Missed {
         let Some((largest, _)) = sizes.into_iter().max_by_key(|(_, size)| *size) else {
             return false;
         };
-        tracing::warn!(
-            "a block folder has missed too many deletions of one service, and will drop that service's blocks"
-        );
+        self.overflowed.insert(largest);
         self.add_domain(largest);
         true
     }

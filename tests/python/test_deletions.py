@@ -56,15 +56,13 @@ def test_a_member_that_is_forgotten_while_it_is_paused_keeps_its_memory(binary):
 
 
 def test_a_disk_with_the_cursor_of_another_log_starts_empty(binary, tmp_path):
-    with start_pair(binary, persistence.settings(16 * MIB, 64 * MIB, tmp_path)) as cluster:
-        voter, member = cluster.nodes
+    with start_pair(binary, persistence.settings(16 * MIB, 64 * MIB, other := tmp_path / "other")):
+        wait_until((other / "cursor").exists, "the cursor")
+    with start_pair(binary, persistence.settings(16 * MIB, 64 * MIB, tmp_path / "disk")) as cluster:
+        member = cluster.nodes[1]
         Api(persistence.loaded(member)).store(NAMES, "&ack=committed")
         persistence.stop(member)
-        wait_until(lambda: deletions.state_of(voter, member) == "down", "the member to be down")
-        # The second call says that its files are deleted, so nothing more is logged for it.
-        for _ in range(2):
-            prompts.command(binary, voter, "node", "forget", member.said["node_id"]).check_returncode()
-        assert Api(voter).block("DELETE", NAMES[0])[0] in (200, 404)
+        shutil.copy(other / "cursor", tmp_path / "disk")
         persistence.start(member)
         assert persistence.report(member)["blocks"] == 0
         assert "what was deleted" in wait_until(lambda: diagnosis.finding(member, "cache_lost"), "the finding")["detail"]
@@ -79,6 +77,28 @@ def test_a_members_disk_that_was_deleted_is_reported(binary, tmp_path):
         shutil.rmtree(tmp_path / "disk")
         persistence.start(member)
         assert "its files are gone" in wait_until(lambda: diagnosis.finding(member, "cache_lost"), "the finding")["detail"]
+
+
+def test_a_block_folder_that_is_emptied_is_reported(binary, tmp_path):
+    settings = persistence.settings(16 * MIB, 64 * MIB, tmp_path / "main")
+    settings["persistence"]["block_paths"] = [str(tmp_path / "blocks")]
+    with testbed.start_node(binary, settings) as node:
+        Api(persistence.loaded(node)).store(NAMES)
+        persistence.restart(node)
+        assert diagnosis.finding(node, "cache_lost") is None
+        persistence.stop(node)
+        (tmp_path / "main/folders").unlink()
+        persistence.start(node)
+        assert str(tmp_path / "blocks") in wait_until(lambda: diagnosis.finding(node, "cache_lost"), "the finding")["detail"]
+
+
+def test_an_erasure_removes_a_conversation_from_before_a_purge(binary, tmp_path):
+    with testbed.start_node(binary, persistence.settings(16 * MIB, 64 * MIB, tmp_path)) as node:
+        api = Api(persistence.loaded(node))
+        assert api.call("PUT", "/v1/kv/entries/chat?class=kept&ack=disk", "ann-secret", {"x-ultrakv-salt": "ann"})[0] == 200
+        prompts.send(node, {}, "/api/v1/kv-cache/clear/all")
+        assert prompts.files_with("ann-secret", tmp_path)
+        wait_until(lambda: prompts.erase(node, "ann") and not prompts.files_with("ann-secret", tmp_path), "the text to go")
 
 
 def test_a_standalone_node_empties_a_disk_that_it_has_run_without(binary, tmp_path):

@@ -1,5 +1,6 @@
 //! Deletions on the disk tier. They must succeed in the main folder, which records them for the other folders that they do not reach.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -164,6 +165,14 @@ impl Disk {
     #[must_use]
     pub fn has_folder_behind(&self) -> bool {
         self.store().has_folder_behind()
+    }
+
+    /// The domains that a folder is to drop, and the folders that were emptied, for deletions that they have missed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn folder_losses(&self) -> (BTreeSet<DomainTag>, Vec<&str>) {
+        let stores = self.store();
+        (stores.overflowed_domains(), stores.emptied_folders())
     }
 
     /// Returns the bytes that [`Disk::save_cursor`] saved. Does blocking I/O.

@@ -7,16 +7,17 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
-use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, LossReason, LostStore, RequestError};
+use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, LostStore, RequestError};
 use ultrakv_cluster_protocol::metadata::internal::{Backlog, Store};
-use ultrakv_cluster_protocol::metadata::{Command, MemberState, View};
+use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, View};
+use ultrakv_wire::NodeId;
 
 use super::STEP_TIMEOUT;
 use super::stores::save_cursor;
@@ -37,6 +38,8 @@ pub(crate) struct Replay {
     disk: OnceCell<Shared<BoxFuture<'static, ()>>>,
     /// The position up to which deleted blocks are unreadable.
     forgotten: watch::Sender<u64>,
+    /// Before the log begins: how many items of this node's list are among those. A confirmation ends the list, and so sets it to 0.
+    forgotten_items: AtomicUsize,
     /// Set once the disk tier has read its indexes. It replays the earlier records itself.
     has_disk_indexes: AtomicBool,
 }
@@ -44,6 +47,14 @@ pub(crate) struct Replay {
 impl Replay {
     pub(crate) fn forgotten(&self) -> u64 {
         *self.forgotten.borrow()
+    }
+
+    /// Notes that the blocks of this node's records in a view are unreadable.
+    fn advance(&self, view: &View, me: NodeId, position: u64) {
+        let list = view.missed_deletions(me);
+        let items = list.and_then(MissedDeletions::count).unwrap_or(0);
+        self.forgotten_items.store(items, Ordering::SeqCst);
+        self.forgotten.send_replace(position);
     }
 }
 
@@ -159,7 +170,18 @@ impl ReconcilerShared {
     ) -> Result<Records, RequestError> {
         let view = Arc::clone(view);
         let me = self.me;
-        let read = move || Records::new(&view, view.backlog(me, store, after, until));
+        let listed = match store {
+            Store::Any if !view.has_deletion_log() => {
+                self.replay.forgotten_items.load(Ordering::SeqCst)
+            }
+            Store::Any | Store::DiskFiles => 0,
+        };
+        let read = move || {
+            Records::new(
+                &view,
+                view.backlog_skipping(listed, me, store, after, until),
+            )
+        };
         let read = tokio::task::spawn_blocking(read).await;
         read.map_err(|_| RequestError::Stopped)
     }
@@ -185,15 +207,14 @@ impl ReconcilerShared {
             .filter(|it| after.is_some() && !it.backlog.is_unknown);
         // Before the restore ends, because a stop may follow at once.
         self.replay
-            .forgotten
-            .send_replace(until.max(after.unwrap_or(0)));
+            .advance(&view, self.me, until.max(after.unwrap_or(0)));
         let Some(records) = records else {
             return self.discard_memory().await;
         };
         self.erased
             .remember(&records.backlog.erasures, self.clock.unix().0);
         self.restore_memory(&records.deletions).await;
-        self.report_overflow(LostStore::Memory, &view, &records);
+        self.note_overflow(LostStore::Memory, &view, &records.backlog.overflowed);
         self.cache.release_deleted(records.deletions).await;
     }
 
@@ -228,7 +249,7 @@ impl ReconcilerShared {
             return Err(RequestError::Stopped);
         }
         if is_kept {
-            self.report_overflow(LostStore::Disk, view, &records);
+            self.note_overflow(LostStore::Disk, view, &records.backlog.overflowed);
         } else if let Some(reason) = self.disk.loss() {
             self.cache.note_lost_cache(LostStore::Disk, reason);
         }
@@ -242,17 +263,6 @@ impl ReconcilerShared {
             save_cursor(disk, cursor).await;
         }
         Ok(())
-    }
-
-    fn report_overflow(&self, store: LostStore, view: &View, records: &Records) {
-        for (service, _, keyring) in view.services().iter() {
-            let domain = keyring.tag(keyring.generation);
-            if records.backlog.overflowed.contains(&domain) {
-                let service = service.to_owned();
-                let reason = LossReason::LogOverflow { service };
-                self.cache.note_lost_cache(store, reason);
-            }
-        }
     }
 
     async fn keep_forgetting(&self) -> Infallible {
@@ -288,7 +298,7 @@ impl ReconcilerShared {
             let found = forget.await?;
             self.erased.count_found(&view, &backlog.erasures, &found);
         }
-        self.replay.forgotten.send_replace(until);
+        self.replay.advance(&view, self.me, until);
         Ok(())
     }
 
@@ -316,6 +326,7 @@ impl ReconcilerShared {
                 continue;
             }
             finished = until;
+            self.replay.forgotten_items.store(0, Ordering::SeqCst);
             let mut commands = Vec::from_iter(self.publish_stores(&self.consensus.view()));
             commands.push(Command::DeletionsApplied {
                 node: self.me,
@@ -335,7 +346,9 @@ impl ReconcilerShared {
 
     /// Removes the forgotten blocks of some records from the files, and the bytes of their users from everywhere.
     async fn finish(&self, view: &Arc<View>, after: u64, until: u64) -> Result<(), RequestError> {
-        let records = self.records(view, Store::DiskFiles, after, until).await?;
+        // With the later records, because one of those may have replaced the erasure of a user whose blocks are forgotten.
+        let due = view.deletions_due(self.me).max(until);
+        let records = self.records(view, Store::DiskFiles, after, due).await?;
         // Side by side, so that the entry log reports a main folder on which both hang.
         let (erased, is_compacted) = tokio::join!(
             self.erase_in_files(&records),

@@ -1,8 +1,8 @@
 //! What this node publishes about its durable stores, and the cursors that those save.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ultrakv_actors::Disk;
+use ultrakv_actors::{Disk, DomainTag, LossReason, LostStore};
 use ultrakv_cluster_protocol::metadata::internal::{Cursor, DiskState, MemberStores};
 use ultrakv_cluster_protocol::metadata::{Command, View};
 
@@ -50,6 +50,47 @@ impl ReconcilerShared {
             settings: self.shared_settings.clone(),
         };
         view.publish_stores(self.incarnation(), stores)
+    }
+
+    /// Notes the loss of these domains' blocks, unless it is noted already.
+    pub(super) fn note_overflow(
+        &self,
+        store: LostStore,
+        view: &View,
+        domains: &BTreeSet<DomainTag>,
+    ) {
+        if domains.is_empty() {
+            return;
+        }
+        for (service, _, keyring) in view.services().iter() {
+            if domains.contains(&keyring.tag(keyring.generation)) {
+                let service = service.to_owned();
+                self.note_once(store, LossReason::LogOverflow { service });
+            }
+        }
+    }
+
+    /// Notes what single folders of the disk tier lose for deletions that they have missed.
+    pub(crate) fn note_folder_losses(&self, view: &View) {
+        let Some(disk) = self.cache.disk() else {
+            return;
+        };
+        let (domains, emptied) = disk.folder_losses();
+        self.note_overflow(LostStore::Disk, view, &domains);
+        for folder in emptied {
+            let reason = format!("its block folder {folder} may have missed deletions");
+            self.note_once(LostStore::Disk, LossReason::Discarded(reason));
+        }
+    }
+
+    fn note_once(&self, store: LostStore, reason: LossReason) {
+        let losses = self.cache.lost_caches();
+        if !losses
+            .iter()
+            .any(|it| it.store == store && it.reason == reason)
+        {
+            self.cache.note_lost_cache(store, reason);
+        }
     }
 
     fn state_of(&self, disk: &Disk) -> DiskState {

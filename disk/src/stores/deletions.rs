@@ -4,18 +4,19 @@
 //! loaded. Too many deleted blocks cost it their domain. After too many erasures it is taken off the list, and is emptied when it is
 //! opened. So only the main folder must work for a deletion to succeed, and no majority is needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use ultrakv_base::to_u64;
+use ultrakv_wire::DomainTag;
 
 use super::Stores;
 use super::member::{FolderId, Member};
 use crate::format::{CHECKSUM_BYTES, File, HEADER_BYTES, seal};
 use crate::missed::{Deletion, Missed};
-use crate::store::Trust;
+use crate::store::{Store, Trust};
 
 /// The most absent folders that stay listed. Each replaced disk leaves one, until it has missed too many deletions.
 const ABSENT_MAX: usize = 32;
@@ -158,6 +159,22 @@ impl Stores {
         })
     }
 
+    /// The domains that some folder is to drop, because it has missed too many deletions of their blocks.
+    #[doc(hidden)]
+    pub fn overflowed_domains(&self) -> BTreeSet<DomainTag> {
+        let mut all = Vec::from_iter(self.list.absent.lock().values().cloned());
+        all.extend(self.iter().filter_map(Store::missed));
+        let domains = all.iter().flat_map(|missed| &missed.overflowed);
+        domains.copied().collect()
+    }
+
+    /// The names of the block folders that were emptied because their missed deletions are unknown.
+    #[doc(hidden)]
+    pub fn emptied_folders(&self) -> Vec<&str> {
+        let emptied = self.others.iter().filter(|it| it.was_emptied());
+        emptied.map(|member| member.name.as_str()).collect()
+    }
+
     fn trusted(&self) -> Folders {
         let mut absent = self.list.absent.lock();
         while absent.len() > ABSENT_MAX
@@ -251,8 +268,6 @@ impl Stores {
 mod tests {
     use ultrakv_cache::{BlockKey, UserMark};
 
-    use ultrakv_wire::DomainTag;
-
     use super::*;
     use crate::missed::MISSED_MAX;
 
@@ -297,5 +312,6 @@ mod tests {
         assert!(missed.add(&Deletion::in_domain(Some(quiet), &[deleted])));
         assert!(missed.covers(&kept, &busy) && missed.covers(&deleted, &quiet));
         assert!(!missed.covers(&kept, &quiet));
+        assert_eq!(missed.overflowed, BTreeSet::from([busy]));
     }
 }

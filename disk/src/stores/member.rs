@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -9,7 +10,7 @@ use ultrakv_wire::Entropy;
 
 use crate::format::File;
 use crate::storage::Storage;
-use crate::store::{OpenError, Store};
+use crate::store::{OpenError, Store, Trust};
 
 /// The random id of a block folder.
 pub(super) type FolderId = [u8; 16];
@@ -45,6 +46,7 @@ pub struct Member {
     /// `None` while the folder is absent.
     pub(super) space: Mutex<Option<Space>>,
     opener: Option<Box<Opener>>,
+    was_emptied: AtomicBool,
 }
 
 impl fmt::Debug for Member {
@@ -62,6 +64,7 @@ impl Member {
             id: OnceLock::new(),
             space: Mutex::default(),
             opener: None,
+            was_emptied: AtomicBool::new(false),
         }
     }
 
@@ -143,9 +146,18 @@ impl Member {
 
     /// Empties the folder if it is stale.
     pub(super) fn renew(&self, now_unix_ms: u64) {
-        if let Some(id) = self.id.get() {
-            self.store.renew(id, now_unix_ms);
+        let Some(id) = self.id.get() else {
+            return;
+        };
+        if self.store.trust() == Trust::Stale && self.store.report().segments_found > 0 {
+            self.was_emptied.store(true, Ordering::Relaxed);
         }
+        self.store.renew(id, now_unix_ms);
+    }
+
+    /// Whether [`Self::renew`] has dropped files of an earlier run.
+    pub(super) fn was_emptied(&self) -> bool {
+        self.was_emptied.load(Ordering::Relaxed)
     }
 
     pub(super) fn measure(&self) {

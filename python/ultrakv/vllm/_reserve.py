@@ -83,7 +83,9 @@ class _Reserve:
             # vLLM would count the node's memory against --gpu-memory-utilization.
             requested_memory += self._context_bytes + occupied
             blocks = measure(cache, *arguments, requested_memory=requested_memory, **options)
-        kept_free = max(cache.reserved_headroom_bytes, cache.torch_reserve_growth_bytes)
+        # A cache that lacks these must still start.
+        names = ("reserved_headroom_bytes", "torch_reserve_growth_bytes")
+        kept_free = max(getattr(cache, name, 0) for name in names)
         _torch_peak_bytes = torch.cuda.memory_reserved() + kept_free
         return blocks
 

@@ -95,7 +95,7 @@ impl Core {
         match change {
             Change::Delete(deletion) => {
                 let position = log.append(|node| deletion.missed_by.contains(&node));
-                log.blocks.add(position, deletion, &log.readers);
+                log.blocks.add(position, deletion, &mut log.readers);
             }
             Change::Clear(domain) => {
                 let position = log.append(|_| true);
@@ -177,12 +177,9 @@ impl Core {
         outcome
     }
 
-    /// An operator has deleted the files of a former member.
+    /// An operator has deleted the files of a former member. It stays a reader, so that a mistake costs no cache.
     pub(super) fn confirm_files_deleted(&mut self, node: NodeId) -> Outcome {
         self.forget_files_of(node);
-        if self.has_left(node) {
-            self.remove_reader(node);
-        }
         Outcome::Applied(Done::Set)
     }
 
@@ -216,7 +213,7 @@ impl Core {
         }
     }
 
-    pub(super) fn remove_reader(&mut self, node: NodeId) {
+    fn remove_reader(&mut self, node: NodeId) {
         Arc::make_mut(&mut self.disks.deletions).0.remove(&node);
         if let Some(log) = self.log_mut() {
             log.readers.remove(node);

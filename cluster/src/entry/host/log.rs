@@ -354,6 +354,9 @@ impl EntryLog {
                 }
             }
         }
+        if !purged.is_empty() {
+            self.state.lock().namespaces.insert_all();
+        }
     }
 }
 

@@ -34,7 +34,7 @@ pub struct Backlog {
     pub erasures: Vec<Erasure>,
     /// The namespaces of those users' entries.
     pub namespaces: BTreeSet<[u8; 16]>,
-    /// Whether some of them were erased before the log began, so that their namespaces are unknown.
+    /// Whether there are users whose namespaces are unknown: from before the log began, or of a service that is gone.
     pub lacks_namespaces: bool,
     /// The domains that were cleared.
     pub cleared: BTreeSet<DomainTag>,
@@ -56,7 +56,6 @@ impl Backlog {
         }
     }
 
-    /// A list has only the position of its last item, so it counts as a whole.
     fn add_list(&mut self, list: &MissedDeletions) {
         self.is_unknown |= list.count().is_none();
         self.add_blocks(None, list.keys().map(|key| key_prefix(&key)));
@@ -76,13 +75,26 @@ impl View {
     /// The deletions after one position and up to another that a store of this node must apply. It may take a second.
     #[must_use]
     pub fn backlog(&self, node: NodeId, store: Store, after: u64, until: u64) -> Backlog {
+        self.backlog_skipping(0, node, store, after, until)
+    }
+
+    /// As [`Self::backlog`], without the first items of the node's list.
+    #[must_use]
+    pub fn backlog_skipping(
+        &self,
+        listed: usize,
+        node: NodeId,
+        store: Store,
+        after: u64,
+        until: u64,
+    ) -> Backlog {
         let mut backlog = Backlog::default();
         let positions = after.saturating_add(1)..=until;
-        // A list that has grown beyond `until` still has earlier items.
+        // A list has only the position of its last item. One that has grown beyond `until` still has earlier items.
         if let Some(list) = self.missed_deletions(node)
             && list.index > after
         {
-            backlog.add_list(list);
+            backlog.add_list(&list.after(listed));
         }
         let Some(log) = &self.core.log else {
             return backlog;
@@ -98,6 +110,7 @@ impl View {
             let domain = keyring.effective(salt.as_bytes());
             backlog.namespaces.insert(domain.entry_name());
         }
+        backlog.lacks_namespaces |= log.erasures.has_orphan_after(self.services(), after);
         backlog
     }
 

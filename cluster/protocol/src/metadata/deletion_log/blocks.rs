@@ -139,7 +139,7 @@ impl DeletedBlocks {
         self.0.values().map(|part| part.len()).sum()
     }
 
-    pub(super) fn add(&mut self, position: u64, deletion: BlockDeletion, readers: &Readers) {
+    pub(super) fn add(&mut self, position: u64, deletion: BlockDeletion, readers: &mut Readers) {
         let named = readers.nodes().filter(|it| deletion.missed_by.contains(it));
         let key = PartKey {
             domain: Some(deletion.domain),
@@ -155,7 +155,7 @@ impl DeletedBlocks {
         }
     }
 
-    fn cut_largest_domain(&mut self, readers: &Readers) {
+    fn cut_largest_domain(&mut self, readers: &mut Readers) {
         let mut sizes = BTreeMap::<_, usize>::new();
         for (key, part) in &self.0 {
             *sizes.entry(key.domain).or_default() += PART_BLOCKS + part.len();
@@ -171,6 +171,8 @@ impl DeletedBlocks {
             *position = part.last_position().max(*position);
         }
         for (store, (behind, position)) in cuts {
+            // The cut may lie behind a reader's last record.
+            readers.set_due(position, |node| behind.contains(&node));
             self.cut(domain, behind.into_iter().collect(), store, position);
         }
     }

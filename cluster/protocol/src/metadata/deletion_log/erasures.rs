@@ -220,6 +220,18 @@ impl UserErasures {
         while self.make_room().is_some() {}
     }
 
+    /// Whether a record after this position is of a service that is gone, so that nobody can open it.
+    pub(super) fn has_orphan_after(&self, services: &Services, position: u64) -> bool {
+        let owners = Vec::from_iter(services.iter().map(|(.., it)| owner(it.secret())));
+        let mut orphans = self.0.iter().filter(|(owner, _)| !owners.contains(owner));
+        orphans.any(|(_, users)| {
+            users
+                .records()
+                .next_back()
+                .is_some_and(|it| it.position > position)
+        })
+    }
+
     /// The salts of a service's users whose records are at these positions, each with its position.
     pub(super) fn salts_at(
         &self,

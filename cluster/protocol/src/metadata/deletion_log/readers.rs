@@ -134,7 +134,7 @@ impl Readers {
     pub(super) fn set_due(&mut self, position: u64, is_concerned: impl Fn(NodeId) -> bool) {
         for (node, reader) in &mut self.0 {
             if is_concerned(*node) {
-                reader.due = position;
+                reader.due = reader.due.max(position);
             }
         }
     }

@@ -157,6 +157,27 @@ fn an_overflow_costs_only_the_service_with_the_most_and_only_its_readers() {
 }
 
 #[test]
+fn an_overflow_reaches_a_reader_whose_last_record_came_before_it() {
+    let mut rig = Rig::with_log(3);
+    rig.commit(rig.deletion("a", 0..10, &[node(2), node(3)]));
+    let many = rig.deletion("a", 0..2_048, &[node(2)]);
+    while rig.state.view().overflowed_domains(node(2)).is_empty() {
+        rig.commit(many.clone());
+    }
+    assert_eq!(rig.backlog(3).overflowed, BTreeSet::from([rig.domain("a")]));
+}
+
+#[test]
+fn an_erasure_is_still_scrubbed_once_its_service_is_gone() {
+    let mut rig = Rig::with_log(1);
+    rig.commit(rig.erasure("a", "ann", 1));
+    assert!(!rig.backlog(1).lacks_namespaces);
+    let service = "a".to_owned();
+    rig.assert_applied(&Command::ServiceRemove { service });
+    assert!(rig.backlog(1).lacks_namespaces);
+}
+
+#[test]
 fn an_erasure_is_one_record_that_finds_its_user_in_a_backup_of_any_generation() {
     let mut rig = Rig::with_log(1);
     let first = rig.keyring("a").key_source();
@@ -219,12 +240,14 @@ fn a_forgotten_member_with_files_is_a_reader_for_a_week() {
     let cursor = view.cursor(node(2), 0);
     (2..=4).for_each(|number| rig.forget(number));
     assert_eq!(rig.state.view().unerased_members(), [2, 4].map(node));
+    // An operator says that its files are deleted. If that is wrong, it must still not lose them.
     let (node_4, index) = (node(4), 0);
     rig.assert_applied(&Command::DeletionsApplied {
         node: node_4,
         index,
     });
-    assert_eq!(rig.state.view().deletion_readers(), [1, 2].map(node));
+    assert_eq!(rig.state.view().unerased_members(), [node(2)]);
+    assert_eq!(rig.state.view().deletion_readers(), [1, 2, 4].map(node));
 
     rig.commit(rig.deletion("a", 0..1, &[node(2)]));
     rig.commit(rig.state.view().expire_former_members(DAY_MS));

@@ -82,6 +82,11 @@ impl Namespaces {
         self.recent.insert(key);
     }
 
+    /// After a purge, any user may have records in the namespace of an earlier generation.
+    pub(super) fn insert_all(&mut self) {
+        self.recent = Filter::full();
+    }
+
     pub(super) fn may_contain(&self, namespace: &Namespace) -> bool {
         self.earlier.may_contain(namespace) || self.recent.may_contain(namespace)
     }
