@@ -14,7 +14,7 @@
 //!
 //! - `parallel` starts its `parallel_steps` concurrently, and continues when all of them and their successors are done.
 //! - `sequence` runs them in order.
-//! - `loop` repeats them while its conditions hold, at most `parameters.max_iterations` times.
+//! - `loop` repeats them while its conditions hold, at most `parameters.max_iterations` times, and warns if they still hold.
 //! - `condition` takes the branch of the first condition that holds, or else its `next_steps`.
 //!
 //! A step that follows several steps *joins* them: it runs once, when none of them can lead to it any more. In a loop, that holds for

@@ -93,6 +93,8 @@ pub struct Workflow {
     reach: BTreeMap<String, BTreeSet<String>>,
     /// The steps that join branches.
     pub(super) joins: BTreeSet<String>,
+    /// The steps whose `outputs` an expression may read. Only they keep every output, since a run's size is limited.
+    pub(super) collected: BTreeSet<String>,
 }
 
 /// All validation problems of a definition.
@@ -134,6 +136,7 @@ impl Workflow {
         if found.is_empty() {
             Ok(Self {
                 joins: joins(&definition),
+                collected: collected(&definition),
                 definition,
                 steps,
                 reach,
@@ -451,5 +454,21 @@ fn joins(definition: &Definition) -> BTreeSet<String> {
     followers
         .filter(|name| mentions.get(name) > Some(&1))
         .map(str::to_owned)
+        .collect()
+}
+
+/// The steps that an expression names together with `outputs`.
+fn collected(definition: &Definition) -> BTreeSet<String> {
+    let expressions = definition.steps.iter().flat_map(StepSource::expressions);
+    let readers = Vec::from_iter(expressions.filter(|it| it.contains("outputs")));
+    let is_in_name = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '-');
+    let words = readers
+        .iter()
+        .flat_map(|it| it.split(|letter| !is_in_name(letter)));
+    let words = BTreeSet::from_iter(words);
+    let names = definition.steps.iter().map(|step| &step.name);
+    names
+        .filter(|name| words.contains(name.as_str()))
+        .cloned()
         .collect()
 }

@@ -87,6 +87,12 @@ impl StepSource {
         }
     }
 
+    /// The expressions in the step's parameters and conditions.
+    pub(crate) fn expressions(&self) -> impl Iterator<Item = String> {
+        let parameters = self.parameters.values().flat_map(super::expression::all_in);
+        parameters.chain(self.conditions.iter().map(|it| it.expression().to_owned()))
+    }
+
     /// The names of all steps that this step refers to.
     pub(crate) fn targets(&self) -> impl Iterator<Item = &str> {
         let branches = self.conditions.iter().filter_map(Condition::next_step);

@@ -1,25 +1,33 @@
 //! Evaluates the expressions in conditions and in `{{ }}` of parameters. They must run in bounded time and memory, and can access
 //! only the values passed in.
 //!
-//! There are no statements, so no loops or definitions. The environment has only a few functions, none of which grows its input.
-//! Fuel limits the steps, and results have a maximum size. Undefined values are falsy, so a condition can refer to the output of
-//! a skipped step.
+//! There are no statements, so no loops or definitions, and each part of an expression is evaluated at most once. Only `join` grows
+//! its input, and results have a maximum size. Undefined values are falsy, so a condition can refer to the output of a skipped step.
+
+mod convert;
+mod evaluate;
+mod filter;
+mod number;
+mod operand;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use minijinja::Environment;
+use minijinja::machinery::{ast, parse_expr};
 use minijinja::value::Value as Jinja;
-use minijinja::{Environment, UndefinedBehavior, filters, tests};
 use serde_json::{Map, Value};
+
+use self::evaluate::Evaluator;
+pub(crate) use self::evaluate::Findings;
+use self::operand::Operand;
 
 /// Longest expression in bytes.
 pub const EXPRESSION_BYTES_MAX: usize = 1000;
-/// The limit on the evaluation steps of one expression. An expression of the largest size that calls nothing takes a few hundred.
-const FUEL: u64 = 10_000;
 /// The largest result in bytes of JSON. Outputs and parameters are stored with their run.
 pub const RESULT_BYTES_MAX: usize = 64 * 1024;
 /// The base cost of parsing and evaluating one byte of an expression, as the bytes that could be copied in the same time.
 const STEP_BYTES: usize = 1024;
-/// Deepest nesting of an expression or a parameter.
+/// Deepest nesting of a parameter.
 const DEPTH_MAX: usize = 32;
 
 /// An error checking or evaluating an expression.
@@ -41,55 +49,9 @@ pub(crate) enum ExpressionError {
     TooDeep,
 }
 
-/// Builds the evaluation environment, with its limits, filters and tests.
-pub(crate) fn environment() -> Environment<'static> {
-    let mut environment = Environment::empty();
-    environment.set_fuel(Some(FUEL));
-    environment.set_recursion_limit(DEPTH_MAX);
-    environment.set_undefined_behavior(UndefinedBehavior::Chainable);
-    environment.add_filter("length", filters::length);
-    // These accept only strings: rendering a list doubles its backslashes each time.
-    environment.add_filter("lower", |text: Option<&str>| {
-        text.unwrap_or("").to_lowercase()
-    });
-    environment.add_filter("upper", |text: Option<&str>| {
-        text.unwrap_or("").to_uppercase()
-    });
-    environment.add_filter("trim", |text: Option<&str>| {
-        text.unwrap_or("").trim().to_owned()
-    });
-    environment.add_filter("default", filters::default);
-    environment.add_filter("first", filters::first);
-    environment.add_filter("last", filters::last);
-    environment.add_filter("int", filters::int);
-    environment.add_filter("float", filters::float);
-    environment.add_filter("round", filters::round);
-    environment.add_filter("abs", filters::abs);
-    environment.add_filter("times", times);
-    environment.add_test("defined", tests::is_defined);
-    environment.add_test("none", tests::is_none);
-    environment
-}
-
-/// The product of two numbers; an integer if both are and it fits.
-fn times(a: Jinja, b: Jinja) -> Result<Jinja, minijinja::Error> {
-    let whole = a
-        .as_i64()
-        .zip(b.as_i64())
-        .and_then(|(a, b)| a.checked_mul(b));
-    Ok(match whole {
-        Some(whole) => whole.into(),
-        None => (f64::try_from(a)? * f64::try_from(b)?).into(),
-    })
-}
-
 /// Whether an expression parses.
 pub(crate) fn check(expression: &str) -> Result<(), ExpressionError> {
-    check_limits(expression)?;
-    environment()
-        .compile_expression(expression)
-        .map(drop)
-        .map_err(|error| failed(expression, &error))
+    parse(expression).map(drop)
 }
 
 /// Whether all expressions in a parameter parse.
@@ -128,8 +90,8 @@ fn visit_texts(
 /// The size in bytes of each value that expressions can refer to: each variable, `steps`, and each `steps.NAME`.
 pub(crate) type Sizes = BTreeMap<String, usize>;
 
-/// Returns an upper bound on an expression's cost, in bytes read or written. Fuel counts steps but not the size of values, and
-/// nearly every byte of an expression may be a step over all the values that it refers to, counted once per reference.
+/// Returns an upper bound on an expression's cost, in bytes read or written. Nearly every byte of an expression may be a step
+/// over all the values that it refers to, counted once per reference, and over the result of a `join`.
 pub(crate) fn effort(expression: &str, sizes: &Sizes) -> usize {
     let is_in_path = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '.');
     let named = expression.split(|letter| !is_in_path(letter)).map(|path| {
@@ -138,7 +100,12 @@ pub(crate) fn effort(expression: &str, sizes: &Sizes) -> usize {
         let name = end.and_then(|(end, _)| path.get(..end)).unwrap_or(path);
         sizes.get(name).copied().unwrap_or(0)
     });
-    let bytes = named.fold(STEP_BYTES, usize::saturating_add);
+    let joined = if expression.contains("join") {
+        RESULT_BYTES_MAX
+    } else {
+        0
+    };
+    let bytes = named.fold(STEP_BYTES + joined, usize::saturating_add);
     expression.len().saturating_mul(bytes)
 }
 
@@ -163,108 +130,114 @@ pub(crate) fn all_in(parameter: &Value) -> Vec<String> {
     all
 }
 
-/// The values that an expression names, such as `steps.plan.output`.
-pub(crate) fn paths_in(environment: &Environment<'_>, expression: &str) -> BTreeSet<String> {
+/// The variables that an expression names.
+pub(crate) fn variables_in(expression: &str) -> BTreeSet<String> {
+    let environment = Environment::empty();
     let compiled = environment.compile_expression(expression);
-    compiled
-        .into_iter()
-        .flat_map(|it| it.undeclared_variables(true))
-        .collect()
+    let names = compiled
+        .iter()
+        .flat_map(|it| it.undeclared_variables(false));
+    names.collect()
 }
 
-/// The values that an expression names and that are missing, unless it provides for that.
-pub(crate) fn missing_in(
-    environment: &Environment<'_>,
-    expression: &str,
-    scope: &Jinja,
-    is_missing: fn(&Jinja) -> bool,
-) -> BTreeSet<String> {
-    let is_guarded = |part: &str| {
-        let compact = |text: &str| text.replace(' ', "");
-        let guards = [
-            "|default",
-            "isdefined",
-            "isnotdefined",
-            "isnone",
-            "isnotnone",
-        ];
-        guards
-            .iter()
-            .any(|guard| compact(expression).contains(&(compact(part) + guard)))
-    };
-    let is_undefined = |part: &str| {
-        evaluate(environment, part, scope).is_ok_and(|it| is_missing(&it)) && !is_guarded(part)
-    };
-    let mut paths = paths_in(environment, expression);
-    paths.retain(|path| is_undefined(path));
-    // A path ends at a subscript.
-    let unfiltered = expression.split('|').next().unwrap_or_default();
-    if paths.is_empty() && unfiltered.contains('[') && is_undefined(unfiltered) {
-        paths.insert(unfiltered.to_owned());
-    }
-    paths
+/// The step that a path such as `steps.plan.output` or `steps['plan']` begins with.
+pub(crate) fn step_in(path: &str) -> Option<&str> {
+    let mut parts = path.split(['.', '[', '\'']).filter(|part| !part.is_empty());
+    parts.next().filter(|first| *first == "steps")?;
+    parts.next()
 }
 
 /// Whether a condition holds.
 pub(crate) fn holds(
-    environment: &Environment<'_>,
     expression: &str,
     scope: &Jinja,
+    findings: &mut Findings,
 ) -> Result<bool, ExpressionError> {
-    evaluate(environment, expression, scope).map(|value| value.is_true())
+    let (mut evaluator, operand) = evaluate(expression, scope, findings)?;
+    Ok(evaluator.is_true(&operand))
+}
+
+/// What becomes of a number that is a whole parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Numbers {
+    Kept,
+    /// The parameter is only ever printed, so the number becomes the text that it has within a longer one.
+    Printed,
+}
+
+/// Replaces the expressions in a step's parameters. `numbers` gives the treatment of numbers in each parameter, by its name.
+pub(crate) fn resolve_all(
+    parameters: &Map<String, Value>,
+    numbers: impl Fn(&str) -> Numbers,
+    scope: &Jinja,
+    findings: &mut Findings,
+) -> Result<Value, ExpressionError> {
+    let mut resolved = Map::new();
+    let mut bytes = 0;
+    for (name, parameter) in parameters {
+        let value = resolve(parameter, numbers(name), scope, findings)?;
+        count(&value, &mut bytes)?;
+        resolved.insert(name.clone(), value);
+    }
+    bounded(Value::Object(resolved))
 }
 
 /// Replaces the expressions in a parameter. A string that is exactly one expression becomes its value, of any type; in other
 /// strings, expressions are interpolated.
-pub(crate) fn resolve(
-    environment: &Environment<'_>,
+fn resolve(
     parameter: &Value,
+    numbers: Numbers,
     scope: &Jinja,
+    findings: &mut Findings,
 ) -> Result<Value, ExpressionError> {
-    // Check the size after each item, since each of many items may be as large as a whole result.
-    let mut bytes = 0_usize;
-    let mut inner = |item| {
-        let value = resolve(environment, item, scope)?;
-        bytes = bytes.saturating_add(json_bytes(&value));
-        (bytes <= RESULT_BYTES_MAX)
-            .then_some(value)
-            .ok_or(ExpressionError::TooLarge)
-    };
-    let resolved = match parameter {
-        Value::String(text) => resolve_text(environment, text, scope)?,
+    match parameter {
+        Value::String(text) => bounded(resolve_text(text, numbers, scope, findings)?),
         Value::Array(items) => {
-            let items = items.iter().map(inner);
-            Value::Array(items.collect::<Result<_, _>>()?)
+            let mut resolved = Vec::new();
+            let mut bytes = 0;
+            for item in items {
+                let value = resolve(item, numbers, scope, findings)?;
+                count(&value, &mut bytes)?;
+                resolved.push(value);
+            }
+            bounded(Value::Array(resolved))
         }
-        Value::Object(fields) => {
-            let fields = fields
-                .iter()
-                .map(|(name, field)| Ok((name.clone(), inner(field)?)));
-            Value::Object(fields.collect::<Result<Map<_, _>, ExpressionError>>()?)
-        }
-        other => other.clone(),
-    };
-    bounded(resolved)
+        Value::Object(fields) => resolve_all(fields, |_| numbers, scope, findings),
+        other => Ok(other.clone()),
+    }
+}
+
+/// Adds an item's size to that of its collection, since each of many items may be as large as a whole result.
+fn count(item: &Value, bytes: &mut usize) -> Result<(), ExpressionError> {
+    *bytes = bytes.saturating_add(json_bytes(item));
+    if *bytes > RESULT_BYTES_MAX {
+        return Err(ExpressionError::TooLarge);
+    }
+    Ok(())
 }
 
 fn resolve_text(
-    environment: &Environment<'_>,
     text: &str,
+    numbers: Numbers,
     scope: &Jinja,
+    findings: &mut Findings,
 ) -> Result<Value, ExpressionError> {
     let parts = parts(text)?;
     if let [Part::Expression(expression)] = parts.as_slice() {
-        return json(expression, &evaluate(environment, expression, scope)?);
+        let (mut evaluator, operand) = evaluate(expression, scope, findings)?;
+        if numbers == Numbers::Printed && matches!(operand, Operand::Number { .. }) {
+            return Ok(evaluator.print(&operand).into());
+        }
+        evaluator.note_absent(&operand);
+        return serde_json::to_value(operand.into_value()).map_err(|it| failed(expression, &it));
     }
     let mut out = String::new();
     for part in parts {
         match part {
             Part::Text(text) => out.push_str(text),
             Part::Expression(expression) => {
-                let value = evaluate(environment, expression, scope)?;
-                if !value.is_undefined() && !value.is_none() {
-                    out.push_str(&value.to_string());
-                }
+                let (mut evaluator, operand) = evaluate(expression, scope, findings)?;
+                out.push_str(&evaluator.print(&operand));
             }
         }
         if out.len() > RESULT_BYTES_MAX {
@@ -287,46 +260,35 @@ pub(crate) fn json_bytes(value: &Value) -> usize {
     serde_json::to_vec(value).map_or(usize::MAX, |json| json.len())
 }
 
-fn evaluate(
-    environment: &Environment<'_>,
+/// Evaluates an expression. The evaluator is returned too, since the use of the result may add findings.
+fn evaluate<'a>(
     expression: &str,
-    scope: &Jinja,
-) -> Result<Jinja, ExpressionError> {
-    check_limits(expression)?;
-    let compiled = environment
-        .compile_expression(expression)
-        .map_err(|error| failed(expression, &error))?;
-    compiled
-        .eval(scope)
-        .map_err(|error| failed(expression, &error))
+    scope: &'a Jinja,
+    findings: &'a mut Findings,
+) -> Result<(Evaluator<'a>, Operand), ExpressionError> {
+    let mut evaluator = Evaluator {
+        scope,
+        source: truncate(expression),
+        findings,
+    };
+    let operand = evaluator.evaluate(&parse(expression)?);
+    Ok((evaluator, operand.map_err(|it| failed(expression, &it))?))
 }
 
-fn json(expression: &str, value: &Jinja) -> Result<Value, ExpressionError> {
-    if value.is_undefined() {
-        return Ok(Value::Null);
-    }
-    serde_json::to_value(value).map_err(|error| ExpressionError::Failed {
-        expression: truncate(expression),
-        reason: error.to_string(),
-    })
-}
-
-/// Checks an expression's length and operators before compiling it, because compilation folds constants, such as a repeated list,
-/// without using fuel.
-fn check_limits(expression: &str) -> Result<(), ExpressionError> {
+fn parse(expression: &str) -> Result<ast::Expr<'_>, ExpressionError> {
     if expression.len() > EXPRESSION_BYTES_MAX {
-        Err(ExpressionError::TooLong)
-    } else if unquoted(expression).any(|(_, letter)| matches!(letter, '*' | '~')) {
-        Err(ExpressionError::Grows)
-    } else {
-        Ok(())
+        return Err(ExpressionError::TooLong);
     }
+    if unquoted(expression).any(|(_, letter)| matches!(letter, '*' | '~')) {
+        return Err(ExpressionError::Grows);
+    }
+    parse_expr(expression).map_err(|error| failed(expression, &error))
 }
 
-fn failed(expression: &str, error: &minijinja::Error) -> ExpressionError {
+fn failed(expression: &str, reason: &impl ToString) -> ExpressionError {
     ExpressionError::Failed {
         expression: truncate(expression),
-        reason: error.to_string(),
+        reason: reason.to_string(),
     }
 }
 
@@ -391,113 +353,4 @@ fn unquoted(text: &str) -> impl Iterator<Item = (usize, char)> {
 }
 
 #[cfg(test)]
-mod unit {
-    use minijinja::value::Serde;
-    use serde_json::json;
-
-    use super::*;
-
-    fn resolved(parameter: Value, scope: &Value) -> Result<Value, ExpressionError> {
-        resolve(&environment(), &parameter, &Jinja::from(Serde(scope)))
-    }
-
-    #[test]
-    fn parameters_are_resolved_and_keep_types() {
-        let scope = json!({"n": 3, "who": "Ana", "steps": {"a": {"output": {"rows": [1, 2]}}}});
-        let rows = [
-            (json!("{{ n + 1 }}"), json!(4)),
-            (
-                json!("{{ [n|times(2), n|times(0.5), '*'] }}"),
-                json!([6, 1.5, "*"]),
-            ),
-            (json!("{{ steps.a.output.rows }}"), json!([1, 2])),
-            (json!("hola {{ who|upper }}: {{ n }}"), json!("hola ANA: 3")),
-            (json!("{{ nothing.at.all }}"), json!(null)),
-            (json!("<{{ nothing }}>"), json!("<>")),
-            (json!("{{ {'a': n} }}"), json!({"a": 3})),
-            (json!("{{ '}}' }}"), json!("}}")),
-            (
-                json!({"deep": ["{{ n }}", true, 1.5]}),
-                json!({"deep": [3, true, 1.5]}),
-            ),
-            (json!("{% for x in y %}"), json!("{% for x in y %}")),
-        ];
-        for (parameter, expected) in rows {
-            assert_eq!(
-                resolved(parameter.clone(), &scope),
-                Ok(expected),
-                "{parameter}"
-            );
-        }
-    }
-
-    #[test]
-    fn effort_counts_every_reference() {
-        let sizes = [("v", 10), ("steps", 700), ("steps.a", 300)];
-        let sizes = sizes.map(|(name, bytes)| (name.to_owned(), bytes)).into();
-        for (expression, bytes) in [
-            ("other", 0),
-            ("v.x+v|upper", 20),
-            ("steps.a.output.text", 300),
-            ("steps['a']", 700),
-            ("steps .a", 700),
-        ] {
-            let expected = expression.len() * (STEP_BYTES + bytes);
-            assert_eq!(effort(expression, &sizes), expected, "{expression}");
-        }
-    }
-
-    #[test]
-    fn conditions_hold_or_not() {
-        let scope = Jinja::from(Serde(json!({"n": 3, "tags": ["x"], "empty": []})));
-        let rows = [
-            ("n > 2", true),
-            ("n > 2 and n < 3", false),
-            ("'x' in tags", true),
-            ("empty", false),
-            ("missing.deeper", false),
-            ("missing is defined", false),
-            ("tags|length == 1", true),
-        ];
-        for (expression, expected) in rows {
-            assert_eq!(
-                holds(&environment(), expression, &scope),
-                Ok(expected),
-                "{expression}"
-            );
-        }
-    }
-
-    #[test]
-    fn unbounded_or_oversized_expressions_are_refused() {
-        let scope = json!({"s": "x".repeat(1000)});
-        let large = vec!["{{ s }}"; 100];
-        assert_eq!(
-            resolved(json!(large), &scope),
-            Err(ExpressionError::TooLarge)
-        );
-        for endless in ["[[0]*99999999]*99999999", "[[s] ~ ''] ~ ''", "s * 9"] {
-            assert_eq!(check(endless), Err(ExpressionError::Grows));
-        }
-        for filter in ["lower", "upper", "trim"] {
-            assert!(resolved(json!(format!("{{{{ [s]|{filter} }}}}")), &scope).is_err());
-        }
-        assert!(check(&"x".repeat(EXPRESSION_BYTES_MAX + 1)).is_err());
-        assert!(check(&"(".repeat(900)).is_err());
-        for bad in ["", "1 +", "{% if x %}", "a b"] {
-            assert!(check(bad).is_err(), "{bad}");
-        }
-        assert_eq!(check_all(&json!("{{ open")), Err(ExpressionError::Open));
-        assert!(check_all(&json!(["ok", {"bad": "{{ 1 + }}"}])).is_err());
-        let nested = (0..100).fold(json!("x"), |inner, _| json!([inner]));
-        assert_eq!(check_all(&nested), Err(ExpressionError::TooDeep));
-        // Expressions have no access to functions, files or the environment.
-        for reach in ["range(9)", "include('x')", "self", "debug()", "namespace()"] {
-            let found = resolved(json!(format!("{{{{ {reach} }}}}")), &scope);
-            assert!(
-                found.is_err() || found == Ok(Value::Null),
-                "{reach}: {found:?}"
-            );
-        }
-    }
-}
+mod tests;

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 use super::check::{StepType, Workflow};
 use super::transition::Transition;
+use super::warnings::Doubt;
 
 /// The maximum number of steps that a run starts, including loop iterations. It guarantees termination.
 pub const EXECUTIONS_MAX: u32 = 5000;
@@ -239,6 +240,15 @@ pub struct Run {
     /// Each step that had a warning in an earlier iteration, with that warning.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) replaced_warnings: BTreeSet<(String, String)>,
+    /// Each doubt, with its step and its subject.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) doubts: BTreeSet<(Doubt, String, String)>,
+    /// The outputs before the most recent one, of the steps whose `outputs` are read. They count in `outputs_bytes`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) earlier_outputs: BTreeMap<String, Vec<Value>>,
+    /// The steps of running loops whose output is from an earlier iteration.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) carried: BTreeSet<String>,
 }
 
 impl Run {
@@ -268,6 +278,9 @@ impl Run {
             joining: BTreeSet::new(),
             undefined: BTreeSet::new(),
             replaced_warnings: BTreeSet::new(),
+            doubts: BTreeSet::new(),
+            earlier_outputs: BTreeMap::new(),
+            carried: BTreeSet::new(),
         })
     }
 

@@ -1,6 +1,7 @@
 //! Tests of whole workflows: validation, step order, termination, resumption after serialization, and monotonic progress.
 
 mod inputs;
+mod loops;
 mod properties;
 
 use std::collections::BTreeSet;

@@ -2,10 +2,10 @@
 
 mod advance;
 mod join;
+mod repeat;
 
 use std::collections::{BTreeSet, VecDeque};
 
-use minijinja::Environment;
 use minijinja::value::Value as Jinja;
 use serde_json::Value;
 
@@ -27,7 +27,6 @@ pub(super) struct Transition<'r> {
     run: &'r mut Run,
     now_ms: u64,
     effects: Vec<Effect>,
-    environment: Environment<'static>,
     /// The cached expression scope, without loop variables, and the sizes of its values. Outputs change at most once per event,
     /// before any evaluation.
     scope: Option<(Jinja, expression::Sizes)>,
@@ -48,7 +47,6 @@ impl<'r> Transition<'r> {
             run,
             now_ms,
             effects: Vec::new(),
-            environment: expression::environment(),
             scope: None,
             effort: 0,
         }
@@ -174,9 +172,15 @@ impl<'r> Transition<'r> {
         let output = expression::bounded(output).map_err(|error| too_large(error.to_string()))?;
         self.run.outputs_bytes += expression::json_bytes(&output);
         if let Some(before) = self.run.outputs.insert(step.clone(), output) {
-            self.run.outputs_bytes -= expression::json_bytes(&before);
             self.run.note_replaced(&step, &before);
+            if self.run.workflow.collected.contains(&step) {
+                let earlier = self.run.earlier_outputs.entry(step.clone());
+                earlier.or_default().push(before);
+            } else {
+                self.run.outputs_bytes -= expression::json_bytes(&before);
+            }
         }
+        self.run.carried.remove(&step);
         if self.run.outputs_bytes > OUTPUTS_BYTES_MAX {
             return Err(too_large(format!(
                 "the outputs total {} bytes",

@@ -1,19 +1,111 @@
-//! A run's warnings about input that was missing, unfinished or had no effect.
+//! A run's warnings about input that was missing, unfinished or had no effect, and about results that may not be the intended ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::check::StepType;
-use super::expression;
+use super::definition::StepSource;
+use super::expression::{self, Findings};
 use super::run::Run;
 use crate::analysis::OutputLanguage;
 
 /// The most warnings of each kind.
 const WARNINGS_MAX: usize = 32;
 
+/// Why a step may not have done what its author meant. Its subject is an expression, unless the variant says otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Doubt {
+    /// The subject is the number of iterations.
+    LoopLimit,
+    /// The subject is the step whose output was read.
+    EarlierOutput,
+    MixedTypes,
+    TextOrder,
+    TextIsTrue,
+    NumbersJoined,
+    TwoReadings,
+    TwoSpellings,
+    NotRounded,
+}
+
+impl Doubt {
+    fn warning(self, step: &str, subject: &str, language: OutputLanguage) -> String {
+        let [english, spanish] = match self {
+            Self::LoopLimit => [
+                format!(
+                    "stopped at its limit of {subject} iterations, and work may be left. Raise `max_iterations`."
+                ),
+                format!(
+                    "se detuvo en su límite de {subject} vueltas, y puede quedar trabajo. Suba `max_iterations`."
+                ),
+            ],
+            Self::EarlierOutput => [
+                format!("uses the output that `{subject}` gave in an earlier iteration."),
+                format!("usa la salida que `{subject}` dio en una vuelta anterior."),
+            ],
+            Self::MixedTypes => [
+                format!("mixes values of different types in `{subject}`."),
+                format!("mezcla valores de tipos distintos en `{subject}`."),
+            ],
+            Self::TextOrder => [
+                format!(
+                    "orders texts by their characters in `{subject}`. Send numbers, or dates such as 2027-03-15."
+                ),
+                format!(
+                    "ordena textos por sus caracteres en `{subject}`. Envíe números, o fechas como 2027-03-15."
+                ),
+            ],
+            Self::TextIsTrue => [
+                format!(
+                    "counts a text such as \"false\" as true in `{subject}`, because it is not empty."
+                ),
+                format!(
+                    "toma por verdadero un texto como \"false\" en `{subject}`, porque no está vacío."
+                ),
+            ],
+            Self::NumbersJoined => [
+                format!(
+                    "joins two numbers as texts in `{subject}`. To add them, convert each with `|float`."
+                ),
+                format!(
+                    "une dos números como textos en `{subject}`. Para sumarlos, convierta cada uno con `|float`."
+                ),
+            ],
+            Self::TwoReadings => [
+                format!(
+                    "reads a point that may separate thousands as a decimal point in `{subject}`."
+                ),
+                format!("lee como decimal un punto que puede separar los miles en `{subject}`."),
+            ],
+            Self::TwoSpellings => [
+                format!(
+                    "finds two texts unequal that may be the same number in `{subject}`. Send numbers."
+                ),
+                format!(
+                    "toma por distintos dos textos que pueden ser el mismo número en `{subject}`. Envíe números."
+                ),
+            ],
+            Self::NotRounded => [
+                format!(
+                    "prints a number with endless decimals in `{subject}`. Round it with `|round(2)`."
+                ),
+                format!(
+                    "escribe un número con infinitos decimales en `{subject}`. Redondéelo con `|round(2)`."
+                ),
+            ],
+        };
+        match language {
+            OutputLanguage::English => format!("Step `{step}` {english}"),
+            OutputLanguage::Spanish => format!("El paso `{step}` {spanish}"),
+        }
+    }
+}
+
 impl Run {
-    /// Names each input that the workflow does not know, and each undefined value that a step has used.
+    /// Names each input that the workflow does not know, each undefined value that a step has used, and each doubt about a result.
     #[must_use]
     pub fn warnings(&self, language: OutputLanguage) -> Vec<String> {
         let unknown =
@@ -36,7 +128,9 @@ impl Run {
                 format!("El paso `{step}` usa `{name}`, que no está definido.")
             }
         });
-        unknown.chain(undefined).collect()
+        let doubts = self.doubts.iter();
+        let doubts = doubts.map(|(doubt, step, subject)| doubt.warning(step, subject, language));
+        unknown.chain(undefined).chain(doubts).collect()
     }
 
     /// Each warning that a step's output has or had, with those steps. Only steps that write count: the others get theirs from elsewhere.
@@ -79,40 +173,35 @@ impl Run {
         let definition = self.workflow.definition();
         let mut unknown = BTreeSet::from_iter(self.variables.keys().map(String::as_str));
         unknown.retain(|name| !definition.variables.contains_key(*name));
-        let environment = expression::environment();
-        for step in &definition.steps {
-            let conditions = step.conditions.iter().map(|it| it.expression().to_owned());
-            let expressions = step
-                .parameters
-                .values()
-                .flat_map(expression::all_in)
-                .chain(conditions);
-            for path in expressions.flat_map(|it| expression::paths_in(&environment, &it)) {
-                unknown.remove(path.split('.').next().unwrap_or_default());
+        for expression in definition.steps.iter().flat_map(StepSource::expressions) {
+            for name in expression::variables_in(&expression) {
+                unknown.remove(name.as_str());
             }
         }
         unknown
     }
 
-    pub(super) fn note_undefined(&mut self, step: &str, paths: BTreeSet<String>) {
+    pub(super) fn note_findings(&mut self, step: &str, findings: Findings) {
         let room = WARNINGS_MAX.saturating_sub(self.undefined.len());
-        self.undefined.extend(
-            paths
-                .into_iter()
-                .take(room)
-                .map(|path| (step.to_owned(), path)),
-        );
+        let absent = findings.absent.into_iter().take(room);
+        self.undefined
+            .extend(absent.map(|path| (step.to_owned(), path)));
+        for (doubt, expression) in findings.doubts {
+            self.note_doubt(doubt, step, expression);
+        }
     }
 
-    /// Whether a path such as `steps.plan.output` or `steps['plan']` begins with a step that has no output yet.
+    pub(super) fn note_doubt(&mut self, doubt: Doubt, step: &str, subject: String) {
+        if self.doubts.iter().filter(|(it, ..)| *it == doubt).count() < WARNINGS_MAX {
+            self.doubts.insert((doubt, step.to_owned(), subject));
+        }
+    }
+
+    /// Whether a path begins with a step that has no output yet.
     pub(super) fn names_pending_step(&self, path: &str) -> bool {
-        let mut parts = path
-            .split(['.', '[', '\'', '"'])
-            .filter(|part| !part.is_empty());
-        parts.next() == Some("steps")
-            && parts.next().is_some_and(|name| {
-                self.workflow.step(name).is_some() && !self.outputs.contains_key(name)
-            })
+        expression::step_in(path).is_some_and(|name| {
+            self.workflow.step(name).is_some() && !self.outputs.contains_key(name)
+        })
     }
 }
 

@@ -175,6 +175,8 @@ const PURE: &[Pure] = &[
             "krilla",
             "md-5",
             "minijinja",
+            "num-rational",
+            "num-traits",
             "png",
             "pulldown-cmark",
             "quick-xml",

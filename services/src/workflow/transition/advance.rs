@@ -5,9 +5,9 @@ use minijinja::value::{Serde, Value as Jinja};
 use serde_json::{Map, Value, json};
 
 use super::{EFFORT_MAX, RunFailure, Transition};
-use crate::workflow::check::{StepType, rounds};
+use crate::workflow::check::StepType;
 use crate::workflow::definition::{Condition, StepSource};
-use crate::workflow::expression::{self, ExpressionError, Sizes, json_bytes};
+use crate::workflow::expression::{self, ExpressionError, Findings, Numbers, Sizes, json_bytes};
 use crate::workflow::run::{BRANCHES_MAX, EXECUTIONS_MAX, Effect, Frame, Run, Start, Status, Wait};
 
 impl Transition<'_> {
@@ -137,7 +137,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    fn push<const N: usize>(&mut self, id: u32, frames: [Frame; N]) {
+    pub(super) fn push<const N: usize>(&mut self, id: u32, frames: [Frame; N]) {
         if let Some(branch) = self.run.branches.get_mut(&id) {
             branch.frames.extend(frames);
         }
@@ -181,42 +181,6 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Starts a loop's next iteration, or ends the loop.
-    fn round(&mut self, id: u32, name: &str) -> Result<(), RunFailure> {
-        let Some((source, _)) = self.run.workflow.step(name) else {
-            return Ok(());
-        };
-        let source = source.clone();
-        let rounds_max = rounds(&source).unwrap_or(0);
-        let Some(Frame::Loop { round, .. }) = self
-            .run
-            .branches
-            .get(&id)
-            .and_then(|branch| branch.frames.last())
-        else {
-            return Ok(());
-        };
-        if *round < rounds_max && self.all_hold(id, &source)? {
-            if let Some(Frame::Loop { round, .. }) = self
-                .run
-                .branches
-                .get_mut(&id)
-                .and_then(|branch| branch.frames.last_mut())
-            {
-                *round += 1;
-            }
-            // An iteration counts as a started step, so that empty iterations count towards the limit too.
-            self.run.executions += 1;
-            self.push(id, [Frame::Queue(source.parallel_steps.into())]);
-        } else {
-            if let Some(branch) = self.run.branches.get_mut(&id) {
-                branch.frames.pop();
-            }
-            self.close(id, name);
-        }
-        Ok(())
-    }
-
     /// Starts an attempt of a step.
     fn attempt(&mut self, id: u32, name: &str, attempt: u32) -> Result<(), RunFailure> {
         let Some((source, step_type)) = self.run.workflow.step(name) else {
@@ -226,13 +190,18 @@ impl Transition<'_> {
         let parameters = Value::Object(source.parameters.clone());
         let effort = |sizes: &_| expression::effort_of_all(&parameters, sizes);
         let scope = self.scope(id, &source, effort)?;
-        for expression in expression::all_in(&parameters) {
-            let undefined = expression::missing_in(&self.environment, &expression, &scope, |it| {
-                it.is_undefined() || it.is_none()
-            });
-            self.run.note_undefined(name, undefined);
-        }
-        let parameters = expression::resolve(&self.environment, &parameters, &scope);
+        let numbers = |name: &str| match (step_type, name) {
+            (StepType::Task, "inputs")
+            | (StepType::DocumentGeneration, "title" | "description" | "variables") => {
+                Numbers::Printed
+            }
+            _ => Numbers::Kept,
+        };
+        let mut findings = Findings::default();
+        let parameters =
+            expression::resolve_all(&source.parameters, numbers, &scope, &mut findings);
+        self.check_freshness(id, name, &findings)?;
+        self.run.note_findings(name, findings);
         let parameters = parameters.map_err(|error| expression_failure(&source, &error))?;
         let ticket = self.run.next_ticket;
         self.run.next_ticket += 1;
@@ -260,7 +229,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    fn all_hold(&mut self, id: u32, source: &StepSource) -> Result<bool, RunFailure> {
+    pub(super) fn all_hold(&mut self, id: u32, source: &StepSource) -> Result<bool, RunFailure> {
         for condition in &source.conditions {
             if !self.holds(id, source, condition)? {
                 return Ok(false);
@@ -277,21 +246,23 @@ impl Transition<'_> {
     ) -> Result<bool, RunFailure> {
         let effort = |sizes: &_| expression::effort(condition.expression(), sizes);
         let scope = self.scope(id, source, effort)?;
-        let mut undefined = expression::missing_in(
-            &self.environment,
-            condition.expression(),
-            &scope,
-            Jinja::is_undefined,
-        );
-        // A condition may ask whether a step has run.
-        undefined.retain(|path| !self.run.names_pending_step(path));
-        self.run.note_undefined(&source.name, undefined);
-        let holds = expression::holds(&self.environment, condition.expression(), &scope);
+        let mut findings = Findings::default();
+        let holds = expression::holds(condition.expression(), &scope, &mut findings);
+        let is_loop = source.step_type == StepType::Loop.name();
+        // A condition may ask whether a step has run. Only a loop, to begin, may count on a missing output being less than any value.
+        findings.absent.retain(|path| {
+            !self.run.names_pending_step(path) || !is_loop && findings.decisive.contains(path)
+        });
+        if !is_loop {
+            self.check_freshness(id, &source.name, &findings)?;
+        }
+        self.run.note_findings(&source.name, findings);
         holds.map_err(|error| expression_failure(source, &error))
     }
 
-    /// Returns the scope of a branch's expressions: the variables, `steps.NAME.output`, `workflow`, and `loop.index` of the
-    /// innermost loop. The index counts from 1 within an iteration, and is the number of completed iterations between two.
+    /// Returns the scope of a branch's expressions: the variables, `steps.NAME.output` and `.outputs`, `workflow`, and
+    /// `loop.index` of the innermost loop. The index counts from 1 within an iteration, and is the number of completed iterations
+    /// between two.
     ///
     /// It charges `effort` to this event's budget, and fails if that is exceeded.
     fn scope(
@@ -327,18 +298,31 @@ fn sizes(run: &Run) -> Sizes {
     let variables = run.variables.iter();
     let variables = variables.map(|(name, value)| (name.clone(), json_bytes(value)));
     let outputs = run.outputs.iter();
-    let outputs = outputs.map(|(step, output)| (format!("steps.{step}"), json_bytes(output)));
+    let outputs = outputs.map(|(step, output)| {
+        let earlier = run.earlier_outputs.get(step).into_iter().flatten();
+        (
+            format!("steps.{step}"),
+            earlier.chain([output]).map(json_bytes).sum(),
+        )
+    });
     // Last, so that a variable of the same name does not override it.
     let all = [("steps".to_owned(), run.outputs_bytes)];
     variables.chain(outputs).chain(all).collect()
 }
 
 fn base(run: &Run) -> Jinja {
-    let outputs = run
-        .outputs
-        .iter()
-        .map(|(step, output)| (step.clone(), json!({ "output": output })));
-    let steps: Map<String, Value> = outputs.collect();
+    let mut steps = Map::new();
+    for (step, output) in &run.outputs {
+        let mut fields = Map::from_iter([("output".to_owned(), output.clone())]);
+        if run.workflow.collected.contains(step) {
+            let earlier = run.earlier_outputs.get(step).into_iter().flatten();
+            fields.insert(
+                "outputs".to_owned(),
+                earlier.chain([output]).cloned().collect(),
+            );
+        }
+        steps.insert(step.clone(), Value::Object(fields));
+    }
     let mut scope = run.variables.clone();
     let definition = run.workflow.definition();
     scope.insert(
@@ -350,7 +334,7 @@ fn base(run: &Run) -> Jinja {
 }
 
 /// The number of a branch's iteration.
-fn round_of(run: &Run, id: u32) -> Option<u64> {
+pub(super) fn round_of(run: &Run, id: u32) -> Option<u64> {
     let (branch, place) = run.iteration_of(id)?;
     match run.branches.get(&branch)?.frames.get(place)? {
         Frame::Loop { round, .. } => Some(*round),

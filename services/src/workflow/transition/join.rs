@@ -7,7 +7,7 @@ use crate::workflow::check::StepType;
 use crate::workflow::run::{Frame, Iteration, Run, Wait};
 
 /// The cost of following one link between steps, in the units of an expression's effort.
-const LINK_EFFORT: usize = 256;
+pub(super) const LINK_EFFORT: usize = 256;
 
 impl Transition<'_> {
     /// Records that a branch has reached a joining step.
@@ -60,7 +60,7 @@ impl Run {
     }
 
     /// The steps that branches may still reach in an iteration, and the number of links to them.
-    fn reachable_in(&self, iteration: Iteration) -> (BTreeSet<&str>, usize) {
+    pub(super) fn reachable_in(&self, iteration: Iteration) -> (BTreeSet<&str>, usize) {
         let mut open = self.queued_in(iteration);
         open.extend(
             self.joining_in(iteration)
