@@ -42,27 +42,21 @@ pub fn load_within(
             );
         }
     }
+    let mut reader = dotenv::Reader::new(&sources.env);
     for (index, path) in sources.env_files.iter().enumerate() {
-        let Some(text) = open(path, &mut collector) else {
-            continue;
-        };
-        let shown = path.display().to_string();
-        let (lines, problems) = dotenv::read(&shown, &text);
-        collector.problems.extend(problems);
-        for line in lines {
-            let origin = Origin::EnvFile {
-                path: shown.clone(),
-                line: line.number,
-                name: line.name.clone(),
-            };
-            environment::read(
-                &line.name,
-                &line.value,
-                origin,
-                Layer::EnvFile(index),
-                &mut collector,
-            );
+        if let Some(text) = open(path, &mut collector) {
+            reader.read(index, &path.display().to_string(), &text, &mut collector);
         }
+    }
+    for variable in reader.finish() {
+        let layer = Layer::EnvFile(variable.file);
+        environment::read(
+            &variable.name,
+            &variable.value,
+            variable.origin,
+            layer,
+            &mut collector,
+        );
     }
     for (name, value) in &sources.env {
         let origin = Origin::Environment { name: name.clone() };
