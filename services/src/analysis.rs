@@ -21,6 +21,7 @@ mod label;
 mod language;
 mod message;
 mod minhash;
+mod negation;
 mod noise;
 mod prepared;
 mod quality;

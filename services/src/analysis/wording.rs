@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use unicode_normalization::char::is_combining_mark;
 
+use super::negation;
 use super::restore::restored;
 use super::vocabulary::unaccented;
 use super::work::{real, share};
@@ -15,8 +16,6 @@ use super::work::{real, share};
 const CONFLICT_WORDS: f64 = 16.0;
 /// The most conflicts that a comparison names.
 const CONFLICTS_MAX: usize = 20;
-const NEGATIONS: &str =
-    "not no never cannot none nor nunca jamas ni tampoco nao pas jamais nicht kein keine 不";
 
 /// The words of a text, without case, accents and the marks of copying.
 #[derive(Clone, Debug)]
@@ -94,11 +93,7 @@ impl Wording {
     #[must_use]
     pub fn factor_within(&self, source: &Self) -> f64 {
         let words = surplus([self, source].map(|it| it.words.iter().map(String::as_str)));
-        let count = conflicts(&words)
-            .iter()
-            .filter(|pair| !pair.contains(&String::new()))
-            .count();
-        factor(count, real(self.words.len().max(1)))
+        factor(conflicts(&words).len(), real(self.words.len().max(1)))
     }
 
     /// Compares two texts. The result does not depend on their order, except for that within each conflict.
@@ -122,6 +117,7 @@ impl Wording {
             ),
         };
         let mut conflicts = conflicts(&words);
+        conflicts.extend(negation::conflict([&self.words, &other.words], &words));
         let factor = factor(conflicts.len(), real(total.max(1)) / 2.0);
         conflicts.truncate(CONFLICTS_MAX);
         Comparison {
@@ -153,32 +149,22 @@ fn surplus<T: Ord>(sides: [impl Iterator<Item = T>; 2]) -> BTreeMap<T, isize> {
     counts
 }
 
+/// The words that differ only in a sign or a suffix.
 fn conflicts(surplus: &BTreeMap<&str, isize>) -> Vec<[String; 2]> {
     let mut by_stem = BTreeMap::<&str, [&str; 2]>::new();
-    let mut negations = Vec::new();
     for (&word, &count) in surplus {
         let stem = word
             .trim_start_matches(['+', '-'])
             .trim_end_matches(['+', '#']);
         let [first, second] = by_stem.entry(stem).or_default();
         *(if count > 0 { first } else { second }) = word;
-        if word.ends_with("n't") || NEGATIONS.split(' ').any(|it| it == word) {
-            negations.push((word, count));
-        }
     }
     let differ = |[first, second]: &[&str; 2]| {
         !first.is_empty()
             && !second.is_empty()
             && first.trim_start_matches('+') != second.trim_start_matches('+')
     };
-    let excess = negations
-        .iter()
-        .map(|(_, count)| count)
-        .sum::<isize>()
-        .signum();
-    let negation = negations.iter().find(|(_, count)| count.signum() == excess);
-    let negation = negation.map(|&(word, count)| if count > 0 { [word, ""] } else { ["", word] });
-    let all = by_stem.into_values().filter(differ).chain(negation);
+    let all = by_stem.into_values().filter(differ);
     all.map(|pair| pair.map(str::to_owned)).collect()
 }
 
