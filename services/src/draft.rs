@@ -6,7 +6,7 @@ mod language;
 mod title;
 
 pub use self::language::{language_name, tag_of};
-pub(crate) use self::title::without_title;
+pub(crate) use self::title::{has_salutation, without_title};
 pub use self::title::{title, working_title};
 
 /// The tags around a model's reasoning.

@@ -8,6 +8,11 @@ const WORKING_TITLE_CHARACTERS_MAX: usize = 70;
 const ORDER_WORDS: &str = "please write draft create prepare make generate compose me \
     por favor redacta redacte redactar escribe escriba escribir crea cree crear prepara preparar haz haga genera elabora";
 const ARTICLES: &str = "a an the un una el la";
+/// The words that a letter's salutation begins with, in lower case.
+const SALUTATIONS: &str = "dear|hello|hi|to whom|estimado|estimada|querido|querida|apreciado|apreciada|distinguido|distinguida|\
+    muy señor|hola|a quien corresponda|sehr geehrte|liebe";
+/// The lines of addresses, date and subject that may come before a salutation.
+const LETTERHEAD_LINES_MAX: usize = 16;
 
 /// A text's title, and the text below it.
 fn split_title(text: &str) -> Option<(String, &str)> {
@@ -88,6 +93,28 @@ pub(crate) fn without_title<'a>(text: &'a str, title: &str) -> &'a str {
     }
 }
 
+/// Whether a plain text opens as a letter does, with a line such as "Dear Ana,".
+pub(crate) fn has_salutation(text: &str) -> bool {
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
+    let mut short = lines
+        .take(LETTERHEAD_LINES_MAX)
+        .take_while(|line| line.len() <= 120);
+    short.any(|line| {
+        let line = line.to_lowercase();
+        let mut rests = SALUTATIONS
+            .split('|')
+            .filter_map(|it| line.strip_prefix(it));
+        // Spanish and German salutations have endings for gender and number.
+        let is_word = |rest: &str| {
+            let mut rests = ["", "a", "as", "es", "r", "s"]
+                .iter()
+                .filter_map(|it| rest.strip_prefix(it));
+            rests.any(|it| it.starts_with([' ', ',', ':', '/']))
+        };
+        line.ends_with([',', ':']) && rests.any(is_word)
+    })
+}
+
 /// A title for a document that is ordered in these words: the subject of their first clause.
 #[must_use]
 pub fn working_title(order: &str) -> String {
@@ -153,6 +180,26 @@ pub fn working_title(order: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_salutation_is_a_line_of_its_own() {
+        for text in [
+            "Vigo, 3 May\n\nDear Dr. Lee,\nText",
+            "Muy señores míos:",
+            "Estimado/a cliente:",
+            "Hi,",
+        ] {
+            assert!(has_salutation(text), "{text}");
+        }
+        for text in [
+            "Highlights:",
+            "Dear prices hurt sales.",
+            "Coste estimado:",
+            "Hires:",
+        ] {
+            assert!(!has_salutation(text), "{text}");
+        }
+    }
 
     #[test]
     fn titles_come_from_the_text_or_from_the_order() {

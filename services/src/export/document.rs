@@ -86,7 +86,7 @@ pub struct Branding {
     pub footer: String,
 }
 
-/// The type of a document. Its label is shown above the title.
+/// The type of a document. Its label is shown above the title, except in a letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the names say it")]
@@ -248,6 +248,12 @@ pub struct Document {
     pub(crate) is_rtl: bool,
     #[serde(skip)]
     pub(crate) locale: Locale,
+    /// Whether the text began with the title as its heading.
+    #[serde(skip)]
+    has_title_in_text: bool,
+    /// Whether the document is a letter that is printed as its text alone.
+    #[serde(skip)]
+    is_bare: bool,
 }
 
 // A picture is decoded at most once, and never changes after that.
@@ -278,11 +284,14 @@ impl Document {
         at_most(bytes, "the content", "bytes", CONTENT_BYTES_MAX)?;
         let mut parse_stats = ParseStats::default();
         let mut pictures = Pictures::default();
+        let mut has_title_in_text = false;
         let sections = source.sections.iter().enumerate().map(|(index, section)| {
             let heading = short(&section.heading, "a heading", TITLE_CHARACTERS_MAX)?;
             let mut content = without_front_matter(&clean::text(&section.content)).to_owned();
             if index == 0 && heading.is_empty() {
-                content = draft::without_title(&content, &title).to_owned();
+                let rest = draft::without_title(&content, &title).to_owned();
+                has_title_in_text = rest != content;
+                content = rest;
             }
             if source.document_type == Some(DocumentType::Presentation) {
                 content = slides::prepare(&content);
@@ -321,7 +330,20 @@ impl Document {
                 given: source.language.clone(),
                 preferred: None,
             },
+            has_title_in_text,
+            is_bare: false,
         })
+    }
+
+    /// Marks a document whose title, type and date come from its order and not from its author. A letter is printed without them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn generated(mut self) -> Self {
+        let text = self.sections.first().map(|it| section_text(&it.blocks));
+        let reads_as_letter =
+            !self.is_presentation() && text.is_some_and(|it| draft::has_salutation(&it));
+        self.is_bare = reads_as_letter || self.document_type == Some(DocumentType::Letter);
+        self
     }
 
     /// Sets the locale by which numbers and dates are read, for a source whose language may have been guessed.
@@ -368,7 +390,10 @@ impl Document {
 
     /// The line above the title: the company and the document type.
     pub(crate) fn kicker(&self) -> String {
-        let label = self.document_type.map(|kind| kind.label(&self.language));
+        let labelled = self
+            .document_type
+            .filter(|kind| !self.is_bare && *kind != DocumentType::Letter);
+        let label = labelled.map(|kind| kind.label(&self.language));
         let parts = [
             Some(self.company.as_str()).filter(|company| !company.is_empty()),
             label,
@@ -376,9 +401,18 @@ impl Document {
         parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
     }
 
+    /// The title as it is printed above the text; empty if it is not.
+    pub(crate) fn printed_title(&self) -> &str {
+        if self.is_bare && !self.has_title_in_text {
+            ""
+        } else {
+            &self.title
+        }
+    }
+
     /// The line below the title: the author and the date.
     pub(crate) fn byline(&self) -> String {
-        let day = self.created.map(Stamp::day);
+        let day = self.created.filter(|_| !self.is_bare).map(Stamp::day);
         let parts = [self.metadatum("author").map(str::to_owned), day];
         parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
     }

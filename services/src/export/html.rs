@@ -33,7 +33,7 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
     }
     page.raw("<body>\n<header>\n");
     page.line("p", "kicker", &document.kicker());
-    page.line("h1", "", &document.title);
+    page.line("h1", "", document.printed_title());
     page.line("p", "byline", &document.byline());
     page.raw("</header>\n");
     page.contents(document);

@@ -12,7 +12,7 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
         }
     };
     line("", &document.kicker());
-    line("# ", &document.title);
+    line("# ", document.printed_title());
     line("", &document.byline());
     for section in &document.sections {
         if !section.heading.is_empty() {

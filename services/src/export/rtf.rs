@@ -44,7 +44,7 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
     rtf.line("\\cf2", &document.kicker());
     rtf.line(
         "\\sb120\\sa120\\outlinelevel0\\b\\fs44\\cf1",
-        &document.title,
+        document.printed_title(),
     );
     rtf.line("\\cf2", &document.byline());
     for section in &document.sections {

@@ -12,7 +12,9 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
     if !kicker.is_empty() {
         out.push_str(&format!("{kicker}\n\n"));
     }
-    underlined(&document.title, '=', &mut out);
+    if !document.printed_title().is_empty() {
+        underlined(document.printed_title(), '=', &mut out);
+    }
     let byline = document.byline();
     if !byline.is_empty() {
         out.push_str(&format!("{byline}\n\n"));

@@ -79,7 +79,10 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
 fn sheets(document: &Document) -> Result<Vec<Sheet>, ExportError> {
     let mut tables = Vec::new();
     let mut heading = document.title.clone();
-    let mut lines = vec![(document.title.clone(), true), (document.credits(), false)];
+    let mut lines = vec![
+        (document.printed_title().to_owned(), true),
+        (document.credits(), false),
+    ];
     for section in &document.sections {
         if !section.heading.is_empty() {
             heading.clone_from(&section.heading);

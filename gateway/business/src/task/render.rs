@@ -67,7 +67,7 @@ impl Rendering {
         }
     }
 
-    /// Returns a source as a file, with the warnings of its export.
+    /// Returns a written document's source as a file, with the warnings of its export.
     pub(crate) async fn file(
         &self,
         source: Source,
@@ -76,7 +76,7 @@ impl Rendering {
     ) -> Result<(OutputFile, Vec<String>), Fault> {
         let locale = self.locale.clone();
         off_thread(move || {
-            let document = format.read(source)?.with_locale(locale);
+            let document = format.read(source)?.generated().with_locale(locale);
             Ok((
                 format.render(&document)?.into(),
                 format.warnings(&document, language),
@@ -173,8 +173,15 @@ async fn render_stored(task: &TaskRecord, stored: &[u8]) -> Result<Bytes, TaskEr
         rendering.source(&task.result, String::from_utf8_lossy(stored).into_owned())
     };
     let format = format_of(&task.result).ok_or(TaskError::Unreadable)?;
-    let file =
-        off_thread(move || format.render(&format.read(source)?.with_locale(rendering.locale)));
+    let is_export = task.needs_input();
+    let file = off_thread(move || {
+        let document = format.read(source)?.with_locale(rendering.locale);
+        format.render(&if is_export {
+            document
+        } else {
+            document.generated()
+        })
+    });
     file.await.map(|file| file.bytes.into()).map_err(|fault| {
         tracing::error!(task = %task.id, detail = fault.detail, "a stored document cannot be rendered");
         TaskError::Unreadable

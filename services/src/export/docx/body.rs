@@ -67,7 +67,7 @@ impl<'a> Body<'a> {
         );
         body.xml.open("w:body", &[]);
         body.line("Kicker", &document.kicker());
-        body.line("Title", &document.title);
+        body.line("Title", document.printed_title());
         body.line("Byline", &document.byline());
         for section in &document.sections {
             body.line("Heading1", &section.heading);

@@ -114,7 +114,7 @@ impl<'a> Flow<'a> {
             return self.presentation();
         }
         self.line(&document.kicker(), SMALL);
-        self.line(&document.title, self.heading_style(22.0, 0.0));
+        self.line(document.printed_title(), self.heading_style(22.0, 0.0));
         self.line(
             &document.byline(),
             ParagraphStyle {
