@@ -1,5 +1,6 @@
-//! Warnings about generated text, in English and in Spanish. Task records store the English one.
+//! Warnings about generated text and uploads, in English and in Spanish. Task records store the English one.
 
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 use ultrakv_config::{ModelSource, Settings};
 use ultrakv_services::analysis::OutputLanguage;
@@ -25,6 +26,19 @@ pub(crate) const MODEL_DOWN: Warning = [
     "The model server is down, so nothing can be written. Start it, or check `model.servers`.",
     "El servidor del modelo no responde, así que no se puede escribir nada. Arránquelo, o revise `model.servers`.",
 ];
+
+pub(crate) const ENCODING_ASSUMED: Warning = [
+    "A file is not UTF-8, so it was read as Windows-1252. If its accents are wrong, save it as CSV UTF-8 and upload it again.",
+    "Un archivo no está en UTF-8, así que se leyó como Windows-1252. Si sus acentos salen mal, guárdelo como CSV UTF-8 y súbalo de nuevo.",
+];
+
+/// What is percent-encoded in a warning header, besides all that is not ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+/// A warning as the value of a header.
+pub(crate) fn header_value(warning: &str) -> String {
+    utf8_percent_encode(warning, ESCAPED).to_string()
+}
 
 /// Whether the model is the built-in or the reference one, which follow no instructions.
 pub(crate) const fn is_placeholder(settings: &Settings) -> bool {

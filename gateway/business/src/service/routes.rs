@@ -25,9 +25,9 @@ use super::language::{localized, preferred_language, tag};
 use super::prepare::HEALTH;
 use super::request::{ServiceRequest, ServiceResponse};
 use super::response::put;
-use super::{Endpoint, Service, document, order_page, upload};
+use super::{Endpoint, Service, WARNING, document, order_page, upload};
 use crate::BusinessState;
-use crate::warning::{MODEL_DOWN, in_language};
+use crate::warning::{MODEL_DOWN, Warning, header_value, in_language};
 use crate::webhook::routes;
 
 /// How long a health check waits for the number of tasks.
@@ -63,7 +63,8 @@ pub fn routes(
                             Params(query): Params<Vec<(String, String)>>,
                             headers: HeaderMap,
                             request: Request| async move {
-            let (body, _reserved) = read_body(&own, &headers, request).await?;
+            let (body, warning, _reserved) = read_body(&own, &headers, request).await?;
+            let language = preferred_language(&headers);
             let path = path.iter();
             let request = ServiceRequest {
                 caller,
@@ -75,14 +76,16 @@ pub fn routes(
                     body,
                 },
                 deadline,
-                language: preferred_language(&headers),
+                language,
                 request_id: request_id.as_str().to_owned(),
                 cache: cache_control(&headers),
                 events: Events::of(&headers),
                 prefix: format!("{}{}", forwarded_prefix(&headers), own.prefix),
                 headers,
             };
-            respond(&own, &state, request).await
+            let warning = warning.map(|it| [(WARNING, header_value(in_language(it, language)))]);
+            let response = respond(&own, &state, request).await;
+            response.map(|response| (warning, response))
         };
         router = router.route(&served.path, on(filter, handler));
     }
@@ -91,24 +94,23 @@ pub fn routes(
     (standard(service, router, base), paths)
 }
 
-/// A request's body as JSON. An upload is also returned as it came, since that holds its share of the listener's memory.
+/// A request's body as JSON, with any warning about it. An upload is also returned as it came, since that holds its share of
+/// the listener's memory.
 async fn read_body(
     endpoint: &Endpoint,
     headers: &HeaderMap,
     request: Request,
-) -> Result<(Value, Option<Body>), Problem> {
+) -> Result<(Value, Option<Warning>, Option<Body>), Problem> {
     let Some(field) = endpoint
         .file_field()
         .filter(|_| require_json(headers).is_err())
     else {
         let JsonOrDefault(Document(json)) = JsonOrDefault::from_request(request, &()).await?;
-        return Ok((json, None));
+        return Ok((json, None, None));
     };
     let body = Body::from_request(request, &()).await?;
-    Ok((
-        upload::read(field, headers, body.bytes.clone()).await?,
-        Some(body),
-    ))
+    let (json, warning) = upload::read(field, headers, body.bytes.clone()).await?;
+    Ok((json, warning, Some(body)))
 }
 
 /// Adds the routes that every service listener has. `base` describes the listener's non-profile routes.

@@ -4,13 +4,14 @@ use std::convert::Infallible;
 
 use axum::http::{HeaderMap, StatusCode, header};
 use bytes::Bytes;
-use encoding_rs::{Encoding, UTF_8};
+use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::extract::require_json;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::Endpoint;
+use crate::warning::{ENCODING_ASSUMED, Warning};
 
 const PARTS_MAX: usize = 1_000;
 const OFFICE_HINT: &str = "convert it first: `pandoc FILE -t gfm` for a document, or `soffice --convert-to csv FILE` for a sheet";
@@ -57,14 +58,15 @@ impl Endpoint {
 struct File {
     name: Option<String>,
     text: String,
+    is_encoding_assumed: bool,
 }
 
-/// The JSON body that a request's files stand for.
+/// The JSON body that a request's files stand for, and a warning if the encoding of one was assumed.
 pub(super) async fn read(
     field: FileField,
     headers: &HeaderMap,
     body: Bytes,
-) -> Result<Value, Problem> {
+) -> Result<(Value, Option<Warning>), Problem> {
     let media_type = headers
         .get(header::CONTENT_TYPE)
         .and_then(|it| it.to_str().ok())
@@ -72,7 +74,7 @@ pub(super) async fn read(
     let files = if media_type.to_ascii_lowercase().starts_with("multipart/") {
         read_form(media_type, body).await?
     } else if body.is_empty() {
-        return Ok(Value::Null);
+        return Ok((Value::Null, None));
     } else {
         // JSON that lacks its header must not be stored as a text.
         if body.trim_ascii_start().starts_with(b"{")
@@ -80,12 +82,17 @@ pub(super) async fn read(
         {
             require_json(headers)?;
         }
-        vec![File {
-            name: None,
-            text: decode("the body", media_type, &body)?,
-        }]
+        vec![decode(None, media_type, &body)?]
     };
-    match (field, files.as_slice()) {
+    let warning = files
+        .iter()
+        .any(|file| file.is_encoding_assumed)
+        .then_some(ENCODING_ASSUMED);
+    Ok((json_of(field, &files)?, warning))
+}
+
+fn json_of(field: FileField, files: &[File]) -> Result<Value, Problem> {
+    match (field, files) {
         (FileField::Content, [file]) => Ok(json!({"content": file.text})),
         (FileField::Content, _) => Err(invalid("this route takes exactly one file")),
         (FileField::Documents, [File { name: None, .. }]) => Err(invalid("the document has no id")
@@ -128,17 +135,17 @@ async fn read_form(media_type: &str, body: Bytes) -> Result<Vec<File>, Problem> 
             .map(ToString::to_string)
             .unwrap_or_default();
         let bytes = part.bytes().await.map_err(malformed)?;
-        let text = decode(&format!("`{name:.80}`"), &media_type, &bytes)?;
-        files.push(File {
-            name: Some(name),
-            text,
-        });
+        files.push(decode(Some(name), &media_type, &bytes)?);
     }
     Ok(files)
 }
 
-/// A file's text, with `\n` at the ends of its lines. It is UTF-8, unless a byte order mark or the media type says otherwise.
-fn decode(subject: &str, media_type: &str, bytes: &[u8]) -> Result<String, Problem> {
+/// Reads a file's text, with `\n` at the ends of its lines. A byte order mark or the media type names its encoding. Otherwise it is
+/// UTF-8, or else Windows-1252, in which Excel saves a plain CSV in Western Europe and the Americas.
+fn decode(name: Option<String>, media_type: &str, bytes: &[u8]) -> Result<File, Problem> {
+    let subject = name
+        .as_ref()
+        .map_or("the body".to_owned(), |name| format!("`{name:.80}`"));
     let unsupported = |kind: &str, hint: &'static str| {
         let detail = format!("{subject} is {kind}; only text, Markdown and CSV are read");
         Problem::new(
@@ -162,7 +169,12 @@ fn decode(subject: &str, media_type: &str, bytes: &[u8]) -> Result<String, Probl
     let charset = parameters.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
     let named =
         charset.and_then(|(_, label)| Encoding::for_label(label.trim_matches('"').as_bytes()));
-    let (text, encoding, is_malformed) = named.unwrap_or(UTF_8).decode(bytes);
+    let unnamed = if is_windows_1252(bytes) {
+        WINDOWS_1252
+    } else {
+        UTF_8
+    };
+    let (text, encoding, is_malformed) = named.unwrap_or(unnamed).decode(bytes);
     if text.contains('\0') {
         let hint = "save it as UTF-8 text, or convert it with pandoc, pdftotext or iconv";
         return Err(unsupported(
@@ -172,7 +184,23 @@ fn decode(subject: &str, media_type: &str, bytes: &[u8]) -> Result<String, Probl
     }
     if is_malformed {
         return Err(Problem::bad_request("invalid_utf8", format!("{subject} is not valid {}", encoding.name()))
-            .hint("save it as UTF-8, or name its encoding, as in content-type: text/csv; charset=windows-1252"));
+            .hint("save it as UTF-8 (in Excel, as CSV UTF-8), or name its encoding, as in content-type: text/csv; charset=windows-1252"));
     }
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+    Ok(File {
+        name,
+        text: text.replace("\r\n", "\n").replace('\r', "\n"),
+        is_encoding_assumed: named.is_none() && encoding == WINDOWS_1252,
+    })
+}
+
+/// Whether bytes can be Windows-1252, and are not UTF-8 with some damage.
+fn is_windows_1252(bytes: &[u8]) -> bool {
+    const UNASSIGNED: [u8; 5] = [0x81, 0x8d, 0x8f, 0x90, 0x9d];
+    let mut valid = 0;
+    let mut invalid = 0;
+    for chunk in bytes.utf8_chunks() {
+        valid += chunk.valid().chars().filter(|it| !it.is_ascii()).count();
+        invalid += usize::from(!chunk.invalid().is_empty());
+    }
+    invalid > valid && !bytes.iter().any(|byte| UNASSIGNED.contains(byte))
 }

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::OutputLanguage;
@@ -17,10 +17,7 @@ use super::Call;
 use crate::service::WARNING;
 use crate::task::export::EXPORT;
 use crate::task::{Fault, FileRecord, TaskError, TaskId, TaskRecord};
-use crate::warning::{MODEL_DOWN, in_language, stored_warnings};
-
-/// What is percent-encoded in a warning header, besides all that is not ASCII.
-const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+use crate::warning::{MODEL_DOWN, header_value, in_language, stored_warnings};
 
 /// A service's own names for task states, such as `running: processing`.
 pub(super) type StatusNames = BTreeMap<String, String>;
@@ -118,8 +115,7 @@ pub(super) fn attachment(
     let disposition = format!("attachment; filename=\"{plain}\"; filename*=UTF-8''{name}");
     let mut response = Response::builder();
     for warning in warnings {
-        let warning = utf8_percent_encode(warning.as_ref(), ESCAPED);
-        response = response.header(WARNING, warning.to_string());
+        response = response.header(WARNING, header_value(warning.as_ref()));
     }
     let response = response
         .header(header::CONTENT_TYPE, media_type)

@@ -6,7 +6,8 @@
 const BUL = "." + {prefix}, POLL_MS = 1500, ATTEMPTS_MAX = 10;
 const byId = (id) => document.getElementById(id);
 const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
-const isSpanish = navigator.language.startsWith("es");
+// As the node chooses the language of errors: the first of the two that the browser lists.
+const isSpanish = navigator.languages.find((tag) => /^e[ns]\b/.test(tag))?.startsWith("es") ?? false;
 const local = (english, spanish) => (isSpanish ? spanish : english);
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const STATES = {
@@ -25,8 +26,8 @@ function say(text) {
   byId("status").textContent = text;
 }
 
-function warn(warnings) {
-  byId("warnings").replaceChildren(...warnings.map((text) => make("li", { textContent: text })));
+function warn(warnings, list = "warnings") {
+  byId(list).replaceChildren(...warnings.map((text) => make("li", { textContent: text })));
 }
 
 function fail({ detail, hint }) {
@@ -64,12 +65,14 @@ async function call(path, method = "GET", content = undefined) {
 
 const json = async (...request) => (await call(...request)).json();
 
-// Fetches a document in a format, and lists the file's warnings. Several headers arrive as one, joined by commas.
+// Several headers arrive as one, joined by commas.
+const warningsOf = (response) => response.headers.get("x-warning")?.split(/(?<=\.), /).map(decodeURIComponent) ?? [];
+
+// Fetches a document in a format, and lists the file's warnings.
 async function file(own, format) {
   const language = byId("locale").value;
   const response = await call(`/task/${own.id}/download?${new URLSearchParams({ format, ...(language && { language }) })}`);
-  const warnings = response.headers.get("x-warning")?.split(/(?<=\.), /) ?? [];
-  if (own === opened) warn(warnings.map(decodeURIComponent));
+  if (own === opened) warn(warningsOf(response));
   return response;
 }
 
@@ -183,8 +186,11 @@ async function listReferences() {
 async function upload() {
   const files = [...byId("upload").files];
   byId("upload").value = "";
+  const warnings = [];
   for (const chosen of files) {
-    await call(`/references/${encodeURIComponent(chosen.name)}`, "PUT", chosen);
+    const response = await call(`/references/${encodeURIComponent(chosen.name)}`, "PUT", chosen);
+    warnings.push(...warningsOf(response).map((text) => `${chosen.name}: ${text}`));
+    warn(warnings, "upload-warnings");
     await listReferences();
   }
 }
