@@ -126,3 +126,15 @@ fn error_codes_are_documented_and_translated() {
     }
     assert_none("error codes that differ from their tables", &found);
 }
+
+/// A message that is reworded would silently lose its translation.
+#[test]
+fn spanish_details_translate_existing_messages() {
+    let file = root().join("gateway/core/src/problem/spanish_details.txt");
+    let details = fs::read_to_string(file).expect("the file is readable");
+    let sources = sources(&["gateway", "services"]);
+    let patterns = details.lines().filter_map(|line| line.split(" | ").next());
+    let literals = patterns.flat_map(|pattern| pattern.trim_end_matches("{*}").split("{}"));
+    let missing = Vec::from_iter(literals.filter(|literal| !sources.contains(literal)));
+    assert!(missing.is_empty(), "no message has {missing:?}");
+}

@@ -1,7 +1,8 @@
 //! Spanish messages and hints for problems and task failures. `spanish.txt` has one line per code, which
-//! `tests/it/error_codes.rs` checks.
+//! `tests/tidy/src/error_codes.rs` checks.
 //!
-//! A text that ends in a colon is followed by the request's English text, so that no name or number is lost.
+//! A text that ends in a colon is followed by the particulars of the request, and never by English. They are the translation of the
+//! English text, if `spanish_details.txt` has a pattern for it, and otherwise the names and numbers in that text.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -12,6 +13,12 @@ pub use self::translate as said;
 
 /// The Spanish error texts: one line per error code, with the code, the detail and the hint.
 const LINES: &str = include_str!("spanish.txt");
+/// One line per English text, with its translation. `{}` stands for a name or number, and a final `{*}` for a text to translate.
+const DETAILS: &str = include_str!("spanish_details.txt");
+/// The most texts within each other, as in a step's failure within a run's.
+const DEPTH_MAX: usize = 4;
+/// The most names and numbers that are taken from a text.
+const NAMES_MAX: usize = 12;
 
 static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {
     let texts = LINES.lines().filter_map(|line| {
@@ -25,15 +32,79 @@ static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {
 /// Translates a problem's detail and hint to Spanish; `None` for a code without a translation.
 pub fn translate(code: &str, [detail, hint]: [&str; 2]) -> Option<[String; 2]> {
     let [what, advice] = TEXTS.get(code)?;
-    Some([joined(what, detail), joined(advice, hint)])
+    Some([
+        joined(what, detail, DEPTH_MAX),
+        joined(advice, hint, DEPTH_MAX),
+    ])
 }
 
-fn joined(text: &str, english: &str) -> String {
-    match text.strip_suffix(':') {
-        None => text.to_owned(),
-        Some("") => english.to_owned(),
-        Some(_) => format!("{text} {english}"),
+fn joined(text: &str, english: &str, depth: usize) -> String {
+    let Some(bare) = text.strip_suffix(':') else {
+        return text.to_owned();
+    };
+    match particulars(english, depth) {
+        particulars if particulars.is_empty() => bare.to_owned(),
+        particulars => format!("{text} {particulars}"),
     }
+}
+
+/// What an English text says about the particular request, in Spanish; it may be empty.
+fn particulars(english: &str, depth: usize) -> String {
+    let Some(depth) = depth.checked_sub(1) else {
+        return names_in(english);
+    };
+    // A step's failure is `CODE: DETAIL; HINT`.
+    if let Some((code, rest)) = english.split_once(": ")
+        && let Some([what, advice]) = TEXTS.get(code)
+    {
+        let (detail, hint) = rest.split_once("; ").unwrap_or((rest, ""));
+        return [joined(what, detail, depth), joined(advice, hint, depth)].join("; ");
+    }
+    let mut patterns = DETAILS.lines().filter_map(|line| line.split_once(" | "));
+    let translated =
+        patterns.find_map(|(pattern, spanish)| filled(pattern, spanish, english, depth));
+    translated.unwrap_or_else(|| names_in(english))
+}
+
+/// Fills the gaps of `spanish` with what `english` has in those of `pattern`, if it matches.
+fn filled(pattern: &str, spanish: &str, english: &str, depth: usize) -> Option<String> {
+    let head = pattern.strip_suffix("{*}");
+    let mut literals = head.unwrap_or(pattern).split("{}");
+    let mut translations = spanish.trim_end_matches("{*}").split("{}");
+    let mut rest = english.strip_prefix(literals.next()?)?;
+    let mut text = translations.next()?.to_owned();
+    for literal in literals {
+        let (gap, after) = if literal.is_empty() {
+            (rest, "")
+        } else {
+            rest.split_once(literal)?
+        };
+        text.push_str(gap);
+        text.push_str(translations.next()?);
+        rest = after;
+    }
+    if head.is_none() {
+        return rest.is_empty().then_some(text);
+    }
+    Some(joined(text.trim_end(), rest, depth))
+}
+
+/// The parts of a text that belong to no language: what it quotes, and its numbers, paths and identifiers.
+fn names_in(english: &str) -> String {
+    let mut names = Vec::new();
+    for (index, part) in english.split(['`', '"']).enumerate() {
+        if index % 2 == 1 {
+            names.push(format!("`{part}`"));
+            continue;
+        }
+        let words = part.split_whitespace();
+        let words = words.map(|word| word.trim_matches(['(', ')', ',', '.', ':', ';', '?']));
+        let is_name =
+            |word: &&str| word.contains(|it: char| !it.is_ascii_alphabetic() && !"-'".contains(it));
+        names.extend(words.filter(is_name).map(str::to_owned));
+    }
+    names.truncate(NAMES_MAX);
+    names.join(", ")
 }
 
 #[cfg(test)]
@@ -41,26 +112,64 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_specific_text_is_kept_in_english() {
-        let check = |code: &str, detail: &str, hint: &str| {
-            let translated = translate(code, ["larger than 9 bytes", "did you mean x?"]);
-            assert_eq!(translated, Some([detail.to_owned(), hint.to_owned()]));
-        };
-        check(
-            "body_too_large",
-            "el cuerpo es demasiado grande: larger than 9 bytes",
-            "envíe menos de una vez, o suba limits.body_bytes_max",
-        );
-        check(
-            "route_unknown",
-            "no existe esa ruta: larger than 9 bytes",
-            "did you mean x?",
-        );
-        check(
-            "task_not_paused",
-            "la tarea no está en pausa",
-            "páusela primero",
-        );
+    fn particulars_are_kept_without_english() {
+        for (code, english, expected) in [
+            (
+                "body_too_large",
+                "the body is larger than 9 bytes",
+                "el cuerpo es demasiado grande: el límite es de 9 bytes",
+            ),
+            (
+                "backup_storage",
+                "cannot write `a b` to /srv (os error 28)",
+                "ha fallado el almacenamiento de las copias de seguridad: `a b`, /srv, 28",
+            ),
+            (
+                "route_unknown",
+                "there is no such route on this listener",
+                "no existe esa ruta",
+            ),
+            (
+                "task_not_paused",
+                "the task is not paused",
+                "la tarea no está en pausa",
+            ),
+            (
+                "expression_failed",
+                "step `check`: `amount > 1000`: the text `9 €` is not a plain number",
+                "una expresión falló: paso `check`: `amount > 1000`: el texto `9 €` no es un número simple",
+            ),
+            (
+                "step_failed",
+                "step `call`: call_refused: `crm` responded with 404 Not Found; correct the step",
+                "un paso falló: paso `call`: el servidor rechazó la llamada: `crm`, 404;",
+            ),
+        ] {
+            let [detail, _] = translate(code, [english, ""]).expect(code);
+            assert_eq!(detail.split_inclusive(';').next(), Some(expected));
+        }
         assert_eq!(translate("no_such_code", ["", ""]), None);
+    }
+
+    #[test]
+    fn no_code_repeats_an_english_sentence() {
+        let english = "the server would rather not; ask again later";
+        for code in TEXTS.keys() {
+            for text in translate(code, [english; 2]).expect(code) {
+                assert!(
+                    !text.is_empty() && !text.contains("rather") && !text.ends_with(':'),
+                    "{code}: {text}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn each_pattern_has_the_gaps_of_its_translation() {
+        for line in DETAILS.lines() {
+            let (english, spanish) = line.split_once(" | ").expect(line);
+            let gaps = |text: &str| (text.matches("{}").count(), text.ends_with(": {*}"));
+            assert_eq!(gaps(english), gaps(spanish), "{line}");
+        }
     }
 }

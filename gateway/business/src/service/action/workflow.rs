@@ -100,7 +100,8 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
         let details: Vec<&str> = faults.iter().map(|fault| fault.detail.as_str()).collect();
         let hint = faults.first().map(|fault| fault.hint.clone());
         let problem = Problem::bad_request("workflow_invalid", details.join("; "))
-            .hint(hint.unwrap_or_default());
+            .hint(hint.unwrap_or_default())
+            .spoken();
         match problems.0.first().and_then(|problem| problem.step.as_ref()) {
             Some(step) => problem.param(format!("steps.{step}")),
             None => problem.param("steps"),
@@ -188,7 +189,9 @@ async fn status(
     };
     let saved = tasks.saved(service, &record, call.deadline).await?;
     let run = saved.as_deref().map(run_of).transpose()?;
-    let steps = run.as_ref().map_or_else(|| json!({}), steps);
+    let steps = run
+        .as_ref()
+        .map_or_else(|| json!({}), |run| steps(run, call.language));
     let mut warnings = run
         .map(|run| warnings(&run, call.language))
         .unwrap_or_default();
@@ -331,7 +334,12 @@ fn warnings(run: &Run, language: OutputLanguage) -> Vec<String> {
 }
 
 /// Returns the counts, times, error and output of each step of a workflow run as JSON.
-fn steps(run: &Run) -> Value {
+fn steps(run: &Run, language: OutputLanguage) -> Value {
+    let localized = |reason: &String| {
+        Fault::new("step_failed", reason, "")
+            .localized(language)
+            .detail
+    };
     let steps = run.records().iter().map(|(name, step_record)| {
         let step = json!({
             "runs": step_record.runs,
@@ -339,7 +347,7 @@ fn steps(run: &Run) -> Value {
             "failures": step_record.failures,
             "started_at": step_record.began_ms.map(view::instant),
             "completed_at": step_record.ended_ms.map(view::instant),
-            "error": step_record.error,
+            "error": step_record.error.as_ref().map(localized),
             "output": run.outputs().get(name),
         });
         (name.clone(), step)
