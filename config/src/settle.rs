@@ -351,6 +351,20 @@ fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
     }
 }
 
+/// Whether `node.data`, which was set at `origin`, is meant to keep work. A member and a memory folder need it for their own sake.
+fn data_asks_for_persistence(settings: &Settings, origin: Option<&Origin>) -> bool {
+    if settings.node.data.is_none() {
+        return false;
+    }
+    let has_services = settings.service_doors.open;
+    if settings.cluster.certs.is_none() {
+        return has_services || settings.lifecycle().memory_path.is_none();
+    }
+    // A deployment that sets `node.data` in a file or a variable has sized that disk for metadata.
+    let is_flag = matches!(origin, Some(Origin::Flag { name }) if name == "--data");
+    has_services && is_flag && !settings.membership().blocks_only
+}
+
 /// Derives the defaults that depend on explicitly set values.
 fn derive(loaded: &mut Loaded) {
     let cache = &mut loaded.settings.cache;
@@ -360,9 +374,9 @@ fn derive(loaded: &mut Loaded) {
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
     }
     let settings = &mut loaded.settings;
-    // A member needs `node.data` anyway, so there it does not ask for persistence.
-    if !is_set("persistence.enabled") && settings.cluster.certs.is_none() {
-        settings.persistence.enabled |= settings.service_doors.open && settings.node.data.is_some();
+    if !is_set("persistence.enabled") {
+        settings.persistence.enabled |=
+            data_asks_for_persistence(settings, loaded.origins.get("node.data"));
     }
     if !is_set("limits.upload_bytes_max") && is_set("limits.body_bytes_max") {
         settings.limits.upload_bytes_max = settings.limits.body_bytes_max;

@@ -434,6 +434,7 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
         stats,
     };
     quotas::warn_about_small_quotas(&app);
+    let scheme = settings.http.tls().map_or("http", |_| "https");
     let gate = Gate {
         access: access.clone(),
         rates: rates.clone(),
@@ -467,6 +468,10 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
     tracing::info!(http = %http.address(), admin = %admin.address(), "the listeners are open");
     for (service, listener) in &services {
         tracing::info!(service, address = %listener.address(), "a service's listener is open");
+    }
+    if let Some(listener) = services.get("integration_system") {
+        let address = listener.address();
+        tracing::info!("order a document at {scheme}://{address}/");
     }
     Ok(Gateway {
         http,
@@ -572,7 +577,8 @@ async fn tasks(
         look_every: POLL_INTERVAL,
         node_id: cluster.node_id(),
     };
-    Ok(Tasks::start(node, "tasks", plan).await?)
+    let retention = settings.lifecycle().work_retention;
+    Ok(Tasks::start_with_retention(node, "tasks", plan, retention).await?)
 }
 
 /// Runs the metrics recorder's upkeep periodically, so that histograms stay small when they are not scraped.

@@ -185,7 +185,7 @@ pub(crate) struct SettingsArguments {
     /// Directory from `ultrakv certs node`; enables clustering [setting cluster.certs].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) certs: Option<String>,
-    /// Directory for cluster metadata and the services' work [setting node.data].
+    /// Directory for cluster metadata, and for the data that outlasts a restart [setting node.data].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: Option<String>,
     /// Where peers reach this node, such as 10.0.0.2:7802. Its other ports and its name follow [setting cluster.address].

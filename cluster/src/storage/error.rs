@@ -70,7 +70,7 @@ impl StorageError {
         }
     }
 
-    /// Returns advice on how to resolve the error.
+    /// Returns advice on how to resolve the error. Where other settings may open the entries, it does not offer to discard them.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -81,21 +81,19 @@ impl StorageError {
                 "in a cluster, start the other members first; otherwise run `ultrakv storage salvage` with this node's settings"
             }
             Self::Missing | Self::NoMetadata => {
-                "mount the volume or correct the path; if it is gone for good, run `ultrakv storage discard` with this node's \
-                 settings"
+                "mount the volume, or give --data and persistence.path as before; docs/operations.md covers a folder that is lost"
             }
             Self::Disabled => {
-                "set persistence.enabled=true, or give up the entries with `ultrakv storage discard` and this node's settings"
+                "start with the earlier flags, such as --services, or set persistence.enabled=true"
             }
             Self::OtherNode(_) => {
-                "correct the folders and cluster.certs; to move entries to another node, use `ultrakv backup`; to give them up, \
-                 `ultrakv storage discard`"
+                "give --data, --certs and persistence.path as before; to move entries to another node, use `ultrakv backup`"
             }
             Self::NoSecrets => {
                 "put a copy of that file back, or run `ultrakv storage discard` with this node's settings and restore a backup"
             }
             Self::Unused { .. } => {
-                "start with the earlier settings; to remove or regroup a service, clear it first with POST /api/v1/kv-cache/clear/all"
+                "start with the earlier flags and settings, such as --services; docs/persistence.md covers removing or regrouping a service"
             }
         }
     }

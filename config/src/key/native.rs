@@ -304,6 +304,15 @@ pub(super) const KEYS: &[Key] = &[
         "Clearing a service drops only what can be computed again, unless the request asks for all."
     ),
     setting!(
+        "cache.work_retention",
+        Kind::Time {
+            min_ms: 3_600 * 1_000,
+            max_ms: 3_650 * 24 * 3_600 * 1_000,
+        },
+        extension.lifecycle.work_retention,
+        "How long new documents, exports and workflow runs are kept after their last change."
+    ),
+    setting!(
         "cache.explain_misses",
         Kind::Flag,
         extension.insight.explain_misses,

@@ -10,7 +10,7 @@ pub(super) const KEYS: &[Key] = &[
         "persistence.enabled",
         Kind::Flag,
         persistence.enabled,
-        "Write evicted blocks to disk, and keep blocks and entries across restarts. On by default for a standalone node with node.data and service_doors.open."
+        "Write evicted blocks to disk, and keep blocks and entries across restarts. On by default with node.data, except that a node with cache.memory_path also needs --services, and a member --services and --data."
     ),
     setting!(
         "persistence.path",

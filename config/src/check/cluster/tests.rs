@@ -148,10 +148,7 @@ fn plain_bytes_and_settings_without_effect_are_warned_about() {
     let alone = load_flags(&[("node.data", "/d"), ("cluster.zone", "rack-1")]);
     assert_eq!(
         warned(alone),
-        [
-            ("config.no_effect", "cluster.zone".to_owned()),
-            ("config.no_effect", "node.data".to_owned())
-        ]
+        [("config.no_effect", "cluster.zone".to_owned())]
     );
 }
 

@@ -37,8 +37,8 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
         persistence.path=/p | persistence.enabled=false | persistence.enabled=true
         persistence.block_paths=/a,/b | | persistence.enabled=true
         persistence.stripe=true | persistence.enabled=true | persistence.block_paths=/a,/b
-        node.data=/d | | service_doors.open=true
-        node.data=/d | | cache.memory_path=/m
+        node.data=/d | persistence.enabled=false | persistence.enabled=true
+        node.data=/d | persistence.enabled=false | cache.memory_path=/m
         node.dedicated=true | model.folder=/m | cache.bytes_max=1GiB
         cluster.zone=a | | cluster.certs=/c node.data=/d
         cluster.rdma_devices=mlx5_0 | cluster.certs=/c node.data=/d | cluster.rdma=true

@@ -68,3 +68,40 @@ fn task_webhook_requires_a_target_with_a_signing_secret() {
         "error[config.contradiction]: services.bul.webhook: names `hooks`, which is not a configured target\n  --> kv.yaml:1:27\n  hint: add it under `outbound.targets`, with its url",
     );
 }
+
+#[test]
+fn a_data_folder_keeps_work_whichever_flags_follow() {
+    let services = ("service_doors.open", "true");
+    let member = ("cluster.certs", "/c");
+    let memory = ("cache.memory_path", "/m");
+    let rows: [(&str, &[_], bool); 8] = [
+        ("--data", &[], true),
+        ("--data", &[services], true),
+        ("--data", &[services, member], true),
+        ("--data", &[services, memory], true),
+        (
+            "--data",
+            &[services, ("persistence.enabled", "false")],
+            false,
+        ),
+        ("--data", &[member], false),
+        ("--data", &[memory], false),
+        ("--set", &[services, member], false),
+    ];
+    for (flag, others, expected) in rows {
+        let flags = [("node.data", "/d")]
+            .iter()
+            .chain(others)
+            .map(|(key, value)| crate::FlagValue {
+                key: (*key).to_owned(),
+                value: (*value).to_owned(),
+                flag: flag.to_owned(),
+            });
+        let sources = Sources {
+            flags: flags.collect(),
+            ..Sources::default()
+        };
+        let settings = load(&sources).expect("settles").settings;
+        assert_eq!(settings.persistence.enabled, expected, "{flag} {others:?}");
+    }
+}

@@ -11,7 +11,7 @@ use super::index::{Row, TaskIndex};
 use super::records::{Decision, RecordRef};
 use super::task_record::{FileRecord, Payload, Status, TaskRecord};
 use super::work::TaskOutput;
-use super::{Tasks, index};
+use super::{KEPT_FOR, Tasks, index};
 
 /// A task to be made.
 #[derive(Clone, Debug)]
@@ -426,6 +426,9 @@ impl Tasks {
         task.priority = new.priority.clamp(1, 5);
         task.is_once = new.is_once;
         task.created_ms = self.now_ms();
+        if self.inner.retention != KEPT_FOR {
+            task.retention_s = Some(self.inner.retention.as_secs());
+        }
         task
     }
 }

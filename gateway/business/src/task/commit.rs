@@ -36,13 +36,13 @@ impl Tasks {
     ) -> Result<(), TaskError> {
         let name = record_name(record.id);
         let key = RecordRef::of(service, &name);
-        let put =
-            self.inner
-                .records
-                .change(key, deadline, |found: Option<TaskRecord>| match found {
-                    None => Decision::Write(record.clone(), ()),
-                    Some(_) => Decision::Leave(()),
-                });
+        let put = self
+            .inner
+            .records
+            .change_task(key, deadline, |found: Option<TaskRecord>| match found {
+                None => Decision::Write(record.clone(), ()),
+                Some(_) => Decision::Leave(()),
+            });
         put.await
     }
 
@@ -59,7 +59,7 @@ impl Tasks {
         let changed = self
             .inner
             .records
-            .change(key, deadline, |found: Option<TaskRecord>| {
+            .change_task(key, deadline, |found: Option<TaskRecord>| {
                 let Some(mut record) = found else {
                     return Decision::Leave(Err(TaskError::Missing));
                 };
@@ -85,7 +85,7 @@ impl Tasks {
         let trimmed = self
             .inner
             .records
-            .change(key, deadline, |found: Option<TaskRecord>| {
+            .change_task(key, deadline, |found: Option<TaskRecord>| {
                 let Some(mut record) = found.filter(|it| !it.needs_input()) else {
                     return Decision::Leave(None);
                 };
@@ -205,7 +205,7 @@ impl Tasks {
     ) -> Result<Payload, TaskError> {
         let stem = format!("{}/{}", record.id, TaskId::draw());
         let key = RecordRef::of(service, &stem);
-        self.inner.records.pack(key, bytes, deadline).await
+        self.inner.records.pack(key, record, bytes, deadline).await
     }
 
     pub(super) async fn pack_files(

@@ -16,9 +16,8 @@ use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::KEPT_FOR;
 use super::error::TaskError;
-use super::task_record::Payload;
+use super::task_record::{Payload, TaskRecord};
 
 /// The maximum size of one payload: the longest document of 1 MiB in any format, with a margin.
 pub const PAYLOAD_BYTES_MAX: usize = 8 << 20;
@@ -51,12 +50,12 @@ pub(crate) struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
-    /// Refers to a record of one task, with the retention period of tasks.
+    /// Refers to a record of one task. Its TTL is that task's retention, which [`Records::change_task`] and [`Records::pack`] apply.
     pub(crate) fn of(service: &'a str, name: &'a str) -> Self {
         Self {
             service,
             name,
-            ttl_ms: u64::try_from(KEPT_FOR.as_millis()).ok(),
+            ttl_ms: None,
         }
     }
 }
@@ -115,6 +114,28 @@ impl Records {
         &self,
         record: RecordRef<'_>,
         deadline: Deadline,
+        decide: impl FnMut(Option<T>) -> Decision<T, R>,
+    ) -> Result<R, TaskError> {
+        self.change_with_ttl(record, |_| record.ttl_ms, deadline, decide)
+            .await
+    }
+
+    /// As [`Self::change`], for the record of a task, which lasts for the retention that it names.
+    pub(crate) async fn change_task<R>(
+        &self,
+        record: RecordRef<'_>,
+        deadline: Deadline,
+        decide: impl FnMut(Option<TaskRecord>) -> Decision<TaskRecord, R>,
+    ) -> Result<R, TaskError> {
+        let ttl_ms = |task: &TaskRecord| Some(task.retention_ms());
+        self.change_with_ttl(record, ttl_ms, deadline, decide).await
+    }
+
+    async fn change_with_ttl<T: DeserializeOwned + Serialize, R>(
+        &self,
+        record: RecordRef<'_>,
+        ttl_ms: impl Fn(&T) -> Option<u64>,
+        deadline: Deadline,
         mut decide: impl FnMut(Option<T>) -> Decision<T, R>,
     ) -> Result<R, TaskError> {
         let _guard = match self.lock(record) {
@@ -153,7 +174,7 @@ impl Records {
             let value = serde_json::to_vec(&after).map_err(|_| TaskError::Unreadable)?;
             let options = EntryOptions {
                 only_if,
-                ..EntryOptions::kept(record.ttl_ms)
+                ..EntryOptions::kept(ttl_ms(&after))
             };
             let put = entries.put(&domain, name, value.into(), options, deadline);
             let put = put.await;
@@ -187,10 +208,11 @@ impl Records {
         Ok(())
     }
 
-    /// Stores bytes as a payload, under a key prefix that has not been used before.
+    /// Stores bytes as a payload of a task, under a key prefix that has not been used before.
     pub(crate) async fn pack(
         &self,
         record: RecordRef<'_>,
+        task: &TaskRecord,
         bytes: Bytes,
         deadline: Deadline,
     ) -> Result<Payload, TaskError> {
@@ -215,7 +237,7 @@ impl Records {
         let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
         for (index, piece) in pieces.iter().enumerate() {
             let name = piece_name(record.name, index);
-            let options = EntryOptions::kept(record.ttl_ms);
+            let options = EntryOptions::kept(Some(task.retention_ms()));
             loop {
                 let put = entries.put(&domain, name.as_bytes(), piece.clone(), options, deadline);
                 match put.await {

@@ -184,6 +184,9 @@ pub struct TaskRecord {
     /// When a user last replaced the task's text, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) edited_ms: Option<u64>,
+    /// The retention with which the task was created, in seconds, unless that is [`KEPT_FOR`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) retention_s: Option<u64>,
 }
 
 impl TaskRecord {
@@ -211,6 +214,7 @@ impl TaskRecord {
             saved: None,
             ordered_by: OrderedBy::current(),
             edited_ms: None,
+            retention_s: None,
         }
     }
 
@@ -226,9 +230,18 @@ impl TaskRecord {
         Some(self.ended_ms?.saturating_sub(self.began_ms?))
     }
 
-    /// Until when the task is kept at least, in Unix milliseconds. Each of its entries lasts [`KEPT_FOR`] from a later write.
+    /// How long each of the task's entries lasts from a write, in milliseconds. It never changes, so that no part outlasts another.
+    pub(crate) fn retention_ms(&self) -> u64 {
+        self.retention_s
+            .unwrap_or(KEPT_FOR.as_secs())
+            .saturating_mul(1_000)
+    }
+
+    /// Until when the task is kept at least, in Unix milliseconds.
     pub(crate) fn expires_ms(&self) -> u64 {
-        self.edited_ms.unwrap_or(self.created_ms) + KEPT_FOR.as_secs() * 1_000
+        self.edited_ms
+            .unwrap_or(self.created_ms)
+            .saturating_add(self.retention_ms())
     }
 
     /// Returns the task's approximate size in the store, in bytes.

@@ -421,3 +421,34 @@ async fn full_index_refuses_tasks_and_a_purge_ends_running_ones() {
         .until(id, |record| record.status == Status::Failed)
         .await;
 }
+
+#[tokio::test]
+async fn every_entry_of_a_task_lasts_for_its_own_retention() {
+    let fixture = fixture().await;
+    let (tasks, deadline) = (&fixture.left, fixture.deadline());
+    let mut task = TaskRecord::new("steered", String::new());
+    task.retention_s = Some(3_600);
+    let payload = tasks
+        .pack(SERVICE, &task, vec![0xff; 10].into(), deadline)
+        .await;
+    let Ok(task_record::Payload::Pieces { stem, .. }) = payload else {
+        panic!("{payload:?}")
+    };
+    tasks.put_new(SERVICE, &task, deadline).await.unwrap();
+    tasks
+        .change_record(SERVICE, task.id, deadline, |_| Ok(true))
+        .await
+        .unwrap();
+    let domain = tasks.records().domain(SERVICE).unwrap();
+    for name in [format!("{stem}/0"), commit::record_name(task.id)] {
+        let entry = tasks
+            .records()
+            .cluster()
+            .entry_get(&domain, name.as_bytes(), deadline);
+        let ttl_ms = entry.await.unwrap().unwrap().ttl_ms.unwrap();
+        assert!(
+            (3_000_000..=3_600_000).contains(&ttl_ms),
+            "{name}: {ttl_ms}"
+        );
+    }
+}

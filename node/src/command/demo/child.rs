@@ -129,8 +129,8 @@ impl DemoNode {
             .arg(&announce)
             .arg("--certs")
             .arg(certs)
-            .arg("--data")
-            .arg(file("data"))
+            // Not `--data`, which would also turn persistence on.
+            .args(["--set", &format!("node.data={}", file("data").display())])
             .args(["--set", &format!("node.name={name}")])
             .args(all.flat_map(|setting| ["--set", setting]));
         if let Some(model) = model {
