@@ -43,6 +43,8 @@ const BODIES_IN_MEMORY: u64 = 16;
 
 /// File descriptors reserved for everything except connections of the main listener: other listeners, arenas and files.
 const DESCRIPTORS_KEPT: usize = 512;
+/// A number of connections that needs no warning, unless the operator has asked for more.
+const CONNECTIONS_AMPLE: usize = 2_048;
 
 /// The unit of body memory. Permit counts are 32-bit, so one KiB per permit covers 4 TiB.
 const BODY_UNIT_BYTES: usize = 1_024;
@@ -170,13 +172,26 @@ pub fn connections_max(listener: ListenerKind, requested: u32) -> usize {
     };
     let descriptors = to_usize(descriptors);
     let possible = descriptors.saturating_sub(DESCRIPTORS_KEPT).max(1);
-    if possible < requested {
-        tracing::warn!(
-            door = listener.name(),
-            asked = requested,
-            possible,
-            "connection limit reduced: raise the open file limit"
-        );
+    // The limit is the process's, so one listener reports it.
+    if possible < requested && matches!(listener, ListenerKind::Http) {
+        let is_default =
+            requested == to_usize(ultrakv_config::Settings::default().limits.connections_max);
+        let door = listener.name();
+        if is_default && possible >= CONNECTIONS_AMPLE {
+            tracing::info!(
+                door,
+                asked = requested,
+                possible,
+                "the open file limit bounds the connections"
+            );
+        } else {
+            tracing::warn!(
+                door,
+                asked = requested,
+                possible,
+                "connection limit reduced: raise the open file limit"
+            );
+        }
     }
     requested.min(possible)
 }

@@ -132,6 +132,11 @@ async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<
                 "\n          {service}  http://{service_address}  (page: /docs)"
             ));
         }
+        if let Some(address) = node.announced.services.get("integration_system") {
+            message.push_str(&format!(
+                "\n          order a document at http://{address}/"
+            ));
+        }
     }
     output::message(&message);
     let mut exited = 0;

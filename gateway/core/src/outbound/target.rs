@@ -377,7 +377,12 @@ impl Target {
         if before != after {
             let name = &self.inner.name;
             let is_apart = self.apart.is_some();
-            tracing::warn!(target_name = %name, is_apart, circuit = after.name(), "circuit breaker changed state");
+            let circuit = after.name();
+            if after == Circuit::Open {
+                tracing::warn!(target_name = %name, is_apart, circuit, "circuit breaker changed state");
+            } else {
+                tracing::info!(target_name = %name, is_apart, circuit, "circuit breaker changed state");
+            }
             if !is_apart {
                 self.show_circuit(after);
             }

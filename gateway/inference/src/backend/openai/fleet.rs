@@ -306,6 +306,8 @@ pub(super) struct Fleet {
     /// Held while the models are listed on behalf of requests, and the number of times that this has begun.
     listing: tokio::sync::Mutex<()>,
     listings: AtomicU64,
+    /// Whether the servers have been asked for their models. Until then, none is known to be down.
+    was_listed: AtomicBool,
 }
 
 impl Fleet {
@@ -328,6 +330,7 @@ impl Fleet {
             epoch: Epoch::new(),
             listing: tokio::sync::Mutex::default(),
             listings: AtomicU64::new(0),
+            was_listed: AtomicBool::new(false),
         };
         fleet.apply(&Overrides::new());
         Ok(fleet)
@@ -462,6 +465,7 @@ impl Fleet {
     pub(super) async fn list_models(&self) {
         let servers = self.servers.load_full();
         join_all(servers.iter().map(|it| self.list_with_engine(it))).await;
+        self.was_listed.store(true, Ordering::Relaxed);
         self.update_target_circuits();
     }
 
@@ -488,6 +492,9 @@ impl Fleet {
 
     /// Opens a target's circuit while all its servers are down, so that its metric and report show the outage.
     pub(super) fn update_target_circuits(&self) {
+        if !self.was_listed.load(Ordering::Relaxed) {
+            return;
+        }
         let servers = self.servers.load();
         for Group { target, .. } in &self.groups {
             let mut own = servers
