@@ -43,7 +43,7 @@ const BODIES_IN_MEMORY: u64 = 16;
 
 /// File descriptors reserved for everything except connections of the main listener: other listeners, arenas and files.
 const DESCRIPTORS_KEPT: usize = 512;
-/// A number of connections that needs no warning, unless the operator has asked for more.
+/// A number of connections that most nodes never reach. A lower limit on open files causes a warning.
 const CONNECTIONS_AMPLE: usize = 2_048;
 
 /// The unit of body memory. Permit counts are 32-bit, so one KiB per permit covers 4 TiB.
@@ -174,10 +174,8 @@ pub fn connections_max(listener: ListenerKind, requested: u32) -> usize {
     let possible = descriptors.saturating_sub(DESCRIPTORS_KEPT).max(1);
     // The limit is the process's, so one listener reports it.
     if possible < requested && matches!(listener, ListenerKind::Http) {
-        let is_default =
-            requested == to_usize(ultrakv_config::Settings::default().limits.connections_max);
         let door = listener.name();
-        if is_default && possible >= CONNECTIONS_AMPLE {
+        if possible >= CONNECTIONS_AMPLE {
             tracing::info!(
                 door,
                 asked = requested,

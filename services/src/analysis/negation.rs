@@ -12,6 +12,8 @@ const CONCORDANT: &str =
     "nor ni nunca jamas jamais tampoco nada nadie ningun ninguno ninguna ningunos ningunas";
 /// The words after a negation that it applies to.
 const SCOPE_WORDS: usize = 6;
+/// Words after which a text affirms again.
+const AFFIRMING: [&str; 5] = ["with", "but", "con", "pero", "sino"];
 /// The beginnings of a word and of its opposite.
 const PREFIXES: [(&str, &str); 11] = [
     ("", "un"),
@@ -44,6 +46,7 @@ impl<'a> Negations<'a> {
         let concordant = BTreeSet::from_iter(CONCORDANT.split_whitespace());
         let mut negations = Self::default();
         let mut scope_end = 0;
+        let mut is_affirmed = false;
         for (index, word) in words.iter().map(String::as_str).enumerate() {
             let is_in_scope = index < scope_end;
             let is_plain = word.ends_with("n't") || plain.contains(word);
@@ -54,7 +57,10 @@ impl<'a> Negations<'a> {
             }
             if is_plain || is_concordant {
                 scope_end = index + 1 + SCOPE_WORDS;
-            } else if is_in_scope {
+                is_affirmed = false;
+            } else if AFFIRMING.contains(&word) {
+                is_affirmed = true;
+            } else if is_in_scope && !is_affirmed {
                 negations.scope.insert(word);
             }
         }

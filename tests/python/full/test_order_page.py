@@ -91,3 +91,15 @@ def test_a_draft_is_corrected_and_found_again(binary, serve, tmp_path):
         click("#references button")
         testbed.wait_until(lambda: "Final offer" not in page.text() and "prices.csv" not in page.text(), "the deletions")
         assert page.events("Runtime.exceptionThrown") == []
+
+
+def test_an_assumed_encoding_is_shown_beside_the_references(binary, tmp_path):
+    assert browser.CHROMIUM or programs.missing("chromium")
+    (tmp_path / "precios.csv").write_text("Piña;2,40 €\r\n", encoding="cp1252")
+    with testbed.start_node(binary, SETTINGS) as node, browser.visit(f"http://{node.doors['integration_system']}/") as page:
+        page.await_text("References")
+        testbed.wait_until(lambda: page.evaluate("document.readyState") == "complete", "the page's script")
+        field = page.call("Runtime.evaluate", expression="document.getElementById('upload')")["result"]["objectId"]
+        page.call("DOM.setFileInputFiles", objectId=field, files=[str(tmp_path / "precios.csv")])
+        page.await_text("Piña;2,40 €")
+        assert "precios.csv: A file is not UTF-8" in page.text()

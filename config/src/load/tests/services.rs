@@ -92,7 +92,7 @@ fn a_data_folder_keeps_work_whichever_flags_follow() {
         let flags = [("node.data", "/d")]
             .iter()
             .chain(others)
-            .map(|(key, value)| crate::FlagValue {
+            .map(|(key, value)| FlagValue {
                 key: (*key).to_owned(),
                 value: (*value).to_owned(),
                 flag: flag.to_owned(),

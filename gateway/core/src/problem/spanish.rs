@@ -43,7 +43,7 @@ fn joined(text: &str, english: &str, depth: usize) -> String {
         return text.to_owned();
     };
     match particulars(english, depth) {
-        particulars if particulars.is_empty() => bare.to_owned(),
+        particulars if bare.contains(&particulars) => bare.to_owned(),
         particulars => format!("{text} {particulars}"),
     }
 }
@@ -91,6 +91,9 @@ fn filled(pattern: &str, spanish: &str, english: &str, depth: usize) -> Option<S
 
 /// The parts of a text that belong to no language: what it quotes, and its numbers, paths and identifiers.
 fn names_in(english: &str) -> String {
+    // The JSON parser's messages end with a position.
+    let (english, position) = english.rsplit_once(" at line ").unwrap_or((english, ""));
+    let position = position.split_once(" column ");
     let mut names = Vec::new();
     for (index, part) in english.split(['`', '"']).enumerate() {
         if index % 2 == 1 {
@@ -104,6 +107,11 @@ fn names_in(english: &str) -> String {
         names.extend(words.filter(is_name).map(str::to_owned));
     }
     names.truncate(NAMES_MAX);
+    if let Some((line, column)) = position
+        && let (Ok(line), Ok(column)) = (line.parse::<u64>(), column.parse::<u64>())
+    {
+        names.push(format!("línea {line}, columna {column}"));
+    }
     names.join(", ")
 }
 
@@ -123,6 +131,11 @@ mod tests {
                 "backup_storage",
                 "cannot write `a b` to /srv (os error 28)",
                 "ha fallado el almacenamiento de las copias de seguridad: `a b`, /srv, 28",
+            ),
+            (
+                "json_invalid",
+                "the body is not JSON: EOF at line 1 column 9",
+                "el cuerpo no es JSON: línea 1, columna 9",
             ),
             (
                 "route_unknown",

@@ -128,7 +128,16 @@ impl Evaluator<'_> {
         }
         let base = self.integer::<u32>(base, "int")?;
         let number = match base.filter(|it| *it != 10 && (2..=36).contains(it)) {
-            Some(base) => i128::from_str_radix(text, base).ok().map(Number::integer),
+            Some(base) => {
+                let prefix = match base {
+                    2 => "0b",
+                    8 => "0o",
+                    16 => "0x",
+                    _ => "",
+                };
+                let digits = text.strip_prefix(prefix).unwrap_or(text);
+                i128::from_str_radix(digits, base).ok().map(Number::integer)
+            }
             None => Number::parse(text).or_else(|| Number::from_f64(text.parse().ok()?)),
         };
         number.map_or_else(|| self.number(value), Ok)

@@ -199,13 +199,20 @@ fn decimal(fraction: Fraction) -> String {
     text
 }
 
-/// Writes an integer in full, and any other number to 15 significant digits, as a spreadsheet does. There is never an exponent.
+/// Writes 15 significant digits, as a spreadsheet does, and never an exponent. An integer, or an amount that would lose its cents, is
+/// written in full.
 impl fmt::Display for Number {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(integer) = self.to_integer() {
             return write!(formatter, "{integer}");
         }
         let value = self.to_f64();
+        if let Self::Exact(fraction) = self
+            && value.abs() >= 1e13
+            && !self.is_recurring()
+        {
+            return formatter.write_str(&decimal(*fraction));
+        }
         let shortened = format!("{value:.14e}").parse().unwrap_or(value);
         write!(formatter, "{shortened}")
     }

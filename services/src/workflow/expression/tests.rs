@@ -202,12 +202,13 @@ fn arithmetic_is_exact_and_prints_as_people_write() {
         [-7 // 2, -7 % 2, 0.3 % 0.1, -7|abs] => [-4, 1, 0, 7]
         0.00001|times(0.01) => 0.0000001
         9007199254740993 + 2 => 9007199254740995
+        9007199254740993 + 0.25 => 9007199254740993.25
         huge / huge => 1
         huge|times(huge) => a division by zero, or a number out of range
         0 / 0 => a division by zero, or a number out of range
         rows|map(attribute='body.total')|sum => 0.3
         (ids + [9])[1:]|join(', ') => 7, 9
-        ['ff'|int(base=16), 'x'|int(4), '1e3'|float, text[:1], ids|last] => [255, 4, 1000, '9', 7]",
+        ['0xff'|int(base=16), 'x'|int(4), '1e3'|float, text[:1], ids|last] => [255, 4, 1000, '9', 7]",
     );
 }
 
