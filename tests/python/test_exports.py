@@ -13,6 +13,7 @@ from harness import testbed
 from harness.services import SETTINGS, Services
 from PIL import Image
 
+CURRENCIES = ["ARS", "AUD", "BRL", "CAD", "CHF", "CLP", "COP", "EUR", "GBP", "MXN", "USD"]
 DECK = """# Plan
 For the board
 ---
@@ -89,7 +90,21 @@ def test_numbers_are_numbers_and_text_is_never_a_formula(services):
 def test_a_number_with_two_readings_follows_the_callers_language_or_stays_text(services, options, price):
     content = "| Apartado | Precio | Tel. |\n|---|---|---|\n| 1.1 | 1.200 € | 600 123 456 |\n| 1.2 | 80 € | |"
     file = services.export(content, "xlsx", output_options=options)
-    assert list(openpyxl.load_workbook(io.BytesIO(file.body)).active.values)[1:] == [(1.1, price, "600 123 456"), (1.2, 80, None)]
+    assert list(openpyxl.load_workbook(io.BytesIO(file.body)).active.values)[1:] == [("1.1", price, "600 123 456"), ("1.2", 80, None)]
+
+
+def test_identifiers_and_the_numbers_of_lists_reach_a_workbook_as_written(services):
+    table = "| Dato | Valor |\n|---|---|\n| DNI | 12.345.678 |\n| Ana | 600 123 456 |\n| Unidades | 1.250.000 |"
+    file = services.export(f"{table}\n\n3. Precio\n7. Plazo", "xlsx", output_options={"language": "es-ES"})
+    table, rest = openpyxl.load_workbook(io.BytesIO(file.body)).worksheets
+    assert [value for _, value in table.values] == ["Valor", "12.345.678", "600 123 456", 1250000]
+    assert (list(rest.values)[-2:], file.warnings) == ([("3. Precio",), ("7. Plazo",)], [])
+
+
+def test_a_value_without_a_number_format_left_stays_text(services):
+    cells = [f"{sign}5.{'5' * decimals} {unit}" for sign in ("", "+") for decimals in range(4, 14) for unit in CURRENCIES]
+    file = services.export("| A |\n|---|\n" + "".join(f"| {cell} |\n" for cell in [*cells, "12.5 %"]), "xlsx")
+    assert list(openpyxl.load_workbook(io.BytesIO(file.body)).active.values)[-1] == ("12.5 %",)
 
 
 def test_a_turned_photograph_and_an_overfull_slide_give_warnings(services):

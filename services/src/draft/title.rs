@@ -1,6 +1,8 @@
 //! Finds a document's title in its text, or makes one of its order.
 
-use pulldown_cmark::{Event, HeadingLevel, Parser, Tag, TagEnd};
+use pulldown_cmark::{Event, HeadingLevel, Parser, Tag};
+
+use crate::export::escape_literal_signs;
 
 const TITLE_CHARACTERS_MAX: usize = 200;
 const WORKING_TITLE_CHARACTERS_MAX: usize = 70;
@@ -41,9 +43,8 @@ fn heading(text: &str) -> Option<(String, &str)> {
         _ => return None,
     };
     let mut title = String::new();
-    for (event, _) in events.by_ref() {
+    for event in Parser::new(&escape_literal_signs(source)) {
         match event {
-            Event::End(TagEnd::Heading(_) | TagEnd::Paragraph) => break,
             Event::Start(Tag::Image { .. }) | Event::SoftBreak => return None,
             Event::Text(text) | Event::Code(text) | Event::InlineHtml(text) => {
                 title.push_str(&text)
@@ -208,6 +209,7 @@ mod tests {
                 "# **Plan**: C#\n\n## Costs\n```\n# install\n```",
                 Some("Plan: C#"),
             ),
+            ("# Mesas de 2*3 y 4*5\n\nText", Some("Mesas de 2*3 y 4*5")),
             ("**Spring plan**\n\nText", Some("Spring plan")),
             ("Title: \"Spring\"\nText", Some("Spring")),
             ("## Plan\n### Costs", Some("Plan")),

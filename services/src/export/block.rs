@@ -151,3 +151,48 @@ pub(crate) fn walk<'a>(blocks: &'a [Block], visit: &mut impl FnMut(&'a Block)) {
         }
     }
 }
+
+/// Calls `visit` for every block but lists and quotations, for a format that has neither. A paragraph that begins a numbered item gets
+/// its number, such as `3. `, and every other block an empty text.
+pub(crate) fn walk_flat<'a>(blocks: &'a [Block], visit: &mut impl FnMut(&str, &'a Block)) {
+    static EMPTY: Block = Block::Paragraph { spans: Vec::new() };
+    for block in blocks {
+        match block {
+            Block::List { start: None, items } => items.iter().for_each(|it| walk_flat(it, visit)),
+            Block::List {
+                start: Some(start),
+                items,
+            } => {
+                for (number, item) in (*start..).zip(items) {
+                    let (first, rest) = match item.split_first() {
+                        Some((first @ Block::Paragraph { .. }, rest)) => (first, rest),
+                        _ => (&EMPTY, item.as_slice()),
+                    };
+                    visit(&format!("{number}. "), first);
+                    walk_flat(rest, visit);
+                }
+            }
+            Block::Quote { blocks } => walk_flat(blocks, visit),
+            _ => visit("", block),
+        }
+    }
+}
+
+/// All that a reader sees of some blocks, with a line for each paragraph and each row of a table.
+pub(crate) fn flat_text(blocks: &[Block]) -> String {
+    let mut lines = Vec::new();
+    walk_flat(blocks, &mut |number, block| match block {
+        Block::Heading { spans, .. } | Block::Paragraph { spans } => {
+            lines.push(format!("{number}{}", plain(spans)));
+        }
+        Block::Code { text, .. } => lines.push(text.clone()),
+        Block::Table(table) => lines.extend(table.all_rows().map(|(_, row)| row_text(row))),
+        Block::List { .. } | Block::Quote { .. } | Block::Rule => {}
+    });
+    lines.join("\n")
+}
+
+/// The cells of a table's row, on one line.
+pub(crate) fn row_text(row: &[Vec<Span>]) -> String {
+    Vec::from_iter(row.iter().map(|cell| plain(cell))).join(" | ")
+}

@@ -185,13 +185,16 @@ impl Page {
         } else {
             "Contents"
         };
-        self.raw(&format!("<nav aria-label=\"{label}\">\n<ol>\n"));
+        // Headings such as `7. Plazo` must not get a second number.
+        let is_numbered = headed().any(|(_, it)| it.heading.contains(char::is_numeric));
+        let list = if is_numbered { "ul" } else { "ol" };
+        self.raw(&format!("<nav aria-label=\"{label}\">\n<{list}>\n"));
         for (number, section) in headed() {
             self.raw(&format!("<li><a href=\"#s{number}\">"));
             self.text(&section.heading);
             self.raw("</a></li>\n");
         }
-        self.raw("</ol>\n</nav>\n");
+        self.raw(&format!("</{list}>\n</nav>\n"));
     }
 
     fn blocks(&mut self, blocks: &[Block]) {

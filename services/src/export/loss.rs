@@ -1,12 +1,14 @@
 //! Lists what a document loses when it is written in a format.
 
-use super::block::{Block, walk};
+use super::block::{Block, flat_text, plain, walk};
 use super::document::Document;
-use super::{FileFormat, Format, pdf, pptx, slides, xlsx};
+use super::{FileFormat, Format, figures, pdf, pptx, slides, xlsx};
 use crate::analysis::OutputLanguage;
 
 /// The maximum number of missing characters that a warning lists.
 const NAMED_MAX: usize = 8;
+/// The maximum number of changed figures that a warning lists. A warning is also a header of a download.
+const FIGURES_MAX: usize = 40;
 
 /// Returns one warning for each kind of content that the format drops or shows differently. Each ends with a count or a list of the
 /// affected items.
@@ -36,10 +38,15 @@ fn count(count: usize) -> Option<String> {
     (count > 0).then(|| count.to_string())
 }
 
-fn of_format(document: &Document, format: FileFormat) -> [Loss; 9] {
-    let stats = document.parse_stats;
+fn of_format(document: &Document, format: FileFormat) -> [Loss; 10] {
+    let stats = &document.parse_stats;
     let is_plain = format == Format::Txt.into() || format == FileFormat::Xlsx;
     [
+        (
+            changed_figures(document, format),
+            "Figures of the source are changed or missing; compare them",
+            "Hay cifras del original que cambian o faltan; compárelas",
+        ),
         (
             missing_characters(document, format),
             "Characters that the PDF fonts lack are replaced; HTML and DOCX keep them",
@@ -91,7 +98,7 @@ fn of_format(document: &Document, format: FileFormat) -> [Loss; 9] {
 }
 
 fn of_parser(document: &Document) -> [Loss; 7] {
-    let stats = document.parse_stats;
+    let stats = &document.parse_stats;
     [
         (
             count(stats.pictures),
@@ -129,6 +136,49 @@ fn of_parser(document: &Document) -> [Loss; 7] {
             "Las listas y citas demasiado anidadas se aplanan",
         ),
     ]
+}
+
+/// The figures of the source that a reader of the format does not see as they were written.
+fn changed_figures(document: &Document, format: FileFormat) -> Option<String> {
+    let headings = document.sections.iter().map(|section| &section.heading);
+    let mut written = Vec::new();
+    for line in std::iter::once(&document.title).chain(headings) {
+        written.extend(figures::of(line));
+    }
+    written.extend_from_slice(&document.parse_stats.figures);
+    let shown = figures::of(&shown_text(document, format)?);
+    let changed = figures::missing(&written, &shown);
+    let named = changed.iter().take(FIGURES_MAX);
+    let named = named.map(|figure| format!("{figure:.40}"));
+    let others = count(changed.len().saturating_sub(FIGURES_MAX));
+    listed(named.chain(others.map(|others| format!("… +{others}"))))
+}
+
+/// The title and content as a format lays them out; `None` if it cannot, which is an error of its writer.
+fn shown_text(document: &Document, format: FileFormat) -> Option<String> {
+    let is_pdf = format == Format::Pdf.into();
+    let mut lines = vec![document.title.clone()];
+    match format {
+        FileFormat::Xlsx => return xlsx::shown_text(document),
+        FileFormat::Pptx => return pptx::shown_text(document),
+        _ if is_pdf && document.is_presentation() => {
+            let (opening, others) = slides::of(document);
+            for slide in std::iter::once(&opening).chain(&others) {
+                lines.extend([plain(&slide.title), flat_text(slide.blocks)]);
+            }
+        }
+        FileFormat::Text(_) => {
+            for section in &document.sections {
+                lines.extend([section.heading.clone(), flat_text(&section.blocks)]);
+            }
+        }
+    }
+    let mut text = lines.join("\n");
+    if is_pdf {
+        let missing = pdf::missing_characters(document);
+        text = text.replace(|letter| missing.contains(&letter), "\u{fffd}");
+    }
+    Some(text)
 }
 
 /// Their number, and the first of them.

@@ -2,6 +2,7 @@
 //!
 //! Links other than `http`, `https` and `mailto` lose their target and keep their text. A picture that
 //! is not embedded is replaced by its description. Footnotes stay where they are written, as text after `[label]`.
+//! Sums and blanks stay text, and lists keep their written numbers, although CommonMark says otherwise.
 //! Nesting deeper than [`DEPTH_MAX`] is flattened, which bounds the writers' recursion.
 //!
 //! # Source
@@ -9,15 +10,24 @@
 
 mod front_matter;
 mod html;
+mod list;
+mod literal;
 
 use std::collections::BTreeSet;
 
 use pulldown_cmark::{Alignment, CodeBlockKind, Event, LinkType, Options, Parser, Tag, TagEnd};
 
 pub(super) use self::front_matter::without_front_matter;
+pub(crate) use self::literal::escape_literal_signs;
 use super::block::{Align, Block, Span, Table, TextStyle, plain};
 use super::error::ExportError;
+use super::figures;
 use super::picture::Pictures;
+
+const OPTIONS: Options = Options::ENABLE_TABLES
+    .union(Options::ENABLE_STRIKETHROUGH)
+    .union(Options::ENABLE_TASKLISTS)
+    .union(Options::ENABLE_FOOTNOTES);
 
 /// Deepest nesting of lists and quotations.
 pub(crate) const DEPTH_MAX: usize = 8;
@@ -27,8 +37,8 @@ const COLUMNS_MAX: usize = 32;
 const LEVEL_MIN: u8 = 3;
 const LEVEL_MAX: u8 = 6;
 
-/// Counts collected during parsing, for scores and warnings.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// What parsing has found, for scores and warnings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ParseStats {
     /// Pictures without a description.
     pub(crate) pictures_undescribed: usize,
@@ -50,25 +60,42 @@ pub(crate) struct ParseStats {
     pub(crate) flattened: usize,
     /// Passages that are struck through.
     pub(crate) struck: usize,
+    /// The figures of the source that a reader must see.
+    pub(crate) figures: Vec<String>,
 }
 
 /// Parses a section's sanitized content.
 pub(crate) fn markdown(
-    content: &str,
+    source: &str,
     stats: &mut ParseStats,
     pictures: &mut Pictures,
 ) -> Result<Vec<Block>, ExportError> {
-    let options = Options::ENABLE_TABLES
-        | Options::ENABLE_STRIKETHROUGH
-        | Options::ENABLE_TASKLISTS
-        | Options::ENABLE_FOOTNOTES;
+    let content = &escape_literal_signs(source);
+    let written = |range: std::ops::Range<usize>| content.get(range).unwrap_or_default();
     let mut reader = Reader::new(html::closed_tags(content), stats, pictures);
+    let parser = Parser::new_ext(content, OPTIONS);
+    for (_, definition) in parser.reference_definitions().iter() {
+        // A line such as `[Invoice]: F-2027-001` only looks like a definition.
+        if safe_link(&definition.dest).is_some() || definition.dest.starts_with("data:") {
+            reader.leave_out(written(definition.span.clone()));
+        }
+    }
     let mut cell_end = 0;
+    let mut text_end = 0;
     let mut has_short_line = false;
-    for (event, range) in Parser::new_ext(content, options).into_offset_iter() {
+    for (event, range) in parser.into_offset_iter() {
         match event {
+            // What follows the text of a link is its target.
+            Event::End(TagEnd::Link | TagEnd::Image) => {
+                let target = written(text_end..range.end);
+                let is_reference = target.ends_with(']');
+                // In `[2+3](4)` it is a figure.
+                if is_reference || target.contains(char::is_alphabetic) {
+                    reader.leave_out(target);
+                }
+            }
             Event::Start(Tag::Paragraph) => {
-                let lines = content.get(range).unwrap_or_default().lines();
+                let lines = written(range.clone()).lines();
                 has_short_line = lines.rev().skip(1).any(|it| it.chars().count() < 40);
             }
             Event::End(TagEnd::Paragraph) => has_short_line = false,
@@ -86,16 +113,19 @@ pub(crate) fn markdown(
             Event::End(TagEnd::TableCell) => cell_end = range.end,
             // The parser has no event for surplus cells: they are what follows the last cell.
             Event::End(TagEnd::TableRow) => {
-                let rest = content.get(cell_end..range.end).unwrap_or_default();
+                let rest = written(cell_end..range.end);
                 let is_cut = rest.contains(|letter: char| letter != '|' && !letter.is_whitespace());
                 reader.stats.rows_cut += usize::from(is_cut);
             }
             _ => {}
         }
-        reader.read(event)?;
+        text_end = match event {
+            Event::Start(_) => range.start,
+            _ => range.end,
+        };
+        reader.read(event, written(range))?;
     }
-    reader.flush();
-    Ok(reader.finish())
+    Ok(reader.finish(source))
 }
 
 /// Whether an editor broke a paragraph between these lines. CommonMark joins all lines, but those of an address, a memo's head or a
@@ -106,7 +136,13 @@ fn is_wrapped(line: &str, next: &str) -> bool {
         .split(' ')
         .take(2)
         .any(|word| word.trim_end_matches('*').ends_with(':'));
+    let after_number = next.trim_start_matches(|it: char| it.is_ascii_digit());
+    // An escaped sign begins a line of a sum, a line to sign on, or a clause.
+    let is_own_line = [". ", ") ", "\\"]
+        .iter()
+        .any(|mark| after_number.starts_with(mark));
     match line.chars().count() {
+        _ if is_own_line => false,
         ..40 => false,
         40..60
             if next.starts_with("www.")
@@ -128,8 +164,12 @@ fn is_wrapped(line: &str, next: &str) -> bool {
 enum Kind {
     Root,
     Quote,
-    List(Option<u64>, Vec<Vec<Block>>),
-    Item,
+    List {
+        is_numbered: bool,
+        items: Vec<list::Item>,
+    },
+    /// An item, with its written number.
+    Item(Option<String>),
 }
 
 struct Frame {
@@ -163,6 +203,8 @@ struct Reader<'n> {
     index_mark: Option<char>,
     /// The names of the content's end tags.
     closed_tags: BTreeSet<String>,
+    /// The parts of the source that are not meant to be printed, such as tags and the targets of links.
+    unprinted: String,
     stats: &'n mut ParseStats,
 }
 
@@ -194,12 +236,14 @@ impl<'n> Reader<'n> {
             html_block: String::new(),
             index_mark: None,
             closed_tags,
+            unprinted: String::new(),
             stats,
         }
     }
 
-    fn read(&mut self, event: Event<'_>) -> Result<(), ExportError> {
+    fn read(&mut self, event: Event<'_>, source: &str) -> Result<(), ExportError> {
         match event {
+            Event::Start(Tag::Item) => self.start_item(source),
             Event::Start(tag) => self.start(tag)?,
             Event::End(tag) => self.end(tag),
             Event::Text(text) => match &mut self.code {
@@ -252,8 +296,10 @@ impl<'n> Reader<'n> {
                 self.is_label = true;
             }
             Tag::Paragraph if self.is_label => {}
-            Tag::List(start) => self.nest(Kind::List(start, Vec::new())),
-            Tag::Item => self.nest(Kind::Item),
+            Tag::List(start) => self.nest(Kind::List {
+                is_numbered: start.is_some(),
+                items: Vec::new(),
+            }),
             Tag::BlockQuote(_) => self.nest(Kind::Quote),
             Tag::CodeBlock(kind) => {
                 self.flush();
@@ -263,6 +309,7 @@ impl<'n> Reader<'n> {
                     }
                     CodeBlockKind::Indented => None,
                 };
+                self.leave_out(language.as_deref().unwrap_or_default());
                 self.code = Some((language, String::new()));
             }
             Tag::Table(columns) => {
@@ -287,6 +334,16 @@ impl<'n> Reader<'n> {
         }
         self.update_style();
         Ok(())
+    }
+
+    fn start_item(&mut self, source: &str) {
+        let number = match self.frames.last().map(|frame| &frame.kind) {
+            Some(Kind::List {
+                is_numbered: true, ..
+            }) => list::written_number(source),
+            _ => None,
+        };
+        self.nest(Kind::Item(number));
     }
 
     fn link(&mut self, kind: LinkType, target: &str, title: &str) {
@@ -422,12 +479,12 @@ impl<'n> Reader<'n> {
         let list_has_frame = matches!(
             self.frames.last(),
             Some(Frame {
-                kind: Kind::List(..),
+                kind: Kind::List { .. },
                 ..
             })
         );
         let has_frame = match kind {
-            Kind::Item => list_has_frame && self.open.last() == Some(&true),
+            Kind::Item(_) => list_has_frame && self.open.last() == Some(&true),
             _ => self.frames.len() <= 2 * DEPTH_MAX && self.open.last() != Some(&false),
         };
         self.stats.flattened += usize::from(!has_frame && self.open.last() != Some(&false));
@@ -449,16 +506,15 @@ impl<'n> Reader<'n> {
                 Kind::Quote if !frame.blocks.is_empty() => self.put(Block::Quote {
                     blocks: frame.blocks,
                 }),
-                Kind::List(start, items) if !items.is_empty() => {
-                    self.put(Block::List { start, items })
-                }
-                Kind::Item => {
+                Kind::List { items, .. } => self.end_list(items),
+                Kind::Item(number) => {
                     if let Some(Frame {
-                        kind: Kind::List(_, items),
+                        kind: Kind::List { items, .. },
                         ..
                     }) = self.frames.last_mut()
                     {
-                        items.push(frame.blocks);
+                        let blocks = frame.blocks;
+                        items.push(list::Item { number, blocks });
                     }
                 }
                 _ => {}
@@ -466,12 +522,34 @@ impl<'n> Reader<'n> {
         }
     }
 
-    fn finish(mut self) -> Vec<Block> {
-        self.frames
-            .drain(..)
-            .next()
-            .map(|root| root.blocks)
-            .unwrap_or_default()
+    fn end_list(&mut self, mut items: Vec<list::Item>) {
+        if list::is_left_to_count(&items) {
+            for (number, item) in (1_usize..).zip(&mut items) {
+                item.number = Some(number.to_string());
+                // The count takes the place of the written number.
+                self.leave_out("1");
+                self.stats.figures.push(number.to_string());
+            }
+        }
+        for block in list::blocks(items) {
+            self.put(block);
+        }
+    }
+
+    /// Notes a part of the source that no reader is meant to see, so that its figures are not missed.
+    fn leave_out(&mut self, source: &str) {
+        self.unprinted
+            .extend(source.chars().filter(|it| *it != '\\'));
+        self.unprinted.push('\n');
+    }
+
+    fn finish(mut self, source: &str) -> Vec<Block> {
+        self.flush();
+        let figures_of = |text| figures::of(&html_escape::decode_html_entities(text));
+        let printed = figures::missing(&figures_of(source), &figures_of(&self.unprinted));
+        self.stats.figures.extend(printed);
+        let root = self.frames.into_iter().next();
+        root.map(|root| root.blocks).unwrap_or_default()
     }
 }
 

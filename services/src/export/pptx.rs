@@ -4,9 +4,10 @@
 //! ECMA-376, part 1 (PresentationML and DrawingML).
 
 mod arrange;
+mod numbering;
 mod slide;
 
-use super::block::plain;
+use super::block::{flat_text, plain};
 use super::document::Document;
 use super::error::ExportError;
 use super::markup::Markup;
@@ -75,6 +76,21 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
     add_presentation(&mut package, count);
     package.add_pictures("ppt/media", document);
     package.finish("pptx")
+}
+
+/// The text of the slides and their notes.
+pub(super) fn shown_text(document: &Document) -> Option<String> {
+    let fonts = Fonts::load().ok()?;
+    let (opening, others) = slides::of(document);
+    let mut lines = vec![plain(&opening.title), flat_text(opening.blocks)];
+    lines.extend(opening.notes());
+    for slide in &others {
+        lines.push(plain(&slide.title));
+        let pages = arrange::pages(slide.blocks, document, &fonts);
+        lines.extend(pages.iter().flatten().flat_map(arrange::Shape::lines));
+        lines.extend(slide.notes());
+    }
+    Some(lines.join("\n"))
 }
 
 /// The number of slides with a title or a table row that no slide has space for.

@@ -274,7 +274,7 @@ fn report(text: &str) -> Option<QualityReport> {
 }
 
 fn access(document: &Document, sheet: &mut Sheet) {
-    let stats = document.parse_stats;
+    let stats = &document.parse_stats;
     sheet.penalize(
         stats.pictures_undescribed > 0,
         Fault::PictureWithoutDescription,

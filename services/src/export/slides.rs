@@ -1,6 +1,6 @@
 //! Divides a document into slides: at each section, each rule, and each heading of the level that titles its slides.
 
-use super::block::{Block, Span, plain};
+use super::block::{Block, Span, flat_text, plain};
 use super::document::{Document, Section, section_text};
 
 /// How a paragraph of speaker notes begins, in lower case.
@@ -106,7 +106,7 @@ fn after_notes_label(text: &str) -> Option<&str> {
 impl Slide<'_> {
     /// The paragraphs of the speaker notes, without their label.
     pub(crate) fn notes(&self) -> Vec<String> {
-        let text = section_text(self.notes);
+        let text = flat_text(self.notes);
         let lines = after_notes_label(&text).unwrap_or_default().lines();
         let lines = lines.map(str::trim).filter(|line| !line.is_empty());
         lines.map(str::to_owned).collect()

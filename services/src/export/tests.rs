@@ -1,5 +1,6 @@
 //! Tests of all formats: escaped text stays text in other parsers, nothing is lost, output is deterministic, and limits hold.
 
+mod figures;
 mod losses;
 mod parsers;
 mod properties;

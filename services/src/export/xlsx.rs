@@ -4,15 +4,17 @@
 //! ECMA-376, part 1 (SpreadsheetML).
 
 mod date;
+mod identifier;
 mod notation;
 mod number;
 
-use super::block::{Block, Span, Table, plain, walk};
+use super::block::{Block, Span, Table, plain, walk_flat};
 use super::document::{Document, is_spanish};
 use super::error::ExportError;
 use super::markup::Markup;
 use super::package::{OFFICE, Package, Relations};
 use super::text::render_spans;
+use identifier::Identifiers;
 use notation::{Evidence, Notation, Reading};
 use number::Number;
 
@@ -27,12 +29,14 @@ const FORMATS_MAX: usize = 200;
 const COLUMN_CHARACTERS_MAX: usize = 80;
 /// The cell styles that precede those of the number formats: the default, text, and bold text.
 const FIXED_STYLES: usize = 3;
-/// The words in the head of a column of telephone numbers.
-const TELEPHONE_WORDS: &str = "fax phone tel telefono telephone teléfono";
 
 enum Cell {
-    Text { text: String, is_bold: bool },
-    Number(Number),
+    Text {
+        text: String,
+        is_bold: bool,
+    },
+    /// A number or a date, and how it was written.
+    Number(Number, String),
 }
 
 struct Sheet {
@@ -88,13 +92,14 @@ fn sheets(document: &Document) -> Result<Vec<Sheet>, ExportError> {
             heading.clone_from(&section.heading);
             lines.push((heading.clone(), true));
         }
-        walk(&section.blocks, &mut |block| match block {
+        walk_flat(&section.blocks, &mut |number, block| match block {
             Block::Heading { spans, .. } => {
                 heading = plain(spans);
                 lines.push((render_spans(spans), true));
             }
             Block::Paragraph { spans } => {
-                lines.extend(render_spans(spans).lines().map(|it| (it.to_owned(), false)))
+                let text = format!("{number}{}", render_spans(spans));
+                lines.extend(text.lines().map(|it| (it.to_owned(), false)));
             }
             Block::Code { text, .. } => lines.extend(text.lines().map(|it| (it.to_owned(), false))),
             Block::Table(table) => {
@@ -114,7 +119,10 @@ fn sheets(document: &Document) -> Result<Vec<Sheet>, ExportError> {
     );
     lines.push((document.footer.clone(), false));
     lines.retain(|(text, _)| !text.is_empty());
-    if sheets.is_empty() || lines.iter().any(|(_, is_heading)| !is_heading) {
+    // The name of a sheet may cut or change a figure of its heading.
+    let needs_cell =
+        |(text, is_heading): &(String, bool)| !is_heading || text.contains(char::is_numeric);
+    if sheets.is_empty() || lines.iter().any(needs_cell) {
         let rows = lines
             .into_iter()
             .map(|(text, is_bold)| vec![Cell::Text { text, is_bold }]);
@@ -134,7 +142,8 @@ fn sheets(document: &Document) -> Result<Vec<Sheet>, ExportError> {
 }
 
 fn table_sheet(name: String, table: &Table, notation: &Notation<'_>) -> Sheet {
-    let columns = Vec::from_iter((0..table.head.len()).map(|at| column_evidence(table, at)));
+    let column = |at| (column_evidence(table, at), Identifiers::of(table, at));
+    let columns = Vec::from_iter((0..table.head.len()).map(column));
     let mut sheet = Sheet {
         name,
         rows: Vec::new(),
@@ -143,17 +152,22 @@ fn table_sheet(name: String, table: &Table, notation: &Notation<'_>) -> Sheet {
     };
     for (is_head, row) in table.all_rows() {
         let mut cells = Vec::new();
-        for (spans, column) in row.iter().zip(&columns) {
+        let label = row.first().map(|cell| plain(cell)).unwrap_or_default();
+        let names_identifier = identifier::is_named_by(&label);
+        for (spans, (evidence, identifiers)) in row.iter().zip(&columns) {
             let text = render_spans(spans);
-            let reading = match column {
-                Some(column) if !is_head && may_be_value(spans) => notation.read(&text, column),
-                _ => Reading::Text,
+            let is_text =
+                is_head || !may_be_value(spans) || identifiers.contains(&text, names_identifier);
+            let reading = if is_text {
+                Reading::Text
+            } else {
+                notation.read(&text, evidence)
             };
             if matches!(reading, Reading::Ambiguous) {
                 sheet.ambiguous.push(text.clone());
             }
             cells.push(match reading {
-                Reading::Value(number) => Cell::Number(number),
+                Reading::Value(number) => Cell::Number(number, text),
                 Reading::Ambiguous | Reading::Text => Cell::Text {
                     text,
                     is_bold: is_head,
@@ -172,18 +186,20 @@ fn may_be_value(spans: &[Span]) -> bool {
         .any(|span| span.look.code || span.look.strike && spans.len() > 1)
 }
 
-/// `None` for a column of telephone numbers.
-fn column_evidence(table: &Table, at: usize) -> Option<Evidence> {
-    let name = plain(table.head.get(at)?).to_lowercase();
-    let mut words = name.split(|it: char| !it.is_alphabetic());
-    if words.any(|word| TELEPHONE_WORDS.split(' ').any(|it| it == word)) {
-        return None;
-    }
+fn column_evidence(table: &Table, at: usize) -> Evidence {
     let mut evidence = Evidence::default();
     for row in &table.rows {
         evidence.add(&plain(table.cell(row, at).0));
     }
-    Some(evidence)
+    evidence
+}
+
+/// The text of all cells. A value counts as it was written, since its marks are those of the reader's spreadsheet.
+pub(super) fn shown_text(document: &Document) -> Option<String> {
+    let sheets = sheets(document).ok()?;
+    let cells = sheets.iter().flat_map(|sheet| sheet.rows.iter().flatten());
+    let texts = cells.map(|(Cell::Text { text, .. } | Cell::Number(_, text))| text.as_str());
+    Some(Vec::from_iter(texts).join("\n"))
 }
 
 /// The cells that stay text because they have two readings.
@@ -234,7 +250,7 @@ fn worksheet(
             .filter_map(|row| row.get(column))
             .map(|cell| match cell {
                 Cell::Text { text, .. } => text.chars().count(),
-                Cell::Number(number) => number.characters,
+                Cell::Number(number, _) => number.characters,
             });
         let width = lengths.max().unwrap_or(0).clamp(6, COLUMN_CHARACTERS_MAX) + 3;
         let at = (column + 1).to_string();
@@ -275,7 +291,7 @@ fn height(row: &[Cell]) -> usize {
             .lines()
             .map(|it| it.chars().count().div_ceil(COLUMN_CHARACTERS_MAX))
             .sum(),
-        Cell::Number(_) => 1,
+        Cell::Number(..) => 1,
     };
     (15 * row.iter().map(lines).max().unwrap_or(1)).clamp(15, 409)
 }
@@ -287,41 +303,44 @@ fn write_cell(
     formats: &mut Vec<String>,
 ) -> Result<(), ExportError> {
     match cell {
-        Cell::Number(Number { value, format, .. }) => {
+        Cell::Number(Number { value, format, .. }, text) => {
             if !formats.contains(format) && formats.len() < FORMATS_MAX {
                 formats.push(format.clone());
             }
-            let style = formats
-                .iter()
-                .position(|it| it == format)
-                .map_or(0, |at| FIXED_STYLES + at);
-            xml.within("c", &[("r", address), ("s", &style.to_string())], |xml| {
+            let Some(at) = formats.iter().position(|it| it == format) else {
+                // Without its format, a date or a percentage would show as another number.
+                return write_text(xml, address, text, false);
+            };
+            let style = (FIXED_STYLES + at).to_string();
+            xml.within("c", &[("r", address), ("s", &style)], |xml| {
                 xml.leaf("v", &[], value)
             });
+            Ok(())
         }
-        Cell::Text { text, .. } if text.is_empty() => {}
-        Cell::Text { text, is_bold } => {
-            if text.encode_utf16().count() > CELL_UNITS_MAX {
-                return Err(over_limit(
-                    "a cell or paragraph of a workbook",
-                    "characters",
-                    CELL_UNITS_MAX,
-                ));
-            }
-            xml.open(
-                "c",
-                &[
-                    ("r", address),
-                    ("s", if *is_bold { "2" } else { "1" }),
-                    ("t", "inlineStr"),
-                ],
-            );
-            xml.within("is", &[], |xml| {
-                xml.leaf("t", &[("xml:space", "preserve")], &escaped(text))
-            });
-            xml.close();
-        }
+        Cell::Text { text, .. } if text.is_empty() => Ok(()),
+        Cell::Text { text, is_bold } => write_text(xml, address, text, *is_bold),
     }
+}
+
+fn write_text(
+    xml: &mut Markup,
+    address: &str,
+    text: &str,
+    is_bold: bool,
+) -> Result<(), ExportError> {
+    if text.encode_utf16().count() > CELL_UNITS_MAX {
+        return Err(over_limit(
+            "a cell or paragraph of a workbook",
+            "characters",
+            CELL_UNITS_MAX,
+        ));
+    }
+    let style = if is_bold { "2" } else { "1" };
+    xml.open("c", &[("r", address), ("s", style), ("t", "inlineStr")]);
+    xml.within("is", &[], |xml| {
+        xml.leaf("t", &[("xml:space", "preserve")], &escaped(text))
+    });
+    xml.close();
     Ok(())
 }
 

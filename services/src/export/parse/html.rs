@@ -48,29 +48,35 @@ fn split_tag(text: &str) -> Option<(&str, &str)> {
     None
 }
 
-fn without_hidden(html: &str, [start, end]: [&str; 2]) -> String {
-    let mut visible = String::new();
-    let mut rest = html;
-    while let Some((before, hidden)) = rest.split_once(start)
-        && let Some((_, after)) = hidden.split_once(end)
-    {
-        visible.push_str(before);
-        rest = after;
-    }
-    visible + rest
-}
-
 impl Reader<'_> {
+    fn without_hidden(&mut self, html: &str, [start, end]: [&str; 2]) -> String {
+        let mut visible = String::new();
+        let mut rest = html;
+        while let Some((before, from_start)) = rest.split_once(start)
+            && let Some((hidden, after)) = from_start.split_once(end)
+        {
+            visible.push_str(before);
+            self.leave_out(hidden);
+            rest = after;
+        }
+        visible + rest
+    }
+
     pub(super) fn read_html(&mut self, html: &str) {
-        let visible = HIDDEN
-            .into_iter()
-            .fold(html.to_owned(), |html, ends| without_hidden(&html, ends));
+        let mut visible = html.to_owned();
+        for ends in HIDDEN {
+            visible = self.without_hidden(&visible, ends);
+        }
         let mut rest = visible.as_str();
         while let Some(at) = rest.find('<') {
             let (text, tagged) = rest.split_at(at);
             self.push_html_text(text);
             match split_tag(tagged).filter(|(tag, _)| self.is_known(tag)) {
                 Some((tag, after)) => {
+                    // The items of a list lose the numbers that its tags give them.
+                    if !lists("ol li", &name_at(tag)) {
+                        self.leave_out(tag);
+                    }
                     self.apply_tag(tag);
                     rest = after;
                 }

@@ -1,6 +1,6 @@
 //! Arranges a slide's blocks as shapes, one below the other. What does not fit continues on further pages.
 
-use crate::export::block::{Block, Span, Table, TextStyle};
+use crate::export::block::{Block, Span, Table, TextStyle, plain, row_text};
 use crate::export::direction::is_rtl_block;
 use crate::export::document::Document;
 use crate::export::picture::Picture;
@@ -70,6 +70,19 @@ struct Arranger<'a> {
 }
 
 impl Shape<'_> {
+    /// The shape's text, with a line for each paragraph or row.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let numbered = |paragraph: &Paragraph| match paragraph.mark {
+            Some(Mark::Number(number)) => format!("{number}. {}", plain(&paragraph.spans)),
+            _ => plain(&paragraph.spans),
+        };
+        match &self.content {
+            Content::Text(paragraphs) => paragraphs.iter().map(numbered).collect(),
+            Content::Table(part) => part.rows.iter().map(|(row, _)| row_text(row)).collect(),
+            Content::Picture(_, description, _) => vec![(*description).to_owned()],
+        }
+    }
+
     pub(super) fn is_overfull(&self) -> bool {
         self.top + self.height > BOTTOM + SIZE
     }
@@ -138,11 +151,10 @@ impl<'a> Arranger<'a> {
                 }
                 Block::List { start, items } => {
                     for (number, item) in (start.unwrap_or(1)..).zip(items) {
-                        self.blocks(
-                            item,
-                            inner,
-                            Some(start.map_or(Mark::Bullet, |_| Mark::Number(number))),
-                        );
+                        match start {
+                            Some(_) => self.numbered_item(number, item, inner, is_rtl),
+                            None => self.blocks(item, inner, Some(Mark::Bullet)),
+                        }
                     }
                 }
                 Block::Quote { blocks } => self.blocks(blocks, inner, None),
@@ -150,6 +162,24 @@ impl<'a> Arranger<'a> {
                 Block::Rule => {}
             }
         }
+    }
+
+    /// Only a paragraph has a place for a number. Any other item gets it on a line above.
+    fn numbered_item(&mut self, number: u64, blocks: &'a [Block], depth: u8, is_rtl: bool) {
+        let begins_with_text = match blocks.first() {
+            Some(Block::Paragraph { spans }) => spans.iter().any(|it| it.picture().is_none()),
+            _ => false,
+        };
+        if begins_with_text {
+            return self.blocks(blocks, depth, Some(Mark::Number(number)));
+        }
+        let paragraph = Paragraph {
+            depth,
+            is_rtl,
+            ..Paragraph::default()
+        };
+        self.text(vec![Span::of(format!("{number}."))], paragraph);
+        self.blocks(blocks, depth, None);
     }
 
     /// Where the next shape begins.

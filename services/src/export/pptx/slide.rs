@@ -1,6 +1,7 @@
 //! The XML of one slide, or of its notes.
 
 use super::arrange::{Content, INDENT, LEFT, Mark, Paragraph, Shape, TablePart, WIDTH};
+use super::numbering::Numbering;
 use super::{NAMESPACES, layout_name};
 use crate::export::block::{Align, Span, plain};
 use crate::export::direction::{is_rtl, runs};
@@ -211,8 +212,7 @@ impl<'a> SlideWriter<'a> {
 
     /// Writes the paragraphs of the open text, and closes it.
     fn body(&mut self, paragraphs: &[Paragraph], size: Option<f32>) {
-        // For each depth, the first number of its list and the next one. A list is numbered on while its `startAt` stays the same.
-        let mut numbers: Vec<(u64, u64)> = Vec::new();
+        let mut numbering = Numbering::default();
         for Paragraph {
             spans,
             depth,
@@ -220,7 +220,7 @@ impl<'a> SlideWriter<'a> {
             is_rtl,
         } in paragraphs
         {
-            let level = depth.saturating_sub(1).to_string();
+            let level = depth.saturating_sub(1);
             let margin = emu(INDENT * f32::from(*depth));
             let indent = emu(if mark.is_some() { -INDENT } else { 0.0 });
             let [rtl, align] = direction(*is_rtl, Align::Start);
@@ -229,7 +229,7 @@ impl<'a> SlideWriter<'a> {
                 "a:pPr",
                 &[
                     ("marL", &margin),
-                    ("lvl", &level),
+                    ("lvl", &level.to_string()),
                     ("indent", &indent),
                     align,
                     rtl,
@@ -237,25 +237,19 @@ impl<'a> SlideWriter<'a> {
             );
             self.xml
                 .fixed(r#"<a:spcBef><a:spcPts val="800"/></a:spcBef>"#);
-            numbers.resize(usize::from(*depth), (0, 0));
-            let list = numbers.pop().unwrap_or_default();
-            numbers.push(match *mark {
-                Some(Mark::Number(number)) => {
-                    let first = if list.1 == number { list.0 } else { number };
-                    let start = first.clamp(1, 32_767).to_string();
-                    self.xml.empty(
-                        "a:buAutoNum",
-                        &[("type", "arabicPeriod"), ("startAt", &start)],
-                    );
-                    (first, number + 1)
-                }
-                other => {
-                    self.xml
-                        .fixed(other.map_or("<a:buNone/>", |_| r#"<a:buChar char="•"/>"#));
-                    (0, 0)
-                }
-            });
+            let first = numbering.next(level, *mark);
+            match (first, mark) {
+                (Some(first), _) => self.xml.empty(
+                    "a:buAutoNum",
+                    &[("type", "arabicPeriod"), ("startAt", &first.to_string())],
+                ),
+                (None, Some(Mark::Bullet)) => self.xml.fixed(r#"<a:buChar char="•"/>"#),
+                (None, _) => self.xml.fixed("<a:buNone/>"),
+            }
             self.xml.close();
+            if let (None, Some(Mark::Number(number))) = (first, mark) {
+                self.runs(&[Span::of(format!("{number}. "))], *is_rtl, size);
+            }
             self.runs(spans, *is_rtl, size);
             self.xml.close();
         }

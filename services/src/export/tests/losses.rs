@@ -40,7 +40,7 @@ fn each_loss_has_one_warning() {
             "Link titles",
         ),
         (
-            "| a | b |\n|---|---|\n| 1 | 2 | 3 |\n| 4 |",
+            "| a | b |\n|---|---|\n| 1 | 2 | c |\n| 4 |",
             Format::Pdf,
             "extra cells (1).",
         ),

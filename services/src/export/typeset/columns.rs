@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 
 use super::font::{Fonts, Style};
-use super::measure::lines;
+use super::measure::{COMPOUND_WIDTH_MAX, lines};
 use crate::export::block::Table;
 
 /// Space between a cell's edge and its text.
@@ -13,8 +13,6 @@ pub(crate) const PADDING: f32 = 4.0;
 const EXTRA: f32 = 2.0 * PADDING + 0.1;
 /// The width that a column with a picture needs, as a multiple of the font size.
 const PICTURE_WIDTH: f32 = 6.0;
-/// A word wider than this multiple of the font size, such as a URL, is measured as if it broke at the next hyphen or slash.
-const COMPOUND_WIDTH_MAX: f32 = 12.0;
 
 /// The layout of a table.
 pub(crate) struct Layout {

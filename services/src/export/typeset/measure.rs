@@ -9,6 +9,9 @@ use super::font::{Fonts, Glyph, Style};
 use crate::export::block::Span;
 use crate::export::direction::runs;
 
+/// A word wider than this multiple of the font size, such as a URL, is not kept whole beyond its next hyphen or slash.
+pub(super) const COMPOUND_WIDTH_MAX: f32 = 12.0;
+
 /// A run of glyphs in one style.
 #[derive(Clone, Debug)]
 pub(crate) struct Piece {
@@ -129,15 +132,22 @@ impl Breaker<'_> {
             }
             return;
         }
+        if self.may_break_before(letter) {
+            self.flush_word();
+        }
         if self.word.width + advance > self.width && !self.word.pieces.is_empty() {
             self.flush_word();
             self.newline();
         }
         push(&mut self.word, letter, glyph, advance, span, level);
-        // Words may break after a hyphen or a slash.
-        if letter == '-' || letter == '/' {
-            self.flush_word();
-        }
+    }
+
+    /// A word may break after a hyphen or a slash, but a figure such as `-500` or `15/03/2027` only if it is very long.
+    fn may_break_before(&self, letter: char) -> bool {
+        let last = self.word.pieces.last();
+        let follows_mark = last.is_some_and(|piece| piece.text.ends_with(['-', '/']));
+        let is_figure = letter.is_numeric() || "_€$£".contains(letter);
+        follows_mark && (!is_figure || self.word.width > COMPOUND_WIDTH_MAX * self.size)
     }
 
     /// Moves the pending word to the current line, or to a new one if it does not fit.
@@ -230,6 +240,8 @@ mod tests {
     fn words_fill_the_line_while_they_fit() {
         assert_eq!(broken("uno dos tres", 1000.0), ["uno dos tres"]);
         assert_eq!(broken("uno dos tres", 42.0), ["uno dos ", "tres"]);
+        assert_eq!(broken("uno dos-tres", 45.0), ["uno dos-", "tres"]);
+        assert_eq!(broken("uno dos -500", 48.0), ["uno dos ", "-500"]);
         assert_eq!(broken("uno\ndos", 1000.0), ["uno", "dos"]);
         assert_eq!(broken("a\n\nb", 1000.0), ["a", "", "b"]);
         assert!(broken("x", 1000.0).len() == 1 && broken("", 1000.0).is_empty());

@@ -4,7 +4,7 @@
 const DIGITS_MAX: usize = 15;
 /// More digits after a plus sign are a telephone number.
 const PLUS_DIGITS_MAX: usize = 7;
-const SPACES: [char; 4] = [' ', '\u{a0}', '\u{202f}', '\u{2009}'];
+pub(super) const SPACES: [char; 4] = [' ', '\u{a0}', '\u{202f}', '\u{2009}'];
 const MINUS: [char; 3] = ['-', '−', '–'];
 const CURRENCIES: &str = "$ € £ ¥ ₹ ₡ ₲ US$ U$S U$D MX$ AR$ COL$ RD$ R$ C$ S/ S/. Bs Bs. ARS AUD BOB BRL CAD CHF CLP CNY COP CRC DOP EUR GBP \
     GTQ INR JPY MXN PEN PYG USD UYU Euro euros pesos dólares dollars M.N. M/CTE";
