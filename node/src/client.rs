@@ -286,16 +286,21 @@ impl NodeResponse {
 /// Creates an HTTP client that uses no proxy, since a local node must not be reached through one. It does not load the system's
 /// CAs, which a small container lacks.
 pub(crate) fn plain_client() -> Result<Client, Failure> {
-    Client::builder()
-        .no_proxy()
+    builder()
         .tls_certs_only([])
         .build()
         .map_err(|error| Failure::caused("creating an HTTP client", &error))
 }
 
+/// A command that polls must not use a connection that the server is about to close for being idle.
+fn builder() -> reqwest::ClientBuilder {
+    let idle_timeout = Duration::from_secs(1);
+    Client::builder().no_proxy().pool_idle_timeout(idle_timeout)
+}
+
 /// Creates a client for HTTPS listeners.
 fn https_client(trust: &TrustArguments) -> Result<Client, Failure> {
-    let mut client = Client::builder().http1_only().no_proxy().https_only(true);
+    let mut client = builder().http1_only().https_only(true);
     if let Some(path) = &trust.authorities {
         let authorities = Certificate::from_pem_bundle(read_text(path)?.as_bytes());
         let authorities = authorities.map_err(|error| no_pem(path, &error))?;

@@ -48,7 +48,7 @@ class ModelServer(ThreadingHTTPServer):
         self.url, self.models, self.card = f"http{'s' if tls else ''}://{address[0]}:{self.server_port}", list(models), card
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
-        # Functions that return the text of other paths.
+        # Functions that return the text or the `Reply` of other paths.
         self.pages = {}
         self.play()
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -63,9 +63,11 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         if page := self.server.pages.get(self.path):
+            if isinstance(text := page(), Reply):
+                return self.respond(text)
             self.send_response(200)
             self.end_headers()
-            return self.wfile.write(page().encode())
+            return self.wfile.write(text.encode())
         if not self.path.endswith("/models"):
             return self.respond(Reply({"id": self.path.rpartition("/")[2]}))
         self.respond(Reply({"data": [{"id": name} | self.server.card for name in self.server.models]}, self.server.models_status))

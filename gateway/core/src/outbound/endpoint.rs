@@ -6,25 +6,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Method, header};
-use reqwest::{Client, ClientBuilder, redirect};
 use tokio::net::TcpStream;
 use url::Url;
 
 use super::address::AllowedNetworks;
+use super::clients::Clients;
 use super::direct::{self, Pool};
 use super::headers::is_hop;
 use super::resolver::Resolver;
 
-const USER_AGENT: &str = concat!("ultrakv/", env!("CARGO_PKG_VERSION"));
+pub(super) const USER_AGENT: &str = concat!("ultrakv/", env!("CARGO_PKG_VERSION"));
 /// The connect timeout. A nearby server needs milliseconds, and one across an ocean a few hundred.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most idle connections that are kept for reuse.
 pub(super) const IDLE_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Endpoint {
     pub(super) url: Url,
-    pub(super) client: Client,
+    pub(super) clients: Clients,
     pub(super) host: String,
     /// The only address that is connected to, whatever the URL's host name resolves to.
     pinned: Option<SocketAddr>,
@@ -33,11 +33,11 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(super) fn new(url: Url, client: Client) -> Self {
+    pub(super) fn new(url: Url, clients: Clients) -> Self {
         let host = url.host_str().unwrap_or_default().to_owned();
         Self {
             url,
-            client,
+            clients,
             host,
             pinned: None,
             pool: Arc::default(),
@@ -52,7 +52,7 @@ impl Endpoint {
         Self {
             host: self.host.clone(),
             pinned: self.pinned,
-            ..Self::new(url, self.client.clone())
+            ..Self::new(url, self.clients.clone())
         }
     }
 
@@ -65,15 +65,14 @@ impl Endpoint {
     ) -> Option<Self> {
         let mut url = networks.lists(address.ip()).then(|| self.url.clone())?;
         url.set_port(Some(address.port())).ok()?;
-        let mut client = client(&url, networks, timeout);
-        match self.url.domain() {
-            Some(name) => client = client.resolve(name, address),
-            None => url.set_ip_host(address.ip()).ok()?,
+        if url.domain().is_none() {
+            url.set_ip_host(address.ip()).ok()?;
         }
+        let clients = Clients::new(&url, Some(address), networks, timeout).ok()?;
         Some(Self {
             host: address.ip().to_string(),
             pinned: Some(address),
-            ..Self::new(url, client.build().ok()?)
+            ..Self::new(url, clients)
         })
     }
 
@@ -154,29 +153,5 @@ impl Endpoint {
         // A server may have an address in each family.
         let (v4, v6): (Vec<_>, Vec<_>) = listed.into_iter().partition(SocketAddr::is_ipv4);
         if v6.len() > v4.len() { v6 } else { v4 }
-    }
-}
-
-pub(super) fn client(
-    url: &Url,
-    networks: &Arc<AllowedNetworks>,
-    timeout: Duration,
-) -> ClientBuilder {
-    let networks = Arc::clone(networks);
-    let client = Client::builder()
-        .http1_only()
-        .dns_resolver(Resolver { networks })
-        // A proxy from the environment would bypass the address filter.
-        .no_proxy()
-        .redirect(redirect::Policy::none())
-        .referer(false)
-        .user_agent(USER_AGENT)
-        .pool_max_idle_per_host(IDLE_MAX)
-        .connect_timeout(CONNECT_TIMEOUT.min(timeout));
-    if url.scheme() == "https" {
-        client.https_only(true)
-    } else {
-        // Small images lack the system's certificates, which only TLS needs.
-        client.tls_certs_only([])
     }
 }

@@ -12,6 +12,7 @@
 mod address;
 mod breaker;
 mod call;
+mod clients;
 mod direct;
 mod endpoint;
 mod error;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -22,7 +22,8 @@ use utoipa::ToSchema;
 use super::address::AllowedNetworks;
 use super::breaker::{Breaker, Breakers, Circuit};
 use super::call::Policy;
-use super::endpoint::{Endpoint, client};
+use super::clients::Clients;
+use super::endpoint::Endpoint;
 use super::error::{OutboundError, TargetError};
 use super::path::{has_traversal, normal};
 use super::sign::Secrets;
@@ -125,8 +126,8 @@ impl Target {
             reason,
         };
         let networks = Arc::new(networks);
-        let client = client(&url, &networks, settings.timeout).build();
-        let client = client.map_err(|error| setup(with_causes(&error)))?;
+        let clients = Clients::new(&url, None, &networks, settings.timeout);
+        let clients = clients.map_err(|error| setup(with_causes(&error)))?;
         let token = settings.token_file.as_deref().map(token).transpose();
         let secrets = settings.secret_file.as_deref().map(Secrets::read);
         let inner = Inner {
@@ -164,7 +165,7 @@ impl Target {
         let target = Self {
             inner: Arc::new(inner),
             apart: None,
-            endpoint: Arc::new(Endpoint::new(url, client)),
+            endpoint: Arc::new(Endpoint::new(url, clients)),
         };
         target.show_circuit(Circuit::Closed);
         Ok(target)
@@ -217,11 +218,14 @@ impl Target {
     /// As [`Self::peek`], with the response's status.
     pub async fn peek_with_status(&self, path: &str) -> Option<(StatusCode, Vec<u8>)> {
         self.endpoint.pool.close_expired();
-        let mut request = self.endpoint.client.get(self.url_of(path).ok()?);
+        let mut request = reqwest::Request::new(Method::GET, self.url_of(path).ok()?);
         if let Some(token) = &self.inner.token {
-            request = request.header(header::AUTHORIZATION, token.clone());
+            request
+                .headers_mut()
+                .insert(header::AUTHORIZATION, token.clone());
         }
-        let mut response = request.send().await.ok()?;
+        let sent = self.endpoint.clients.send(request, Duration::MAX);
+        let mut response = sent.await.ok()?;
         let mut body = Vec::new();
         while let Some(piece) = response.chunk().await.ok()? {
             body.extend_from_slice(&piece);

@@ -286,6 +286,44 @@ async fn a_relayed_call_that_meets_a_closing_connection_is_sent_again() {
     tokio::time::timeout(WITHIN, is_served).await.unwrap();
 }
 
+/// A server that closes each connection at its second request, as if that had come at the end of the idle time.
+async fn serve_one_request_a_connection() -> Url {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut request = [0; 1_024];
+                let _ = stream.read(&mut request).await;
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
+                let _ = stream.write_all(response).await;
+                let _ = stream.read(&mut request).await;
+            });
+        }
+    });
+    url.parse().unwrap()
+}
+
+#[tokio::test]
+async fn one_closed_connection_is_no_failure_of_a_peek() {
+    let url = serve_one_request_a_connection().await;
+    let target = target(&settings(&url), &Clock::machine());
+    for _ in 0..3 {
+        assert_eq!(target.peek("/v1/models").await.as_deref(), Some(&b"ok"[..]));
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_cannot_be_repeated_takes_no_connection_that_is_kept_for_long() {
+    let url = serve_one_request_a_connection().await;
+    let clock = Clock::machine();
+    let target = target(&settings(&url), &clock);
+    for call in [get("/", &clock), get("/", &clock).repeatable(false)] {
+        assert_eq!(text(target.call_once(&call).await).await, "ok");
+    }
+    assert_eq!(target.report().failures, 0);
+}
+
 #[tokio::test]
 async fn truncated_response_is_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

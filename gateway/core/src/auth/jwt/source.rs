@@ -74,6 +74,8 @@ impl Source {
         }
         let mut client = reqwest::Client::builder()
             .http1_only()
+            // Fetches are rare, and the issuer may be closing an idle connection.
+            .pool_max_idle_per_host(0)
             .timeout(FETCH_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none());
         if is_here {

@@ -65,7 +65,7 @@ impl Target {
         }
     }
 
-    /// Sends a call without retries.
+    /// Sends a call without retries, except on a connection that the server was closing.
     ///
     /// # Errors
     /// [`OutboundError`]. A response of any status is not an error.
@@ -143,14 +143,20 @@ impl Target {
     }
 
     async fn send(&self, call: &Call, url: Url) -> Result<Response, OutboundError> {
-        let request = self.endpoint.client.request(call.method.clone(), url);
-        let mut request = request.headers(self.headers_of(call));
+        let mut request = reqwest::Request::new(call.method.clone(), url);
+        *request.headers_mut() = self.headers_of(call);
         if !call.body.is_empty() {
-            request = request.body(call.body.clone());
+            *request.body_mut() = Some(call.body.clone().into());
         }
-        let response = self
-            .within(call.deadline, call.policy, request.send())
-            .await?;
+        let clients = &self.endpoint.clients;
+        let sent = async {
+            if call.repeatable || call.policy.is_relayed {
+                clients.send(request, CLOSED_WITHIN).await
+            } else {
+                clients.send_once(request).await
+            }
+        };
+        let response = self.within(call.deadline, call.policy, sent).await?;
         Ok((
             response.status(),
             response.headers().clone(),

@@ -39,6 +39,11 @@ impl Default for Engine {
 }
 
 impl Engine {
+    /// Whether a server whose models have this `owned_by` may be unable to serve a request alone.
+    pub(super) fn may_be_half(owner: &str) -> bool {
+        owner == "sglang"
+    }
+
     /// Asks a server whose models have this `owned_by`. `None` is a failure that may pass.
     pub(super) async fn read(target: &Target, owner: &str) -> Option<Self> {
         let mut engine = Self::default();
@@ -49,7 +54,12 @@ impl Engine {
                 engine.cache_tokens = cache_tokens(&metrics);
             }
             "sglang" => {
-                let info = object(&get(target, "/server_info").await?).unwrap_or_default();
+                let (status, body) = target.peek_with_status("/server_info").await?;
+                // A release without this route has no roles. Any other error says nothing.
+                if !status.is_success() && status != StatusCode::NOT_FOUND {
+                    return None;
+                }
+                let info = object(&body).unwrap_or_default();
                 let number = |name: &str| u16::try_from(info.get(name)?.as_u64()?).ok();
                 let size = |name| number(name).map_or(1, usize::from);
                 engine.ranks = size("dp_size").saturating_mul(size("attn_dp_size"));
@@ -71,14 +81,9 @@ impl Engine {
     }
 }
 
-async fn get(target: &Target, path: &str) -> Option<Vec<u8>> {
-    let (status, body) = target.peek_with_status(path).await?;
-    (!status.is_server_error()).then_some(body)
-}
-
 async fn metrics(target: &Target) -> Option<String> {
-    let body = get(target, "/metrics").await?;
-    Some(String::from_utf8_lossy(&body).into_owned())
+    let (status, body) = target.peek_with_status("/metrics").await?;
+    (!status.is_server_error()).then(|| String::from_utf8_lossy(&body).into_owned())
 }
 
 /// The labels and the value of each sample of a metric.

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 use ultrakv_base::to_millis;
 use ultrakv_config::PREFILL_PREFIX;
 use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Reply, Target};
@@ -29,6 +30,8 @@ const LIST_PAUSE: Duration = Duration::from_millis(100);
 const FAILED_LOOKUPS_MAX: u32 = 3;
 /// The set-up of a running engine is read again after this many listings.
 const ENGINE_LISTINGS: u32 = 12;
+/// How long an engine may take to tell its set-up. SGLang's scheduler answers between its steps, and a long prefill is one step.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An operator's override for a model server: whether the server was added, and whether it is draining.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +91,8 @@ pub(super) struct Server {
 struct State {
     is_draining: AtomicBool,
     listing: Mutex<Listing>,
+    /// The task that reads the engine's set-up. It may outlast a listing.
+    engine_read: tokio::sync::Mutex<Option<JoinHandle<Option<Engine>>>>,
     counts: Mutex<ServerReport>,
 }
 
@@ -146,21 +151,49 @@ impl Server {
         *self.further_ranks.lock() = ranks.collect();
     }
 
-    /// Reads the engine's set-up if that is due. After a failure it stays due.
-    async fn update_engine(&self, owner: &str) {
+    /// Reads the engine's set-up if that is due. Returns false if it stays due.
+    async fn update_engine(&self, owner: &str) -> bool {
         let is_due = {
             let mut listing = self.listing();
             listing.engine_listings_left =
                 listing.engine_listings_left.saturating_sub(1) * u32::from(listing.is_current);
             listing.engine_listings_left == 0
         };
-        if is_due
-            && let Ok(Some(engine)) =
-                tokio::time::timeout(LIST_TIMEOUT, Engine::read(&self.target, owner)).await
-        {
-            self.listing().engine = engine;
-            self.listing().engine_listings_left = ENGINE_LISTINGS;
-            self.update_ranks(self);
+        if !is_due {
+            return true;
+        }
+        // A slow engine must not delay the next listing of the others.
+        let Ok(Some(engine)) = tokio::time::timeout(LIST_TIMEOUT, self.read_engine(owner)).await
+        else {
+            return false;
+        };
+        self.listing().engine = engine;
+        self.listing().engine_listings_left = ENGINE_LISTINGS;
+        self.update_ranks(self);
+        true
+    }
+
+    /// Awaits the engine's set-up. If the future is dropped, the next call awaits the same response.
+    async fn read_engine(&self, owner: &str) -> Option<Engine> {
+        let mut pending = self.state.engine_read.lock().await;
+        let task = pending.get_or_insert_with(|| {
+            let target = self.target.clone();
+            let owner = owner.to_owned();
+            tokio::spawn(async move {
+                let read = tokio::time::timeout(ENGINE_TIMEOUT, Engine::read(&target, &owner));
+                read.await.ok()?
+            })
+        });
+        let engine = task.await.ok().flatten();
+        *pending = None;
+        engine
+    }
+
+    /// Discards a response that may come from before the server's restart.
+    async fn forget_engine_read(&self) {
+        let pending = self.state.engine_read.lock().await.take();
+        if let Some(task) = pending {
+            task.abort();
         }
     }
 
@@ -452,7 +485,10 @@ impl Fleet {
 
     pub(super) async fn list(&self, server: &Server) {
         let listed = list_models(&server.target).await;
-        self.record(server, listed);
+        // A server that was away meanwhile must tell its role first.
+        if server.listing().is_current {
+            self.record(server, listed);
+        }
     }
 
     fn record(&self, server: &Server, listed: Listed) {
@@ -470,13 +506,33 @@ impl Fleet {
     }
 
     async fn list_with_engine(&self, server: &Server) {
-        let listed = list_models(&server.target).await;
-        if let Listed::Models(models) = &listed
-            && let Some(model) = models.first()
-        {
-            server.update_engine(&model.owner).await;
+        let mut listed = list_models(&server.target).await;
+        match &listed {
+            Listed::Models(models) => {
+                let owner = models.first().map(|it| it.owner.as_str());
+                if let Some(owner) = owner
+                    && !server.update_engine(owner).await
+                    && self.needs_role(server, owner)
+                {
+                    if !server.listing().is_slow {
+                        tracing::warn!(
+                            server = server.name,
+                            "a model server gets no requests until its /server_info tells its role"
+                        );
+                    }
+                    listed = Listed::Slow;
+                }
+            }
+            Listed::Slow => {}
+            Listed::Error | Listed::Down => server.forget_engine_read().await,
         }
         self.record(server, listed);
+    }
+
+    /// Whether a server whose set-up could not be read must get no requests. Without a prefill pool, its role changes nothing.
+    fn needs_role(&self, server: &Server, owner: &str) -> bool {
+        let has_pools = self.groups.iter().any(|group| group.is_prefill);
+        has_pools && Engine::may_be_half(owner) && !server.listing().is_current
     }
 
     /// Fetches the model lists for a request that has no server. Requests that wait at the same time share one fetch.
