@@ -144,7 +144,7 @@ def test_a_prefiller_computes_long_prompts_first_and_is_not_needed(binary, serve
         text = document()
         assert route(node, text, max_completion_tokens=50) == "d; reason=prefilled"
         first, second = json.loads(prefiller.bodies[0]), json.loads(decoder.bodies[0])
-        assert (first["max_tokens"], first["kv_transfer_params"], second["max_completion_tokens"]) == (1, {"do_remote_decode": True}, 50)
+        assert (first["max_tokens"], first["kv_transfer_params"]["do_remote_decode"], second["max_completion_tokens"]) == (1, True, 50)
         assert first["cache_salt"] == second["cache_salt"] and "max_completion_tokens" not in first
         assert (route(node, f"{text} And then?"), len(prefiller.bodies)) == ("d; reason=prefix", 1)
         assert route(node, document()) == "d; reason=load"

@@ -53,7 +53,11 @@ def test_a_decoder_gets_nixls_parameters_for_a_single_sequence(binary, serve):
     ]
     with testbed.start_node(binary, settings(prefill=["p"], p=prefiller, d=decoder)) as node:
         assert {send(node.http, "POST", f"/v1/{path}", body)[0] for path, body, _ in requests} == {200}
-    assert sent(decoder, "kv_transfer_params") == [parameters for *_, parameters in requests]
+    # In push mode, the two requests of a hand-over need an id of their own.
+    ids = [parameters.get("transfer_id") for parameters in sent(prefiller, "kv_transfer_params")]
+    expected = [parameters and parameters | {"transfer_id": name} for (*_, parameters), name in zip(requests, ids, strict=True)]
+    assert sent(decoder, "kv_transfer_params") == expected
+    assert (len(set(filter(None, ids))), ids[5:]) == (5, [None, None])
 
 
 def test_a_second_decoder_is_not_sent_to_blocks_that_the_first_may_have_freed(binary, serve):
@@ -106,6 +110,30 @@ def test_sglangs_halves_meet_and_a_conversation_stays_on_its_prefill_rank(binary
             assert '"ok"' in send(node.http, "POST", "/v1/chat/completions", body)[1]
     assert sent(decoder, "disagg_prefill_dp_rank") == [0, 1, 2, 3, 0, 1, 2, 3, 2]
     assert len(set(sent(decoder, "bootstrap_room"))) == len(turns)
+
+
+def test_a_half_gets_no_request_until_it_has_told_its_role(binary, serve):
+    rooms = Rooms()
+    servers = {"p": rooms.prefiller(serve, 9001), "d": rooms.decoder(serve)}
+    may_answer, reads = threading.Event(), []
+    info = servers["d"].pages["/server_info"]
+    servers["d"].pages["/server_info"] = lambda: reads.append(1) or (may_answer.wait(120) and info())
+    with testbed.start_node(binary, settings(prefill=["p"], **servers)) as node:
+        status, _ = send(node.http, "POST", "/v1/chat/completions", {"messages": [{"content": "hi"}]})
+        assert (status, servers["d"].bodies, admin(node)["d"]["state"]) == (503, [], "down")
+        may_answer.set()
+        wait_until(lambda: admin(node)["d"]["state"] == "up", "the decoder's role")
+        assert (route(node, "hi"), reads) == ("d; reason=prefilled", [1])
+
+
+def test_only_a_server_in_a_pool_must_tell_its_role(binary, serve):
+    server = sglang(serve)
+    server.pages["/server_info"] = lambda: Reply({}, 429)
+    with testbed.start_node(binary, settings(a=server)) as node:
+        assert route(node, "hi").startswith("a")
+    with testbed.start_node(binary, settings(prefill=["p"], p=sglang(serve, mode="prefill"), a=server)) as node:
+        wait_until(lambda: admin(node)["p"]["state"] == "up", "the prefiller's role")
+        assert admin(node)["a"]["state"] == "down"
 
 
 def test_a_prefiller_is_free_while_its_decoder_generates(binary, serve):

@@ -140,9 +140,9 @@ fn of_parser(document: &Document) -> [Loss; 7] {
 
 /// The figures of the source that a reader of the format does not see as they were written.
 fn changed_figures(document: &Document, format: FileFormat) -> Option<String> {
-    let headings = document.sections.iter().map(|section| &section.heading);
+    let headings = document.sections.iter().map(|it| it.heading.as_str());
     let mut written = Vec::new();
-    for line in std::iter::once(&document.title).chain(headings) {
+    for line in std::iter::once(document.printed_title()).chain(headings) {
         written.extend(figures::of(line));
     }
     written.extend_from_slice(&document.parse_stats.figures);
@@ -157,7 +157,7 @@ fn changed_figures(document: &Document, format: FileFormat) -> Option<String> {
 /// The title and content as a format lays them out; `None` if it cannot, which is an error of its writer.
 fn shown_text(document: &Document, format: FileFormat) -> Option<String> {
     let is_pdf = format == Format::Pdf.into();
-    let mut lines = vec![document.title.clone()];
+    let mut lines = vec![document.printed_title().to_owned()];
     match format {
         FileFormat::Xlsx => return xlsx::shown_text(document),
         FileFormat::Pptx => return pptx::shown_text(document),

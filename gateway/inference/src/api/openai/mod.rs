@@ -20,6 +20,7 @@ mod relay;
 mod rewrite;
 mod stored;
 mod usage;
+mod warming;
 
 use axum::extract::FromRef;
 use ultrakv_gateway_core::problem::Problem;

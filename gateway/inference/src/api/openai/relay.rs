@@ -25,6 +25,7 @@ use super::model_not_found;
 use super::parameters::{self, Route};
 use super::rewrite::Rewriter;
 use super::stored::Ids;
+use super::warming::Warming;
 use crate::api::fields::Fields;
 use crate::api::request_head::{accepts_stale, cache_control};
 use crate::backend::{Api, BodyKind, Keep, Object, RawRequest, events_of};
@@ -177,10 +178,11 @@ impl ClientHead {
         processor: &Processor,
         caller: &Caller,
         deadline: Deadline,
-        raw: RawRequest,
+        mut raw: RawRequest,
         cache_salt: Option<String>,
         ids: Option<Ids>,
     ) -> Result<Response, Problem> {
+        let warming = Warming::prepare(&mut raw);
         let api = raw.api;
         let is_stream = raw.is_stream();
         let (route, request) = self.process_request(&raw, cache_salt);
@@ -226,10 +228,10 @@ impl ClientHead {
             (kind, first) => {
                 let (body, is_hit) = whole(first, &mut stream, status).await.map_err(problem)?;
                 mark_hit(&mut headers, is_hit);
-                let body = if status.is_success() {
-                    rewriter.whole(body)
-                } else {
-                    body
+                let body = match warming {
+                    _ if !status.is_success() => body,
+                    Some(warming) => warming.response(rewriter.whole(body), &mut headers),
+                    None => rewriter.whole(body),
                 };
                 match kind {
                     Some(_) => body.into(),

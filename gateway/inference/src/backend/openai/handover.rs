@@ -16,7 +16,7 @@ use super::engine::Half;
 use super::fleet::Server;
 use super::object::{Object, json_text};
 use super::progress::Progress;
-use super::request::{Payload, RawRequest, TRANSFER};
+use super::request::{Payload, RawRequest, TRANSFER, TRANSFER_ID};
 use super::transfer::Transfer;
 use super::{Form, Sink, UpstreamEvent, run};
 
@@ -50,6 +50,12 @@ impl PrefillSink<'_> {
     }
 }
 
+/// The request for a prefiller that goes first.
+pub(super) struct PrefillRequest {
+    raw: RawRequest,
+    transfer_id: String,
+}
+
 /// What a prefiller's response says.
 pub(super) struct Prefilled {
     pub(super) cached_tokens: u32,
@@ -59,7 +65,7 @@ pub(super) struct Prefilled {
 
 impl Job<'_> {
     /// The request for a prefiller that goes first, if there is one and much of the prompt is uncached for the decoders.
-    pub(super) fn prefill_request(&self, raw: &RawRequest) -> Option<RawRequest> {
+    pub(super) fn prefill_request(&self, raw: &RawRequest) -> Option<PrefillRequest> {
         self.servers
             .fleet
             .servers
@@ -74,7 +80,9 @@ impl Job<'_> {
             .routing
             .with(|router, now_ms| router.choose(&self.prompt, &decoders, now_ms));
         choice.filter(|it| it.uncached > PREFILL_BYTES_MIN)?;
-        raw.for_prefill()
+        let transfer_id = Uuid::new_v4().to_string();
+        let raw = raw.for_prefill(&transfer_id)?;
+        Some(PrefillRequest { raw, transfer_id })
     }
 
     /// Whether this server can serve the request only together with a prefiller.
@@ -103,18 +111,24 @@ impl Job<'_> {
 /// Has a prefiller compute the prompt before a decoder is chosen.
 pub(super) async fn prefill(
     job: &Job<'_>,
-    payload: Payload,
+    request: PrefillRequest,
+    salt: Option<&str>,
     sink: &mut dyn Sink,
 ) -> Option<Prefilled> {
+    let payload = request.raw.into_payload(salt, None);
     let job = job.for_prefill();
     let mut sink = PrefillSink(Some(sink));
     let mut transfer = sink.transfer(Some(payload));
     let completed = run(Dispatch::new(&job, Pool::Prefill), &mut transfer)
         .await
         .ok()?;
+    let mut params = Object::parse_prefix(completed.last.into()).nested(TRANSFER);
+    if let Some(params) = &mut params {
+        params.edit(&[(TRANSFER_ID, json_text(request.transfer_id))]);
+    }
     Some(Prefilled {
         cached_tokens: completed.output.reused_tokens,
-        params: Object::parse_prefix(completed.last.into()).nested(TRANSFER),
+        params,
     })
 }
 

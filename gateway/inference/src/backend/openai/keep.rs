@@ -114,6 +114,22 @@ impl Keep {
     }
 }
 
+/// Removes the durations that this node acts on and an engine would refuse. vLLM accepts only `30m` for the one, and `24h` for the other.
+pub(super) fn without_durations(body: &Object) -> Vec<Edit<'static>> {
+    let mut edits = Vec::new();
+    if let Some(options) = body.nested("prompt_cache_options") {
+        edits.push((
+            "prompt_cache_options",
+            Some(options.edited(&[("ttl", None)])),
+        ));
+    }
+    let retention = body.raw("prompt_cache_retention");
+    if retention.is_some_and(|it| it != b"\"24h\"" && !it.ends_with(b"memory\"")) {
+        edits.push(("prompt_cache_retention", None));
+    }
+    edits
+}
+
 /// Parameters that cannot be read here, such as those with a duplicate, may be readable for the engine.
 fn has_own_parameter(body: &Object) -> bool {
     match body.nested(TRANSFER) {

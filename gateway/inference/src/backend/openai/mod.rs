@@ -328,9 +328,7 @@ impl Servers {
             .map(|it| it.transfer_params())
             .unwrap_or_default();
         let prefilled = match job.prefill_request(&request.raw) {
-            Some(raw) => {
-                Box::pin(handover::prefill(&job, raw.into_payload(salt, None), sink)).await
-            }
+            Some(prefill) => Box::pin(handover::prefill(&job, prefill, salt, sink)).await,
             None => None,
         };
         let cached_tokens = prefilled.as_ref().map(|it| it.cached_tokens);

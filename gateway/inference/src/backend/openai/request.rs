@@ -10,13 +10,15 @@ use ultrakv_gateway_core::outbound::Call;
 
 use super::api::Api;
 use super::engine::RANK_HEADER;
-use super::keep::Keep;
+use super::keep::{self, Keep};
 use super::object::{Edit, Object, json_text};
 use super::prompt;
 use crate::backend::ChatMessage;
 use crate::process::{Prompt, Sampling};
 
 pub(super) const TRANSFER: &str = "kv_transfer_params";
+/// The parameter by which a prefiller and a decoder find each other in NIXL's push mode. Both requests must have it.
+pub(super) const TRANSFER_ID: &str = "transfer_id";
 /// The most prompt bytes that count towards a request's estimated cost; the rest is mostly images.
 const PROMPT_BYTES_MAX: usize = 512 << 10;
 /// The bytes of a recording that count as one token.
@@ -272,7 +274,7 @@ impl RawRequest {
 
     /// Returns the request that makes a server compute the prompt and store it for another; `None` if that does not apply, as when
     /// the client arranges the transfer itself.
-    pub(super) fn for_prefill(&self) -> Option<Self> {
+    pub(super) fn for_prefill(&self, transfer_id: &str) -> Option<Self> {
         if !self.api.generates() || self.server.is_some() || self.body.raw(TRANSFER).is_some() {
             return None;
         }
@@ -285,10 +287,16 @@ impl RawRequest {
         ]
         .map(|name| (name, None))
         .to_vec();
+        // Only a single sequence is handed over. Without an id, a prefiller that pushes frees its blocks at once.
+        let params = if self.is_single() {
+            json!({"do_remote_decode": true, TRANSFER_ID: transfer_id})
+        } else {
+            json!({"do_remote_decode": true})
+        };
         edits.extend([
             // Not every stream of vLLM has `kv_transfer_params`.
             ("stream", json_text(false)),
-            (TRANSFER, json_text(json!({"do_remote_decode": true}))),
+            (TRANSFER, json_text(params)),
         ]);
         match self.api {
             Api::Responses => edits.extend([
@@ -312,6 +320,7 @@ impl RawRequest {
             return self.body.text().clone();
         }
         let mut edits = vec![("cache_salt", salt.and_then(json_text))];
+        edits.extend(keep::without_durations(&self.body));
         if !self.transfer_params.is_empty() {
             let own = self.body.nested(TRANSFER).unwrap_or_default();
             edits.push((TRANSFER, Some(own.edited(&self.transfer_params))));
