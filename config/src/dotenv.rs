@@ -116,6 +116,11 @@ impl<'a> Reader<'a> {
                 "put the comment on a line of its own",
             );
         }
+        if value.contains(char::is_control) && crate::key::find_variable(&name).is_some() {
+            let message = "has a control character, which may come from a backslash".to_owned();
+            let hint = "put a value with backslashes in single quotes";
+            warn("config.control_character", message, hint);
+        }
         self.bytes_left = self.bytes_left.saturating_sub(value.len());
         self.values
             .insert(assignment.name.to_owned(), value.clone());
@@ -150,7 +155,7 @@ fn problem(path: &str, line: u64, reason: String) -> Problem {
         given: None,
         reason,
         hint: Some(
-            "write `NAME=value`, with `${NAME}` for a reference, and single quotes around a literal `$`".to_owned(),
+            "write `NAME=value`, with `${NAME}` for a reference, and single quotes around a literal `$` or backslash".to_owned(),
         ),
     }
 }
@@ -345,14 +350,14 @@ mod tests {
 
     #[test]
     fn a_value_that_may_surprise_causes_a_warning_without_a_password() {
-        let warnings = read("A=${DATA}/x|B=pa$sword|KV_CACHE_STRATEGY= # lru|C=${U:-}|D=#fff")
-            .1
-            .warnings;
+        let text = r#"A=${DATA}/x|B=pa$sword|KV_CACHE_STRATEGY= # lru|C=${U:-}|D=#fff|ULTRAKV_NODE__DATA="C:\temp""#;
+        let warnings = read(text).1.warnings;
         let messages = Vec::from_iter(warnings.iter().map(|it| it.message.as_str()));
         let expected = [
             "refers to `DATA`, which is not set and counts as empty",
             "refers to a variable after `$`, which is not set and counts as empty",
             "has a `#` that is part of its value, as it is for Compose",
+            "has a control character, which may come from a backslash",
         ];
         assert_eq!(messages, expected);
     }

@@ -4,14 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::wording::Wording;
+
 const NEGATIONS: &str = "not no non never cannot none neither nobody nothing nowhere without except excluding unless \
     dont doesnt didnt isnt arent wasnt werent cant wont hasnt havent shouldnt wouldnt couldnt mustnt \
-    sin excepto salvo nao sem pas sans nicht kein keine ohne 不";
+    lacks sin excepto salvo carece carecen nao sem pas sans nicht kein keine ohne 不";
 /// Words that negate by themselves, but only repeat a negation that comes shortly before them, as in `no tiene ninguna`.
 const CONCORDANT: &str =
     "nor ni nunca jamas jamais tampoco nada nadie ningun ninguno ninguna ningunos ningunas";
 /// The words after a negation that it applies to.
 const SCOPE_WORDS: usize = 6;
+/// Words that begin a clause, which an earlier negation does not reach.
+const CONJUNCTIONS: [&str; 2] = ["and", "y"];
 /// Words after which a text affirms again.
 const AFFIRMING: [&str; 5] = ["with", "but", "con", "pero", "sino"];
 /// The beginnings of a word and of its opposite.
@@ -38,33 +42,63 @@ struct Negations<'a> {
     found: Vec<(&'a str, &'a str)>,
     /// The words that a negation applies to.
     scope: BTreeSet<&'a str>,
+    /// For the other words of each clause, the negations in it.
+    clauses: BTreeMap<Vec<&'a str>, Vec<&'a str>>,
 }
 
 impl<'a> Negations<'a> {
-    fn of(words: &'a [String]) -> Self {
+    fn of(text: &'a Wording) -> Self {
         let plain = BTreeSet::from_iter(NEGATIONS.split_whitespace());
         let concordant = BTreeSet::from_iter(CONCORDANT.split_whitespace());
         let mut negations = Self::default();
+        for clause in clauses(text) {
+            negations.add_clause(clause, &plain, &concordant);
+        }
+        negations
+    }
+
+    fn add_clause(
+        &mut self,
+        words: &'a [String],
+        plain: &BTreeSet<&str>,
+        concordant: &BTreeSet<&str>,
+    ) {
         let mut scope_end = 0;
         let mut is_affirmed = false;
+        let mut own = Vec::new();
+        let mut others = Vec::new();
         for (index, word) in words.iter().map(String::as_str).enumerate() {
             let is_in_scope = index < scope_end;
-            let is_plain = word.ends_with("n't") || plain.contains(word);
+            // `a salvo` means "safe".
+            let is_idiom = word == "salvo" && others.last() == Some(&"a");
+            let is_plain = word.ends_with("n't") || plain.contains(word) && !is_idiom;
             let is_concordant = concordant.contains(word);
             if is_plain || is_concordant && !is_in_scope {
                 let next = words.get(index + 1).map_or("", String::as_str);
-                negations.found.push((word, next));
+                self.found.push((word, next));
+                own.push(word);
             }
             if is_plain || is_concordant {
                 scope_end = index + 1 + SCOPE_WORDS;
                 is_affirmed = false;
-            } else if AFFIRMING.contains(&word) {
+                continue;
+            }
+            others.push(word);
+            if AFFIRMING.contains(&word) {
                 is_affirmed = true;
             } else if is_in_scope && !is_affirmed {
-                negations.scope.insert(word);
+                self.scope.insert(word);
             }
         }
-        negations
+        self.clauses.entry(others).or_default().extend(own);
+    }
+
+    /// A negation of a clause that the other text has without one.
+    fn negated_clause(&self, other: &Self) -> Option<&'a str> {
+        self.clauses.iter().find_map(|(words, own)| {
+            let is_affirmed = other.clauses.get(words)?.is_empty();
+            own.first().copied().filter(|_| is_affirmed)
+        })
     }
 
     /// A negation of a word that the other text affirms.
@@ -76,10 +110,22 @@ impl<'a> Negations<'a> {
     }
 }
 
+/// The words of each sentence, divided at conjunctions.
+fn clauses(text: &Wording) -> Vec<&[String]> {
+    let mut clauses = Vec::new();
+    let mut start = 0;
+    for &end in text.sentence_starts.iter().chain([&text.words.len()]) {
+        let sentence = text.words.get(start..end).unwrap_or_default();
+        clauses.extend(sentence.split(|word| CONJUNCTIONS.contains(&word.as_str())));
+        start = end;
+    }
+    clauses
+}
+
 /// The word in either text by which their negations differ; a missing one is empty. `surplus` says how much more often the first text
 /// has each word.
 pub(super) fn conflict(
-    texts: [&[String]; 2],
+    texts: [&Wording; 2],
     surplus: &BTreeMap<&str, isize>,
 ) -> Option<[String; 2]> {
     let [one, other] = texts.map(Negations::of);
@@ -93,9 +139,11 @@ pub(super) fn conflict(
         // As many negations may apply to other words: `con garantía y sin envío`, `sin garantía y con envío`.
         std::cmp::Ordering::Equal => {
             let [first, second] = texts;
+            let in_one = one.unmatched(&other, &second.words);
+            let in_other = other.unmatched(&one, &first.words);
             [
-                one.unmatched(&other, second)?,
-                other.unmatched(&one, first)?,
+                in_one.or_else(|| one.negated_clause(&other))?,
+                in_other.or_else(|| other.negated_clause(&one))?,
             ]
         }
     };
@@ -155,6 +203,11 @@ mod tests {
             IVA incluido | IVA excluido | incluido/excluido
             no se vende con garantía | no se vende sin garantía | /sin
             con garantía y sin envío | sin garantía y con envío | sin/sin
+            No hay envío. Siempre abrimos | No hay envío. Nunca abrimos | /nunca
+            va con garantía y no incluye envío | va sin garantía y incluye envío | no/sin
+            he is not liable and she is liable | he is liable and she is not liable | not/not
+            tiene garantía | carece de garantía | /carece
+            a salvo de todo | protegido de todo |
             no tiene garantía | no tiene ninguna garantía |
             no viene nunca | nunca viene |
             sin garantía ni envío | sin garantía o envío |

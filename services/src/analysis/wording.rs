@@ -21,6 +21,8 @@ const CONFLICTS_MAX: usize = 20;
 #[derive(Clone, Debug)]
 pub struct Wording {
     pub(super) words: Vec<String>,
+    /// The indices of the words that follow the end of a sentence, in ascending order.
+    pub(super) sentence_starts: Vec<usize>,
 }
 
 /// How far two texts have the same wording.
@@ -46,6 +48,7 @@ impl Wording {
                 .map(|it| if matches!(it, '−' | '–') { '-' } else { it }),
         );
         let mut words = Vec::new();
+        let mut sentence_starts = Vec::new();
         let mut word = String::new();
         let at =
             |index: Option<usize>| index.and_then(|it| letters.get(it)).copied().unwrap_or(' ');
@@ -73,6 +76,9 @@ impl Wording {
             }
             words.extend(Some(std::mem::take(&mut word)).filter(|it| !it.is_empty()));
             words.extend(is_word_alone(letter).then(|| letter.to_string()));
+            if matches!(letter, '.' | ';' | '!' | '?') {
+                sentence_starts.push(words.len());
+            }
         }
         words.extend(Some(word).filter(|it| !it.is_empty()));
         for at in 1..words.len() {
@@ -86,7 +92,10 @@ impl Wording {
         if words.is_empty() {
             words.extend(folded.split_whitespace().map(str::to_owned));
         }
-        Self { words }
+        Self {
+            words,
+            sentence_starts,
+        }
     }
 
     /// What the conflicts of signs and suffixes multiply the share of this text by that occurs in a source.
@@ -117,7 +126,7 @@ impl Wording {
             ),
         };
         let mut conflicts = conflicts(&words);
-        conflicts.extend(negation::conflict([&self.words, &other.words], &words));
+        conflicts.extend(negation::conflict([self, other], &words));
         let factor = factor(conflicts.len(), real(total.max(1)) / 2.0);
         conflicts.truncate(CONFLICTS_MAX);
         Comparison {

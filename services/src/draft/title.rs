@@ -12,7 +12,7 @@ const ORDER_WORDS: &str = "please write draft create prepare make generate compo
 const ARTICLES: &str = "a an the un una el la";
 /// The words that a letter's salutation begins with, in lower case.
 const SALUTATIONS: &str = "dear|hello|hi|to whom|estimado|estimada|querido|querida|apreciado|apreciada|distinguido|distinguida|\
-    muy señor|hola|a quien corresponda|sehr geehrte|liebe";
+    muy señor|hola|buenos días|buenas tardes|sr.|sra.|señor|good morning|a quien corresponda|sehr geehrte|liebe";
 /// The lines of addresses, date and subject that may come before a salutation.
 const LETTERHEAD_LINES_MAX: usize = 16;
 
@@ -112,7 +112,9 @@ pub(crate) fn has_salutation(text: &str) -> bool {
                 .filter_map(|it| rest.strip_prefix(it));
             rests.any(|it| it.starts_with([' ', ',', ':', '/']))
         };
-        line.ends_with([',', ':']) && rests.any(is_word)
+        // `Estimado para 2027:` heads a figure.
+        let is_name = !line.contains(char::is_numeric) && !line.contains(" para ");
+        line.ends_with([',', ':']) && is_name && rests.any(is_word)
     })
 }
 
@@ -189,6 +191,8 @@ mod tests {
             "Muy señores míos:",
             "Estimado/a cliente:",
             "Hi,",
+            "Buenos días, Ana:",
+            "Sra. García:",
         ] {
             assert!(has_salutation(text), "{text}");
         }
@@ -197,6 +201,7 @@ mod tests {
             "Dear prices hurt sales.",
             "Coste estimado:",
             "Hires:",
+            "Estimado para 2027:",
         ] {
             assert!(!has_salutation(text), "{text}");
         }

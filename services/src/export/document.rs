@@ -340,8 +340,11 @@ impl Document {
     #[must_use]
     pub fn generated(mut self) -> Self {
         let text = self.sections.first().map(|it| section_text(&it.blocks));
-        let reads_as_letter =
-            !self.is_presentation() && text.is_some_and(|it| draft::has_salutation(&it));
+        let is_ordered_as_letter = ["Carta a ", "Carta al ", "Carta para ", "Letter to "]
+            .iter()
+            .any(|start| self.title.starts_with(start));
+        let reads_as_letter = !self.is_presentation()
+            && (is_ordered_as_letter || text.is_some_and(|it| draft::has_salutation(&it)));
         self.is_bare = reads_as_letter || self.document_type == Some(DocumentType::Letter);
         self
     }

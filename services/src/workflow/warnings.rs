@@ -29,74 +29,58 @@ pub(crate) enum Doubt {
     TwoReadings,
     TwoSpellings,
     NotRounded,
+    DefaultForAmount,
 }
 
 impl Doubt {
-    fn warning(self, step: &str, subject: &str, language: OutputLanguage) -> String {
-        let [english, spanish] = match self {
+    /// The warning in English and in Spanish, with `{}` for the subject.
+    const fn texts(self) -> [&'static str; 2] {
+        match self {
             Self::LoopLimit => [
-                format!(
-                    "stopped at its limit of {subject} iterations, and work may be left. Raise `max_iterations`."
-                ),
-                format!(
-                    "se detuvo en su límite de {subject} vueltas, y puede quedar trabajo. Suba `max_iterations`."
-                ),
+                "stopped at its limit of {} iterations, and work may be left. Raise `max_iterations`.",
+                "se detuvo en su límite de {} vueltas, y puede quedar trabajo. Suba `max_iterations`.",
             ],
             Self::EarlierOutput => [
-                format!("uses the output that `{subject}` gave in an earlier iteration."),
-                format!("usa la salida que `{subject}` dio en una vuelta anterior."),
+                "uses the output that `{}` gave in an earlier iteration.",
+                "usa la salida que `{}` dio en una vuelta anterior.",
             ],
             Self::MixedTypes => [
-                format!("mixes values of different types in `{subject}`."),
-                format!("mezcla valores de tipos distintos en `{subject}`."),
+                "mixes values of different types in `{}`.",
+                "mezcla valores de tipos distintos en `{}`.",
             ],
             Self::TextOrder => [
-                format!(
-                    "orders texts by their characters in `{subject}`. Send numbers, or dates such as 2027-03-15."
-                ),
-                format!(
-                    "ordena textos por sus caracteres en `{subject}`. Envíe números, o fechas como 2027-03-15."
-                ),
+                "orders texts by their characters in `{}`. Send numbers, or dates such as 2027-03-15.",
+                "ordena textos por sus caracteres en `{}`. Envíe números, o fechas como 2027-03-15.",
             ],
             Self::TextIsTrue => [
-                format!(
-                    "counts a text such as \"false\" as true in `{subject}`, because it is not empty."
-                ),
-                format!(
-                    "toma por verdadero un texto como \"false\" en `{subject}`, porque no está vacío."
-                ),
+                "counts a text such as \"false\" as true in `{}`, because it is not empty.",
+                "toma por verdadero un texto como \"false\" en `{}`, porque no está vacío.",
             ],
             Self::NumbersJoined => [
-                format!(
-                    "joins two numbers as texts in `{subject}`. To add them, convert each with `|float`."
-                ),
-                format!(
-                    "une dos números como textos en `{subject}`. Para sumarlos, convierta cada uno con `|float`."
-                ),
+                "joins two numbers as texts in `{}`. To add them, convert each with `|float`.",
+                "une dos números como textos en `{}`. Para sumarlos, convierta cada uno con `|float`.",
             ],
             Self::TwoReadings => [
-                format!(
-                    "reads a point that may separate thousands as a decimal point in `{subject}`."
-                ),
-                format!("lee como decimal un punto que puede separar los miles en `{subject}`."),
+                "reads a point that may separate thousands as a decimal point in `{}`.",
+                "lee como decimal un punto que puede separar los miles en `{}`.",
             ],
             Self::TwoSpellings => [
-                format!(
-                    "finds two texts unequal that may be the same number in `{subject}`. Send numbers."
-                ),
-                format!(
-                    "toma por distintos dos textos que pueden ser el mismo número en `{subject}`. Envíe números."
-                ),
+                "finds two texts unequal that may be the same number in `{}`. Send numbers.",
+                "toma por distintos dos textos que pueden ser el mismo número en `{}`. Envíe números.",
+            ],
+            Self::DefaultForAmount => [
+                "takes the default for a text that has digits in `{}`. Send a plain number, such as 2500.50.",
+                "toma el valor por defecto para un texto con cifras en `{}`. Envíe un número simple, como 2500.50.",
             ],
             Self::NotRounded => [
-                format!(
-                    "prints a number with endless decimals in `{subject}`. Round it with `|round(2)`."
-                ),
-                format!(
-                    "escribe un número con infinitos decimales en `{subject}`. Redondéelo con `|round(2)`."
-                ),
+                "cuts a number with endless decimals in `{}`. Round it with `|round(2)`.",
+                "corta un número con infinitos decimales en `{}`. Redondéelo con `|round(2)`.",
             ],
-        };
+        }
+    }
+
+    fn warning(self, step: &str, subject: &str, language: OutputLanguage) -> String {
+        let [english, spanish] = self.texts().map(|text| text.replace("{}", subject));
         match language {
             OutputLanguage::English => format!("Step `{step}` {english}"),
             OutputLanguage::Spanish => format!("El paso `{step}` {spanish}"),

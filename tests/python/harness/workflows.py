@@ -57,6 +57,8 @@ def number(draw: random.Random, depth: int) -> Expression:
         return f"({literal})", lambda _: Fraction(literal)
     if kind < 3:
         name = draw.choice(["amount", "price"])
+        if draw.random() < 0.2:
+            return f"({name}|float(0))", lambda values: values[name] if isinstance(values[name], Fraction | bool) else Fraction(0)
         return name, lambda values: values[name]
     if kind == 3:
         return "(rows|sum)", lambda values: sum(values["rows"], Fraction(0))
@@ -91,7 +93,7 @@ def inputs(draw: random.Random, style: str) -> tuple[Values, Values]:
         spellings: list[Any] = [float(text) if "." in text else int(text)]
         if style == "form":
             spanish = f"{decimal.Decimal(text):,}".translate(str.maketrans(",.", ".,"))
-            spellings += [text, text, f" {text}", text + ("00" if "." in text else ".00"), spanish]
+            spellings += [text, text, f" {text}", text + ("00" if "." in text else ".00"), spanish, f"{text} €"]
         return draw.choice(spellings), Fraction(text)
 
     rows = [amount() for _ in range(draw.choice([1, 2, 3, 3, 10, 12]))]

@@ -452,3 +452,11 @@ async fn every_entry_of_a_task_lasts_for_its_own_retention() {
         );
     }
 }
+
+#[test]
+fn a_task_keeps_its_retention_of_version_1() {
+    let task: TaskRecord = serde_json::from_str(include_str!("golden/retention-v1.json")).unwrap();
+    assert_eq!(task.expires_ms(), 1_798_848_000_000 + 90 * 86_400_000);
+    let written = serde_json::to_value(&task).unwrap();
+    assert_eq!(written["retention_s"], 7_776_000);
+}

@@ -12,7 +12,15 @@ use super::operand::{Operand, items};
 use crate::workflow::warnings::Doubt;
 
 /// Texts that a form sends for "false", in lower case. As texts that are not empty, they are true.
-const FALSE_WORDS: [&str; 7] = ["false", "falso", "no", "off", "0", "null", "none"];
+const FALSE_WORDS: [&str; 6] = ["false", "falso", "no", "off", "null", "none"];
+/// What may stand before or after the digits of an amount.
+const UNITS: [&str; 6] = ["€", "$", "£", "%", "EUR", "USD"];
+/// The shapes of texts whose characters sort as their meaning does, with `0` for a digit. A text may end after any field.
+const SORTABLE_SHAPES: [&str; 3] = [
+    "0000-00-00T00:00:00.000000000",
+    "0000-00-00 00:00:00.000000000",
+    "00:00:00",
+];
 
 impl Evaluator<'_> {
     pub(super) fn number(&mut self, operand: &Operand) -> Outcome<Number> {
@@ -52,7 +60,8 @@ impl Evaluator<'_> {
             Operand::Number { value, .. } => value.compare(Number::integer(0)).is_ne(),
             Operand::Text(text) => {
                 let word = text.as_str().unwrap_or_default().trim();
-                if FALSE_WORDS.iter().any(|it| it.eq_ignore_ascii_case(word)) {
+                let is_zero = is_amount(word) && !word.contains(|it| matches!(it, '1'..='9'));
+                if is_zero || FALSE_WORDS.iter().any(|it| it.eq_ignore_ascii_case(word)) {
                     self.doubt(Doubt::TextIsTrue);
                 }
                 text.is_true()
@@ -191,14 +200,24 @@ pub(super) fn has_two_readings(text: &str) -> bool {
         && Number::parse(text).is_some()
 }
 
-/// Whether a text is a number in any notation, such as `900` or `1.250,50`.
+/// Whether a text is a number in any notation, such as `900`, `1.250,50` or `1 500 €`.
 pub(super) fn is_amount(text: &str) -> bool {
-    let unsigned = text.trim().trim_start_matches(['+', '-']);
-    unsigned.starts_with(|it: char| it.is_ascii_digit())
-        && unsigned.ends_with(|it: char| it.is_ascii_digit())
-        && unsigned
-            .bytes()
-            .all(|it| it.is_ascii_digit() || b".,".contains(&it))
+    let mut digits = text.trim().trim_start_matches(['+', '-']);
+    for unit in UNITS {
+        digits = digits
+            .trim_start_matches(unit)
+            .trim_end_matches(unit)
+            .trim();
+    }
+    let is_digit = |it: char| it.is_ascii_digit();
+    let is_mark = |it: char| matches!(it, '.' | ',' | '\'') || it.is_whitespace();
+    digits.starts_with(is_digit)
+        && digits.ends_with(is_digit)
+        && digits.chars().all(|it| is_digit(it) || is_mark(it))
+}
+
+pub(super) fn has_digit(text: &str) -> bool {
+    text.bytes().any(|it| it.is_ascii_digit())
 }
 
 /// Whether two texts may be one number, as `900.50` and `900,5` are.
@@ -211,23 +230,32 @@ fn spell_one_number(texts: [&str; 2]) -> bool {
     texts.into_iter().all(is_amount) && one.trim_matches('0') == other.trim_matches('0')
 }
 
-/// Whether the order of characters is the order of two texts: one has no digit, or both are ISO dates or times of day.
+/// Whether the order of characters is the order of two texts: neither has a digit, or both are ISO dates or times in one zone.
 fn sort_as_texts(one: &str, other: &str) -> bool {
-    let has_digit = |text: &str| text.bytes().any(|it| it.is_ascii_digit());
-    let both_begin_like = |pattern: &str| {
-        [one, other].iter().all(|text| {
-            let shape = text
-                .bytes()
-                .map(|it| if it.is_ascii_digit() { b'0' } else { it });
-            shape.take(pattern.len()).eq(pattern.bytes())
-        })
-    };
-    let is_mixed = |number: &str, text: &str| Number::parse(number).is_some() && !text.is_empty();
-    if has_digit(one) && has_digit(other) {
-        both_begin_like("0000-00") || both_begin_like("00:00")
-    } else {
-        !is_mixed(one, other) && !is_mixed(other, one)
+    if !has_digit(one) && !has_digit(other) {
+        return true;
     }
+    SORTABLE_SHAPES.into_iter().any(|shape| {
+        let Some((zone, other_zone)) = zone_after(one, shape).zip(zone_after(other, shape)) else {
+            return false;
+        };
+        let is_day = |text: &str| text.len() <= "0000-00-00".len() && shape.contains('-');
+        zone == other_zone || is_day(one) || is_day(other)
+    })
+}
+
+/// If a text has two or more whole fields of a shape, returns the time zone after them, which may be empty.
+fn zone_after<'a>(text: &'a str, shape: &str) -> Option<&'a str> {
+    let fits = |(letter, wanted): &(u8, u8)| match wanted {
+        b'0' => letter.is_ascii_digit(),
+        _ => letter == wanted,
+    };
+    let length = text.bytes().zip(shape.bytes()).take_while(fits).count();
+    let (fields, zone) = text.split_at(length);
+    let (_, unused) = shape.split_at(length);
+    let ends_field = fields.contains('.') || !unused.starts_with('0');
+    let is_zone = zone.is_empty() || fields.contains(':') && zone.starts_with(['Z', '+', '-']);
+    (fields.contains(['-', ':']) && ends_field && is_zone).then_some(zone)
 }
 
 /// Pads a printed number with zeros to at least this many decimals.

@@ -235,9 +235,10 @@ impl Evaluator<'_> {
         operation: fn(Number, Number) -> Option<Number>,
     ) -> Outcome {
         let result = operation(self.number(left)?, self.number(right)?);
-        Ok(result
-            .ok_or("a division by zero, or a number out of range")?
-            .into())
+        Ok(Operand::Number {
+            value: result.ok_or("a division by zero, or a number out of range")?,
+            decimals: left.decimals().max(right.decimals()),
+        })
     }
 
     fn compare(
@@ -316,6 +317,10 @@ impl Evaluator<'_> {
     fn member(&mut self, expression: &Expr<'_>) -> Outcome<Jinja> {
         let operand = self.evaluate(expression)?;
         self.note_absent(&operand);
+        // A list holds floats.
+        if matches!(operand, Operand::Number { value, .. } if value.is_recurring()) {
+            self.doubt(Doubt::NotRounded);
+        }
         Ok(operand.into_value())
     }
 }

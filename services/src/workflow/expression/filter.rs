@@ -4,7 +4,7 @@ use minijinja::filters;
 use minijinja::machinery::ast::{self, CallArg};
 use minijinja::value::Value as Jinja;
 
-use super::convert::has_two_readings;
+use super::convert::{has_digit, has_two_readings};
 use super::evaluate::{Evaluator, Outcome};
 use super::number::{Number, Rounding};
 use super::operand::{Operand, items};
@@ -46,7 +46,10 @@ impl Evaluator<'_> {
         let mut arguments = [None, None];
         for (position, argument) in filter.args.iter().enumerate() {
             let (index, expression) = match argument {
-                CallArg::Pos(expression) if position < names.len() => (Some(position), expression),
+                // Jinja's `map('upper')` applies a filter, which is not supported.
+                CallArg::Pos(expression) if position < names.len() && filter.name != "map" => {
+                    (Some(position), expression)
+                }
                 CallArg::Kwarg(name, expression) => {
                     (names.iter().position(|it| it == name), expression)
                 }
@@ -77,7 +80,12 @@ impl Evaluator<'_> {
             "int" | "float" => match self.convert(&value, second) {
                 Ok(number) if name == "int" => rounded(number, 0, Rounding::TowardZero),
                 Ok(number) => Ok(number.into()),
-                Err(reason) => first.ok_or(reason),
+                Err(reason) => {
+                    if first.is_some() && value.as_text().is_some_and(has_digit) {
+                        self.doubt(Doubt::DefaultForAmount);
+                    }
+                    first.ok_or(reason)
+                }
             },
             "abs" => {
                 let number = self.number(&value)?;

@@ -145,7 +145,11 @@ impl Number {
 
     /// The remainder of [`Self::floor_quotient`], which has the sign of the divisor.
     pub(super) fn remainder(self, other: Self) -> Option<Self> {
-        self.minus(self.floor_quotient(other)?.times(other)?)
+        if let (Self::Exact(_), Self::Exact(_)) = (self, other) {
+            return self.minus(self.floor_quotient(other)?.times(other)?);
+        }
+        let divisor = other.to_f64();
+        Self::finite((self.to_f64() % divisor + divisor) % divisor)
     }
 
     pub(super) fn negated(self) -> Self {
@@ -199,8 +203,8 @@ fn decimal(fraction: Fraction) -> String {
     text
 }
 
-/// Writes 15 significant digits, as a spreadsheet does, and never an exponent. An integer, or an amount that would lose its cents, is
-/// written in full.
+/// Writes 15 significant digits, as a spreadsheet does, and never an exponent. An integer, an amount that would lose its cents, and a
+/// number that fits a float as it was sent are written in full.
 impl fmt::Display for Number {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(integer) = self.to_integer() {
@@ -208,10 +212,12 @@ impl fmt::Display for Number {
         }
         let value = self.to_f64();
         if let Self::Exact(fraction) = self
-            && value.abs() >= 1e13
             && !self.is_recurring()
         {
-            return formatter.write_str(&decimal(*fraction));
+            let exact = decimal(*fraction);
+            if value.abs() >= 1e13 || exact == value.to_string() {
+                return formatter.write_str(&exact);
+            }
         }
         let shortened = format!("{value:.14e}").parse().unwrap_or(value);
         write!(formatter, "{shortened}")

@@ -52,6 +52,14 @@ impl Operand {
         }
     }
 
+    /// The decimals that a result computed from this operand is printed with, at least.
+    pub(super) const fn decimals(&self) -> usize {
+        match self {
+            Self::Number { decimals, .. } => *decimals,
+            _ => 0,
+        }
+    }
+
     /// The operand's type, as error messages name it.
     pub(super) const fn type_name(&self) -> &'static str {
         match self {

@@ -178,6 +178,17 @@ fn unlike_types_follow_one_rule_or_are_reported() {
         '15/03/2027' < '01/04/2027' => False TextOrder
         'n/a' > text => True TextOrder
         '2027-03-15' < '2027-04-01T10:00' and 'Ana' < 'Eva' => True
+        '' < '2027-01-01' => True TextOrder
+        'n/a' > '1.000,00' => True TextOrder
+        '2027-10-5' < '2027-10-15' => False TextOrder
+        '2027-01-01T10:00+05:00' < '2027-01-01T06:00Z' => False TextOrder
+        '01:00 PM' < '09:00 AM' => True TextOrder
+        '09:00' < '13:00' and '2027-01-01T06:00:00Z' < '2027-01-01T10:00:00Z' => True
+        '2,500.00'|float(0) => 0 DefaultForAmount
+        ''|float(0) => 0
+        '900 €' + '$1 500' => 900 €$1 500 NumbersJoined
+        1 if '0,00' else 2 => 1 TextIsTrue
+        ids|map('upper') => the filter `map` has wrong arguments
         1 if 'false' else 2 => 1 TextIsTrue
         nothing < 1000 => True ?nothing
         nothing|int => 0 ?nothing
@@ -203,6 +214,10 @@ fn arithmetic_is_exact_and_prints_as_people_write() {
         0.00001|times(0.01) => 0.0000001
         9007199254740993 + 2 => 9007199254740995
         9007199254740993 + 0.25 => 9007199254740993.25
+        price|round(2) + 3.4 => 4.50
+        12345678901.123455 => 12345678901.123455
+        [100 / 3]|length => 1 NotRounded
+        1e40 % 7 < 7 and 1e40 % 7 >= 0 => True
         huge / huge => 1
         huge|times(huge) => a division by zero, or a number out of range
         0 / 0 => a division by zero, or a number out of range

@@ -312,6 +312,10 @@ fn sizes(run: &Run) -> Sizes {
 
 fn base(run: &Run) -> Jinja {
     let mut steps = Map::new();
+    // A loop may have had no iteration.
+    for step in &run.workflow.collected {
+        steps.insert(step.clone(), json!({ "outputs": [] }));
+    }
     for (step, output) in &run.outputs {
         let mut fields = Map::from_iter([("output".to_owned(), output.clone())]);
         if run.workflow.collected.contains(step) {
