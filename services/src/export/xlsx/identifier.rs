@@ -19,8 +19,10 @@ const THOUSAND_DIGITS: usize = 4;
 const IDENTIFIER_WORDS: &str = "tel tlf tfno teléfono telefono telefon telephone phone móvil movil celular mobile mobil handy whatsapp \
     fax contacto contact kontakt documento cédula cedula pasaporte passport id dni nif nit ruc cc código codigo code cp zip plz \
     postleitzahl sku ean isbn ref referencia reference serial tracking telefonnummer kontonummer kundennummer";
-const AMOUNT_WORDS: &str = "importe monto total precio coste costo saldo valor venta ingreso gasto presupuesto amount price cost \
-    balance value sale revenue budget betrag preis kosten summe umsatz wert";
+const AMOUNT_WORDS: &str = "importe monto total precio coste costo saldo venta ingreso gasto presupuesto amount price cost \
+    balance sale revenue budget betrag preis kosten summe umsatz";
+/// These head amounts, but also the mixed values of a table with a name in each row.
+const VALUE_WORDS: &str = "valor value wert";
 /// These count only as a whole heading: `Nº de horas` is no clause.
 const CLAUSE_HEADINGS: &str = "apartado cláusula clausula clause sección seccion section abschnitt versión version art nº no nr pos punto";
 
@@ -58,7 +60,7 @@ impl Identifiers {
         let head = plain(table.cell(&table.head, at).0);
         let names_amount = has_word(&head, AMOUNT_WORDS) || head.contains(['€', '$', '£']);
         let heading = match (is_named_by(&head), names_amount) {
-            (true, false) => Heading::Identifiers,
+            (true, false) if !has_word(&head, VALUE_WORDS) => Heading::Identifiers,
             (false, true) => Heading::Amounts,
             _ => Heading::Unknown,
         };
@@ -239,6 +241,7 @@ mod tests {
             ("Teléfono de ventas", &["600 123 456"]),
             ("Sales order", &["4500012345"]),
             ("Ref.", &["10.11.12"]),
+            ("Valor", &["600 123 456"]),
             ("DNI", &["12.345.678"]),
             ("Código postal", &["28013"]),
         ];
