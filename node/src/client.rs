@@ -292,10 +292,10 @@ pub(crate) fn plain_client() -> Result<Client, Failure> {
         .map_err(|error| Failure::caused("creating an HTTP client", &error))
 }
 
-/// A command that polls must not use a connection that the server is about to close for being idle.
 fn builder() -> reqwest::ClientBuilder {
-    let idle_timeout = Duration::from_secs(1);
-    Client::builder().no_proxy().pool_idle_timeout(idle_timeout)
+    /// A command that polls must not use a connection that the server is about to close for being idle.
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+    Client::builder().no_proxy().pool_idle_timeout(IDLE_TIMEOUT)
 }
 
 /// Creates a client for HTTPS listeners.

@@ -112,21 +112,22 @@ def test_sglangs_halves_meet_and_a_conversation_stays_on_its_prefill_rank(binary
     assert len(set(sent(decoder, "bootstrap_room"))) == len(turns)
 
 
-def test_a_half_gets_no_request_until_it_has_told_its_role(binary, serve):
+def test_a_half_gets_no_request_until_it_has_reported_its_role(binary, serve):
     rooms = Rooms()
     servers = {"p": rooms.prefiller(serve, 9001), "d": rooms.decoder(serve)}
-    may_answer, reads = threading.Event(), []
+    may_respond = threading.Event()
+    reads = []
     info = servers["d"].pages["/server_info"]
-    servers["d"].pages["/server_info"] = lambda: reads.append(1) or (may_answer.wait(120) and info())
+    servers["d"].pages["/server_info"] = lambda: reads.append(1) or (may_respond.wait(120) and info())
     with testbed.start_node(binary, settings(prefill=["p"], **servers)) as node:
         status, _ = send(node.http, "POST", "/v1/chat/completions", {"messages": [{"content": "hi"}]})
         assert (status, servers["d"].bodies, admin(node)["d"]["state"]) == (503, [], "down")
-        may_answer.set()
+        may_respond.set()
         wait_until(lambda: admin(node)["d"]["state"] == "up", "the decoder's role")
         assert (route(node, "hi"), reads) == ("d; reason=prefilled", [1])
 
 
-def test_only_a_server_in_a_pool_must_tell_its_role(binary, serve):
+def test_only_a_server_in_a_pool_must_report_its_role(binary, serve):
     server = sglang(serve)
     server.pages["/server_info"] = lambda: Reply({}, 429)
     with testbed.start_node(binary, settings(a=server)) as node:

@@ -425,7 +425,8 @@ async fn full_index_refuses_tasks_and_a_purge_ends_running_ones() {
 #[tokio::test]
 async fn every_entry_of_a_task_lasts_for_its_own_retention() {
     let fixture = fixture().await;
-    let (tasks, deadline) = (&fixture.left, fixture.deadline());
+    let tasks = &fixture.left;
+    let deadline = fixture.deadline();
     let mut task = TaskRecord::new("steered", String::new());
     task.retention_s = Some(3_600);
     let payload = tasks

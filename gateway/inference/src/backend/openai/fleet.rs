@@ -30,7 +30,7 @@ const LIST_PAUSE: Duration = Duration::from_millis(100);
 const FAILED_LOOKUPS_MAX: u32 = 3;
 /// The set-up of a running engine is read again after this many listings.
 const ENGINE_LISTINGS: u32 = 12;
-/// How long an engine may take to tell its set-up. SGLang's scheduler answers between its steps, and a long prefill is one step.
+/// How long an engine may take to report its set-up. SGLang's scheduler responds between its steps, and a long prefill is one step.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An operator's override for a model server: whether the server was added, and whether it is draining.
@@ -485,7 +485,7 @@ impl Fleet {
 
     pub(super) async fn list(&self, server: &Server) {
         let listed = list_models(&server.target).await;
-        // A server that was away meanwhile must tell its role first.
+        // A server that was away meanwhile must report its role first.
         if server.listing().is_current {
             self.record(server, listed);
         }
@@ -517,7 +517,7 @@ impl Fleet {
                     if !server.listing().is_slow {
                         tracing::warn!(
                             server = server.name,
-                            "a model server gets no requests until its /server_info tells its role"
+                            "a model server gets no requests until its /server_info reports its role"
                         );
                     }
                     listed = Listed::Slow;
