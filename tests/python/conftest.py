@@ -65,6 +65,14 @@ def client(request, node, connect):
     return connect(node, transport=request.param)
 
 
+@pytest.fixture(scope="module")
+def model():
+    """A scripted model server that the tests of a module share."""
+    with ModelServer("m") as server:
+        yield server
+        server.shutdown()
+
+
 @pytest.fixture
 def serve():
     """Starts scripted model servers, and stops them after the test."""

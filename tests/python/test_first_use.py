@@ -9,16 +9,9 @@ import zipfile
 import pytest
 from harness import launcher, testbed, workflows
 from harness.services import AGENTS, BUL, FREE_PORTS, SETTINGS, Services
-from model_server import ModelServer, stream
+from model_server import stream
 
 LETTER = "Vigo, 3 May\n\nDear Ana,\n\nYour cheese is on its way."
-
-
-@pytest.fixture(scope="module")
-def model():
-    with ModelServer("m") as server:
-        yield server
-        server.shutdown()
 
 
 @pytest.fixture(scope="module")

@@ -17,13 +17,6 @@ TABLE = "# Presupuesto\n\nEste es el presupuesto de la empresa.\n\n| Importe | F
 
 
 @pytest.fixture(scope="module")
-def model():
-    with ModelServer("m") as server:
-        yield server
-        server.shutdown()
-
-
-@pytest.fixture(scope="module")
 def services(binary, model):
     with testbed.start_node(binary, SETTINGS, arguments=["--model", model.url]) as node:
         yield Services.of(node)

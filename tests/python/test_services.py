@@ -23,13 +23,6 @@ SPANISH = "Restaurantes de la ciudad que buscan un queso de la región para su c
 
 
 @pytest.fixture(scope="module")
-def model():
-    with ModelServer("m") as server:
-        yield server
-        server.shutdown()
-
-
-@pytest.fixture(scope="module")
 def served(binary, model):
     with testbed.start_node(binary, SETTINGS, arguments=["--model", model.url]) as node:
         yield node
