@@ -272,7 +272,10 @@ impl Node {
         inner.root.stop(Some("node stopping".to_owned()));
         let in_time = tokio::time::timeout(left, self.stopped()).await.is_ok();
         if !in_time {
-            tracing::warn!("the node did not stop in time; killing it");
+            tracing::warn!(
+                code = "stop_timed_out",
+                "the node did not stop in time; killing it"
+            );
             inner.root.kill();
             self.stopped().await;
         }

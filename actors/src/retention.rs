@@ -172,7 +172,10 @@ impl Retention {
         match file::decode(bytes) {
             Some(saved) => self.with(|table| *table = saved),
             None => {
-                tracing::warn!("the list of retained blocks cannot be read; they can be evicted")
+                tracing::warn!(
+                    code = "retention_unreadable",
+                    "the list of retained blocks cannot be read; they can be evicted"
+                )
             }
         }
     }

@@ -160,6 +160,7 @@ impl Shrinker {
             // The block fails its checksum. It could never move, and would keep its chunk.
             metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
             tracing::error!(
+                code = "block_damaged",
                 ?key,
                 "a block that was to move fails its checksum, and is removed"
             );

@@ -116,6 +116,7 @@ impl ClusterHandle {
             let left = reconciler.clock.remaining(deadline);
             if left.is_zero() {
                 tracing::warn!(
+                    code = "not_joined",
                     "the node has not joined its cluster yet; its listeners open anyway and report that"
                 );
                 return;
@@ -597,7 +598,10 @@ impl ClusterHandle {
         };
         let within = self.clock().remaining(deadline).min(RAFT_STOP_TIMEOUT);
         if timeout(within, stop).await.is_err() {
-            tracing::warn!("Raft did not stop in time; the disk of node.data may hang");
+            tracing::warn!(
+                code = "stop_timed_out",
+                "Raft did not stop in time; the disk of node.data may hang"
+            );
         }
     }
 
@@ -615,7 +619,10 @@ impl ClusterHandle {
             .await
             .is_err()
         {
-            tracing::warn!("the last writes of entries did not reach the disk");
+            tracing::warn!(
+                code = "entry_log_not_synced",
+                "the last writes of entries did not reach the disk"
+            );
         }
     }
 

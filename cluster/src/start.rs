@@ -487,14 +487,8 @@ fn start_network(
         clock: node.clock().clone(),
     };
     let quic = QuicTransport::start(quic, Arc::clone(&responder), Arc::new(control.clone()))?;
-    let security = if member.bulk_plain {
-        tracing::warn!("cluster.bulk_plain: block bytes travel between nodes without encryption");
-        BulkSecurity::Plain { node: me }
-    } else {
-        BulkSecurity::Tls(identity)
-    };
     let blocks = BulkPlan {
-        security,
+        security: bulk_security(member, identity),
         boot: node.boot_id(),
         bind: member.bulk_bind,
         limits: BulkLimits::default(),
@@ -530,6 +524,18 @@ fn start_network(
         cluster_name: Some(cluster_name),
         throttle: Arc::default(),
     })
+}
+
+fn bulk_security(member: &MemberPlan, identity: Identity) -> BulkSecurity {
+    if !member.bulk_plain {
+        return BulkSecurity::Tls(identity);
+    }
+    tracing::warn!(
+        code = "bulk_unencrypted",
+        "cluster.bulk_plain: block bytes travel between nodes without encryption"
+    );
+    let node = identity.node();
+    BulkSecurity::Plain { node }
 }
 
 fn consensus_plan(plan: &ClusterPlan, node: &Node, network: &NodeNetwork) -> ConsensusPlan {

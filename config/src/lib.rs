@@ -32,7 +32,7 @@ mod value;
 mod yaml;
 
 pub use environment::{COMMAND_LINE_VARIABLES, is_prefixed};
-pub use load::{load, load_within};
+pub use load::{load, load_unchecked, load_within};
 pub use plan::{Binds, Plan, PlanRequest, PlanRow, PlanWarning, Shape, plan};
 pub use problem::{ConfigError, Origin, Problem, Warning};
 pub use profile::{Field, FieldKind, Fields, Keep, LocalizedText, Method, Mount, Profile, Route};

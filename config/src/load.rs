@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::problem::{ConfigError, Origin, Problem};
-use crate::settle::{Loaded, resolve};
+use crate::settings::Settings;
+use crate::settle::{Loaded, resolve, settle};
 use crate::source::{Collector, InputLocation, Layer, Sources, Target};
 use crate::{dotenv, environment, profile, text, yaml};
 
@@ -27,6 +28,17 @@ pub fn load_within(
     sources: &Sources,
     memory_limit_bytes: Option<u64>,
 ) -> Result<Loaded, ConfigError> {
+    resolve(collect(sources, memory_limit_bytes))
+}
+
+/// The settings that result from the valid values alone. They are unchecked, and serve only to log why [`load`] failed.
+#[doc(hidden)]
+#[must_use]
+pub fn load_unchecked(sources: &Sources) -> Settings {
+    settle(&mut collect(sources, None)).settings
+}
+
+fn collect(sources: &Sources, memory_limit_bytes: Option<u64>) -> Collector {
     let mut collector = Collector {
         memory_limit_bytes,
         policies: sources.policies.clone(),
@@ -77,7 +89,7 @@ pub fn load_within(
         }
     }
     profile::collect(&mut collector);
-    resolve(collector)
+    collector
 }
 
 /// Returns the text of a settings file, or records a problem if it cannot be read.

@@ -47,8 +47,24 @@ pub struct ShapeHints {
 
 /// Resolves the collected values into validated settings.
 pub(crate) fn resolve(mut collector: Collector) -> Result<Loaded, ConfigError> {
-    refuse_conflicts(&mut collector);
-    add_preset(&mut collector);
+    let loaded = settle(&mut collector);
+    if collector.problems.is_empty() {
+        collector.problems = crate::check::check(&loaded, &collector.policies);
+    }
+    if collector.problems.is_empty() {
+        Ok(loaded)
+    } else {
+        Err(ConfigError {
+            problems: collector.problems,
+            warnings: loaded.warnings,
+        })
+    }
+}
+
+/// Applies the given values and derives the rest, without the checks across settings.
+pub(crate) fn settle(collector: &mut Collector) -> Loaded {
+    refuse_conflicts(collector);
+    add_preset(collector);
     // The sort is stable: input order is kept within a layer, and the highest layer is applied last.
     collector.given.sort_by_key(|given| given.layer);
     let mut loaded = Loaded {
@@ -76,17 +92,7 @@ pub(crate) fn resolve(mut collector: Collector) -> Result<Loaded, ConfigError> {
     let chosen = chosen.map(|given| given.target.path()).collect();
     let advice = crate::check::warnings_for(&loaded, &chosen);
     loaded.warnings.extend(advice);
-    if collector.problems.is_empty() {
-        collector.problems = crate::check::check(&loaded, &collector.policies);
-    }
-    if collector.problems.is_empty() {
-        Ok(loaded)
-    } else {
-        Err(ConfigError {
-            problems: collector.problems,
-            warnings: loaded.warnings,
-        })
-    }
+    loaded
 }
 
 /// Reports different values for one setting within one layer, where precedence cannot decide.

@@ -116,7 +116,7 @@ impl Database {
     pub(crate) async fn stop(self) {
         self.stop.cancel();
         if let Err(error) = self.task.await {
-            tracing::error!(%error, "the database task failed");
+            tracing::error!(code = "panic", %error, "the database task failed");
         }
     }
 }
@@ -158,6 +158,7 @@ impl Writer {
         let flushed = timeout(FLUSH_TIMEOUT, self.flush()).await;
         if !matches!(flushed, Ok(Ok(()))) {
             tracing::warn!(
+                code = "database_records_lost",
                 audit = self.batch.len() + self.audit.len(),
                 usage = self.usage.waiting(),
                 "the last records may be missing from the database"

@@ -36,6 +36,7 @@ use ultrakv_gateway_core::audit::{Audit, AuditWriter};
 use ultrakv_gateway_core::auth::attempts::AttemptLimiter;
 use ultrakv_gateway_core::auth::login::LoginHandler;
 use ultrakv_gateway_core::auth::{Access, AuthError, ListenerKind, NetworkPolicy, ServiceNetworks};
+use ultrakv_gateway_core::edge::spans;
 use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_core::limits;
 use ultrakv_gateway_core::limits::Limits;
@@ -539,12 +540,15 @@ impl Gateway {
         }
         self.admin.close(ADMIN_CLOSE_TIME).await;
         self.upkeep.abort();
-        if let Some(database) = self.database {
-            database.stop().await;
-        }
-        if let Some(writing) = self.writing {
-            writing.end().await;
-        }
+        let write_records = async {
+            if let Some(database) = self.database {
+                database.stop().await;
+            }
+            if let Some(writing) = self.writing {
+                writing.end().await;
+            }
+        };
+        tokio::join!(write_records, spans::flush());
         tracing::info!(finished, "the listeners are closed");
         finished
     }

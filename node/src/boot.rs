@@ -228,7 +228,9 @@ fn gateway_failure(error: &StartError) -> Failure {
     };
     Failure {
         status,
-        ..Failure::caused("opening the listeners", error).hint(error.hint())
+        ..Failure::caused("opening the listeners", error)
+            .code(error.code())
+            .hint(error.hint())
     }
 }
 
@@ -267,7 +269,11 @@ async fn with_encoder(
     let encoder = tokio::task::spawn_blocking(move || Encoder::load(&folder))
         .await
         .map_err(|error| Failure::caused(STEP, &error))?
-        .map_err(|error| Failure::caused(STEP, &error).hint(error.hint()))?;
+        .map_err(|error| {
+            Failure::caused(STEP, &error)
+                .code(error.code())
+                .hint(error.hint())
+        })?;
     tracing::info!(name = encoder.name(), "the embedding model is loaded");
     Ok(held.with_encoder(encoder))
 }
@@ -299,7 +305,11 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
     let loaded = tokio::task::spawn_blocking(move || Engine::load(&source, &options)).await;
     let engine = loaded
         .map_err(|error| Failure::caused("loading the model", &error))?
-        .map_err(|error| Failure::caused("loading the model", &error).hint(error.hint()))?;
+        .map_err(|error| {
+            Failure::caused("loading the model", &error)
+                .code(error.code())
+                .hint(error.hint())
+        })?;
     let info = engine.info();
     tracing::info!(
         name = info.name,

@@ -45,6 +45,8 @@ impl Status {
 pub(crate) struct Failure {
     /// The exit status.
     pub(crate) status: Status,
+    /// The stable code, if the error has one.
+    pub(crate) code: Option<String>,
     /// The complete error message; `None` if the error has already been printed.
     pub(crate) message: Option<String>,
     /// Advice on how to fix the error.
@@ -56,6 +58,7 @@ impl Failure {
     pub(crate) fn new(status: Status, message: impl fmt::Display) -> Self {
         Self {
             status,
+            code: None,
             message: Some(message.to_string()),
             hint: None,
         }
@@ -65,14 +68,16 @@ impl Failure {
     pub(crate) const fn reported(status: Status) -> Self {
         Self {
             status,
+            code: None,
             message: None,
             hint: None,
         }
     }
 
-    /// Prefixes the message with the error's stable code.
+    /// Sets the error's stable code, and prefixes the message with it.
     #[must_use]
     pub(crate) fn code(mut self, code: &str) -> Self {
+        self.code = Some(code.to_owned());
         self.message = self
             .message
             .map(|message| format!("error[{code}]: {message}"));
@@ -126,7 +131,7 @@ pub(crate) fn at_the_latest(within: Duration) {
         exit_at_once(Status::Failed)
     };
     if let Err(error) = thread::Builder::new().name("exit".to_owned()).spawn(watch) {
-        tracing::warn!(%error, "the rest of the stop has no time limit");
+        tracing::warn!(code = "stop_unlimited", %error, "the rest of the stop has no time limit");
     }
 }
 

@@ -22,6 +22,7 @@ pub(crate) fn first_model(url: &str) -> Result<String, Failure> {
     let name = joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     name.map_err(|reason| {
         Failure::new(Status::Usage, format!("--model: cannot read the server's /v1/models: {}", one_line(&reason)))
+            .code("model_server_unavailable")
             .hint("start the server first, or name its model with `--set model.name=NAME`; a key goes in outbound.targets.model.token_file")
     })
 }

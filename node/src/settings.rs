@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use ultrakv_actors::Clock;
 use ultrakv_cache::PolicyKind;
 use ultrakv_cluster::transport::tls::Credentials;
-use ultrakv_config::{ConfigError, FlagValue, Loaded, Origin, Sources, Warning};
+use ultrakv_config::{ConfigError, FlagValue, Loaded, Origin, Settings, Sources, Warning};
 
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
-use crate::{memory, model_server, output};
+use crate::{memory, model_server};
 
 /// Loads the settings of this process.
 ///
 /// # Errors
-/// Every problem found, already printed; the status is 2.
+/// Every problem found; the status is 2.
 pub(crate) fn load(arguments: &SettingsArguments) -> Result<Loaded, Failure> {
     resolve(&sources(arguments)?).map_err(|error| refuse(&error))
 }
@@ -68,9 +68,8 @@ fn name_from_certificate(loaded: &mut Loaded) {
     }
 }
 
-/// Prints the problems, and returns a usage failure. Warnings are only counted, since they would bury the problems.
+/// Returns a usage failure that lists the problems. Warnings are only counted, since they would bury the problems.
 pub(crate) fn refuse(error: &ConfigError) -> Failure {
-    output::message(&error.to_string());
     let problems = match error.problems.len() {
         1 => "1 problem".to_owned(),
         count => format!("{count} problems"),
@@ -79,20 +78,31 @@ pub(crate) fn refuse(error: &ConfigError) -> Failure {
         0 => String::new(),
         count => format!("; `ultrakv config check` shows {count} warnings as well"),
     };
-    output::message(&format!("{problems}{warnings}"));
-    Failure::reported(Status::Usage)
+    Failure {
+        code: Some(error.code().to_owned()),
+        ..Failure::new(Status::Usage, format!("{error}\n{problems}{warnings}"))
+    }
+}
+
+/// The settings as far as they are valid, to log why [`load`] failed.
+pub(crate) fn load_unchecked(arguments: &SettingsArguments) -> Option<Settings> {
+    let sources = given_sources(arguments).ok()?;
+    Some(ultrakv_config::load_unchecked(&sources))
+}
+
+fn given_sources(arguments: &SettingsArguments) -> Result<Sources, Failure> {
+    Ok(Sources {
+        files: arguments.files.clone(),
+        env_files: arguments.env_files.clone(),
+        env: variables(std::env::vars_os())?,
+        flags: flags(arguments)?,
+        policies: PolicyKind::names().collect(),
+    })
 }
 
 /// Collects the settings sources from the command line and the environment.
 pub(crate) fn sources(arguments: &SettingsArguments) -> Result<Sources, Failure> {
-    let env = variables(std::env::vars_os())?;
-    let mut sources = Sources {
-        files: arguments.files.clone(),
-        env_files: arguments.env_files.clone(),
-        env,
-        flags: flags(arguments)?,
-        policies: PolicyKind::names().collect(),
-    };
+    let mut sources = given_sources(arguments)?;
     // The settings do not load while they lack the model's name.
     if let Some(url) = server_url(arguments)
         && ultrakv_config::load(&sources).is_err()

@@ -78,7 +78,7 @@ pub(crate) async fn close(
     tokio::select! {
         outcome = close_in_order(running, grace) => outcome,
         () = interrupts.hurried() => {
-            tracing::warn!("received a second SIGINT: exiting now");
+            tracing::warn!(code = "stop_hurried", "received a second SIGINT: exiting now");
             cluster.seal_memory(cluster.clock().deadline(ACTORS_WITHIN)).await;
             exit::at_the_latest(EXIT_WITHIN);
             Err(Failure::reported(Status::Failed))
@@ -127,7 +127,10 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
     };
     let (finished, flushed) = tokio::join!(close, flush(node.cache(), deadlines, &clock));
     if let Err(error) = flushed {
-        tracing::warn!(%error, "not every block in memory was written to disk; raise limits.shutdown_timeout, or set cache.memory_path");
+        tracing::warn!(
+            code = "flush_incomplete", %error,
+            "not every block in memory was written to disk; raise limits.shutdown_timeout, or set cache.memory_path"
+        );
     }
     let clean = cluster.stop_node(ACTORS_WITHIN).await;
     let seconds = stopwatch.elapsed().as_secs_f64();
@@ -136,6 +139,7 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
         return Ok(());
     }
     tracing::error!(
+        code = "stop_timed_out",
         seconds,
         finished,
         clean,
@@ -157,6 +161,7 @@ async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
             tracing::info!(handed_over, following, "every slot was handed over");
         } else {
             tracing::warn!(
+                code = "slots_not_handed_over",
                 handed_over,
                 kept,
                 "some slots were not handed over: other members take them over when this node's tenure expires"
@@ -169,6 +174,7 @@ async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
             "are unavailable until it restarts"
         };
         tracing::warn!(
+            code = "slots_not_handed_over",
             kept = aside.kept,
             "no other member is up to take this node's slots: entries that only it holds {fate}"
         );

@@ -1,5 +1,6 @@
 //! Sets up logging to stderr and the metrics recorder behind `/metrics`.
 
+mod context;
 mod ecs;
 mod output;
 mod span_fields;
@@ -8,13 +9,15 @@ use std::io::{self, IsTerminal as _};
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::Layer;
+use tracing_subscriber::fmt::{self, Layer};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use ultrakv_config::{LogFormat, LogSettings};
 
+use self::context::WithContext;
 use self::output::Output;
 pub(crate) use self::output::{detach_log, flush_log};
+use self::span_fields::SpanFields;
 use crate::exit::{Failure, Status};
 
 /// Bounds of histograms in seconds: a response hit takes a tenth of a millisecond, a long generation minutes. The
@@ -44,11 +47,14 @@ const BYTES: [f64; 8] = [
 const QUIET: &str = "ractor=warn,ractor_cluster=warn,hyper=warn,hyper_util=warn,h2=warn,tokenizers=warn,\
                      openraft=off,quinn=warn,sled=warn,rustls=warn";
 
+/// The log target of the failure that ends a node. `deploy/logs/searches.json` names it.
+const EXIT_TARGET: &str = "ultrakv::exit";
+
 /// Starts logging. Panics are logged too, since a line that is not JSON would break log parsers.
 ///
 /// # Errors
 /// If `log.level` has invalid directives.
-pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
+pub(crate) fn start_log(settings: &LogSettings, node_name: &str) -> Result<(), Failure> {
     let level = settings.level.as_str();
     // Directives that name a target are the operator's own choice; a bare level is not meant for libraries.
     let directives = if level.contains([',', '=']) {
@@ -57,35 +63,31 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
         format!("{level},{QUIET}")
     };
     let filter = EnvFilter::try_new(&directives).map_err(|error| {
-        Failure::new(Status::Usage, format!("error[config.wrong_type]: log.level: {level}: {error}"))
+        Failure::new(Status::Usage, format!("log.level: {level}: {error}"))
+            .code("config.wrong_type")
             .hint("use a level (error, warn, info, debug, trace), or directives such as `info,ultrakv_gateway=debug`")
     })?;
-    let text = match settings.format {
-        LogFormat::Text => true,
-        LogFormat::Json => false,
-        LogFormat::Auto => io::stderr().is_terminal(),
-    };
     let base = tracing_subscriber::registry().with(filter);
-    let started: Result<(), TryInitError> = if text {
-        let ansi = io::stderr().is_terminal()
-            && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        base.with(Layer::new().with_writer(|| Output).with_ansi(ansi))
+    let layer = Layer::new().with_writer(|| Output);
+    let started: Result<(), TryInitError> = if is_json(settings) && settings.ecs {
+        let layer = layer.fmt_fields(SpanFields);
+        let format = WithContext::ecs(ecs::Ecs, node_name);
+        base.with(layer.event_format(format)).try_init()
+    } else if is_json(settings) {
+        let layer = layer.fmt_fields(SpanFields);
+        let format = fmt::format()
+            .json()
+            .flatten_event(true)
+            .with_span_list(false);
+        base.with(layer.event_format(WithContext::json(format, node_name)))
             .try_init()
-    } else if settings.ecs {
-        let layer = Layer::new()
-            .fmt_fields(span_fields::SpanFields)
-            .event_format(ecs::Ecs);
-        base.with(layer.with_writer(|| Output)).try_init()
+    } else if io::stderr().is_terminal() {
+        let ansi = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        base.with(layer.with_ansi(ansi)).try_init()
     } else {
-        base.with(
-            Layer::new()
-                .json()
-                .flatten_event(true)
-                .with_span_list(false)
-                .fmt_fields(span_fields::SpanFields)
-                .with_writer(|| Output),
-        )
-        .try_init()
+        let format = WithContext::text(fmt::format(), node_name);
+        base.with(layer.with_ansi(false).event_format(format))
+            .try_init()
     };
     started.map_err(|error| Failure::caused("starting the log", &error))?;
     std::panic::set_hook(Box::new(|panic| {
@@ -94,9 +96,34 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
             .map(ToString::to_string)
             .unwrap_or_default();
         let payload = panic.payload_as_str().unwrap_or("no message");
-        tracing::error!(place, "panicked: {payload}");
+        tracing::error!(code = "panic", place, "panicked: {payload}");
     }));
     Ok(())
+}
+
+fn is_json(settings: &LogSettings) -> bool {
+    match settings.format {
+        LogFormat::Text => false,
+        LogFormat::Json => true,
+        LogFormat::Auto => !io::stderr().is_terminal(),
+    }
+}
+
+/// Writes the failure that ends a node to a log of JSON lines, and returns what is still to be printed as text. That is nothing if the
+/// settings name such a format, and the whole failure otherwise, since a person may be reading.
+pub(crate) fn log_failure(settings: &LogSettings, failure: Failure) -> Failure {
+    let Some(error) = &failure.message else {
+        return failure;
+    };
+    if !is_json(settings) || !tracing::enabled!(target: EXIT_TARGET, tracing::Level::ERROR) {
+        return failure;
+    }
+    let code = failure.code.as_deref().unwrap_or("node_failed");
+    tracing::error!(target: EXIT_TARGET, code, hint = failure.hint, "{error}");
+    if settings.format == LogFormat::Auto {
+        return failure;
+    }
+    Failure::reported(failure.status)
 }
 
 /// Installs the metrics recorder; the gateway runs its upkeep.

@@ -1,4 +1,4 @@
-"""What a request's span says, and how it reaches a collector that is busy."""
+"""What a request's span says, and how it reaches a collector that is busy, or before a stop."""
 
 import email.utils
 import json
@@ -7,7 +7,8 @@ import time
 
 import pytest
 from fleet import client_of, document, settings
-from harness import testbed
+from harness import failures, testbed
+from harness.services import SETTINGS, Services
 from harness.testbed import wait_until
 from model_server import Reply, chunk, stream
 
@@ -26,21 +27,21 @@ def server(serve):
 
 @pytest.fixture
 def traced(binary, server, collector):
-    config = settings(a=server) | {"log": {"trace_target": "otel"}}
+    config = settings(a=server) | SETTINGS | {"log": {"trace_target": "otel"}}
     config["outbound"]["targets"]["otel"] = {"url": collector.url}
     with testbed.start_node(binary, config) as node:
         yield node
 
 
+def spans(collector):
+    """With their attributes among their fields."""
+    for body in list(collector.bodies):
+        for span in json.loads(body)["resourceSpans"][0]["scopeSpans"][0]["spans"]:
+            yield span | {it["key"]: value for it in span["attributes"] for value in it["value"].values()}
+
+
 def span_of(collector, name):
-    """With its attributes among its fields."""
-
-    def find():
-        batches = (json.loads(body)["resourceSpans"][0]["scopeSpans"][0]["spans"] for body in list(collector.bodies))
-        return next((span for batch in batches for span in batch if span["name"] == name), None)
-
-    span = wait_until(find, name)
-    return span | {it["key"]: value for it in span["attributes"] for value in it["value"].values()}
+    return wait_until(lambda: next((span for span in spans(collector) if span["name"] == name), None), name)
 
 
 @pytest.mark.parametrize("breaks", [False, True])
@@ -84,9 +85,45 @@ def test_a_batch_is_sent_again_and_no_sooner_than_the_collector_asks(traced, col
     assert testbed.metric(traced, "ultrakv_spans_dropped_total") == 0
 
 
-@pytest.mark.parametrize("reply", [Reply({}, 400), Reply({}, 500), Reply({"partialSuccess": {"rejectedSpans": "1"}})])
-def test_rejected_spans_are_counted_and_not_sent_again(traced, collector, reply):
+@pytest.mark.parametrize("reply", [Reply({}, 401), Reply({}, 500), Reply({"partialSuccess": {"rejectedSpans": "1"}})])
+def test_rejected_spans_are_counted_logged_and_not_sent_again(traced, collector, reply):
     collector.play(reply)
     traced.get("/v1/models", headers=SAMPLED)
     wait_until(lambda: testbed.metric(traced, "ultrakv_spans_dropped_total") == 1, "the count")
     assert len(collector.bodies) == 1
+    traced.wait_for_log(rf'"code":"spans_dropped".*"status":{reply.status}', seconds=20)
+
+
+def test_a_stop_sends_the_last_spans(traced, collector):
+    for _ in range(20):
+        traced.get("/v1/models", headers=SAMPLED)
+    traced.close()
+    assert len(list(spans(collector))) == 20
+
+
+def test_a_silent_collector_does_not_hold_up_a_stop(traced, collector):
+    has_stopped = threading.Event()
+    collector.play(lambda *_: has_stopped.wait(120) and Reply({}))
+    traced.get("/v1/models", headers=SAMPLED)
+    traced.close()
+    has_stopped.set()
+    assert traced.process.returncode == 0 and "did not take the last spans" in traced.log.read_text()
+
+
+@pytest.mark.parametrize("text", ["Dear supplier.", ""])
+@pytest.mark.parametrize("generates", ["ultrakv.task", "ultrakv.step"])
+def test_the_trace_of_background_work_is_whole(traced, server, collector, generates, text):
+    server.play(stream({"content": text}))
+    if generates == "ultrakv.task":
+        task = Services.of(traced).document({"query": failures.prompt()}, **SAMPLED)["task_id"]
+    else:
+        task, _ = failures.run_workflow(traced, SAMPLED)
+    traced.close()
+
+    parents = {span["spanId"]: span["parentSpanId"] for span in spans(collector)}
+    assert set(parents.values()) - set(parents) == {"f0" * 8}
+    generation = span_of(collector, generates)
+    assert server.headers["traceparent"].split("-")[2] == generation["spanId"]
+    assert (generation["gen_ai.usage.output_tokens"], generation.get("error.type")) == ("5", None if text else "text_empty")
+    whole = span_of(collector, "ultrakv.task")
+    assert (whole["ultrakv.task.id"], whole["status"]["code"]) == (task, 0 if text else 2)

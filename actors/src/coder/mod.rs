@@ -163,6 +163,7 @@ impl Coder {
                 terms.push(under_pressure);
                 if terms.len() == usize::from(ContractId::TERMS_MAX) {
                     tracing::warn!(
+                        code = "quality_contracts_full",
                         "too many distinct quality contracts; until a restart, blocks under new ones shrink only losslessly"
                     );
                 }
@@ -221,7 +222,7 @@ impl Coder {
         });
         // The task panicked or the runtime is stopping; the block is stored unencoded.
         let coded = coded.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "a coder ended in the middle of a block");
+            tracing::error!(code = "panic", %error, "a coder ended in the middle of a block");
             Coded::unchanged(kept, Reason::Unfit)
         });
         let Coded {
@@ -280,7 +281,9 @@ impl Coder {
                         }
                     }
                 }
-                Err(error) => tracing::error!(%error, "a coder ended in the middle of a block"),
+                Err(error) => {
+                    tracing::error!(code = "panic", %error, "a coder ended in the middle of a block")
+                }
             }
         }
         blocks

@@ -132,7 +132,10 @@ impl FileMemory {
 fn place(mapping: &Mapping, node: u16) -> bool {
     let placed = mapping.prefer_numa_node(node);
     if let Err(error) = &placed {
-        tracing::warn!(node, %error, "memory is not placed beside its GPUs; that needs CAP_SYS_NICE in a container");
+        tracing::warn!(
+            code = "numa_unavailable", node, %error,
+            "memory is not placed beside its GPUs; that needs CAP_SYS_NICE in a container"
+        );
     }
     placed.is_ok()
 }

@@ -195,7 +195,7 @@ impl Region {
         while !pages.is_empty() {
             let end = pages.end.min(self.part_around(pages.start).end);
             if let Err(error) = self.discard_unchecked(pages.start..end) {
-                tracing::warn!(%error, "failed to release the pages of a retired arena");
+                tracing::warn!(code = "memory_not_released", %error, "failed to release the pages of a retired arena");
             }
             pages.start = end;
         }

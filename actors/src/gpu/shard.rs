@@ -162,7 +162,11 @@ impl GpuShard {
         let is_intact = crate::shard::is_intact(key, header, extents).await;
         if !is_intact {
             self.count(|counts| counts.damaged += 1);
-            tracing::error!(?key, "block checksum mismatch in a copy to or from a GPU");
+            tracing::error!(
+                code = "block_damaged",
+                ?key,
+                "block checksum mismatch in a copy to or from a GPU"
+            );
         }
         is_intact
     }
@@ -191,7 +195,7 @@ impl GpuShard {
         let blocks = self.remove_where(|_| true);
         if !self.is_withdrawn.swap(true, Ordering::SeqCst) {
             let gpu = self.info().uuid;
-            tracing::error!(%gpu, %error, blocks, "a GPU is lost; the node does not use it until it restarts");
+            tracing::error!(code = "gpu_lost", %gpu, %error, blocks, "a GPU is lost; the node does not use it until it restarts");
         }
     }
 

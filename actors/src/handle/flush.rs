@@ -68,6 +68,7 @@ impl CacheHandle {
         let mut backlog = self.backlog(disk, deadline).await?;
         if let Err(error) = self.write_backlog(disk, &mut backlog, deadline).await {
             tracing::warn!(
+                code = "flush_incomplete",
                 blocks_left = backlog.blocks + disk.report().queued_blocks,
                 prompts_left =
                     backlog.chains.len() + backlog.begun.iter().filter(|it| !it.is_empty()).count(),

@@ -288,7 +288,7 @@ impl CacheHandle {
             shard.count(|counts| counts.out_of_memory += 1);
             let gpu = shard.info().uuid;
             let budget = shard.budget();
-            tracing::warn!(%gpu, budget, "a GPU is out of memory; its budget shrinks to what it holds");
+            tracing::warn!(code = "gpu_out_of_memory", %gpu, budget, "a GPU is out of memory; its budget shrinks to what it holds");
         }
         None
     }

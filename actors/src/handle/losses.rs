@@ -118,6 +118,7 @@ impl CacheHandle {
         metrics::gauge!("ultrakv_cache_lost_timestamp_seconds", &labels).set(float(at.seconds()));
         let loss = LostCache { store, reason, at };
         tracing::warn!(
+            code = "cache_lost",
             store = store.label(),
             reason = loss.reason.label(),
             "{}",

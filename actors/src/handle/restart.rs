@@ -233,7 +233,7 @@ impl CacheHandle {
                 let is_intact = is_intact(&address.key, &lease.header, &lease.extents).await;
                 if !is_intact {
                     metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
-                    tracing::error!(key = ?address.key, "a restored block fails its checksum, and is removed");
+                    tracing::error!(code = "block_damaged", key = ?address.key, "a restored block fails its checksum, and is removed");
                     *slot = None;
                 }
                 results.push((address.key, is_intact.then_some(sample)));

@@ -45,6 +45,7 @@ impl CacheHandle {
             if !is_intact(&key, &lease.header, &lease.extents).await {
                 metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
                 tracing::error!(
+                    code = "block_damaged",
                     ?key,
                     "a block that a GPU has loaded fails its checksum, and is removed"
                 );

@@ -231,7 +231,7 @@ impl MemoryFolder {
     pub fn release(&self) {
         self.inner.phase.send_replace(Phase::Released);
         if let Err(error) = self.inner.files.remove() {
-            tracing::error!(%error, "the files in cache.memory_path cannot be removed");
+            tracing::error!(code = "memory_folder_unwritable", %error, "the files in cache.memory_path cannot be removed");
         }
     }
 
@@ -310,7 +310,7 @@ impl MemoryFolder {
         if self.phase() == Phase::Restoring
             && let Ok(Err(error)) = tokio::task::spawn_blocking(clear_index).await
         {
-            tracing::warn!(%error, "no space is reserved for the index in cache.memory_path");
+            tracing::warn!(code = "memory_folder_full", %error, "no space is reserved for the index in cache.memory_path");
         }
         self.advance(&Phase::Restoring, next);
         self.touch_all();
@@ -392,6 +392,7 @@ impl MemoryFolder {
                 Err(error) if is_full(&error) && blocks > 0 => {
                     blocks_max = blocks * 9 / 10;
                     tracing::warn!(
+                        code = "memory_folder_full",
                         blocks_max,
                         "cache.memory_path has no space for the whole index; saving the most valuable prompts"
                     );

@@ -44,7 +44,10 @@ fn member(path: &Path, mounts: &Mounts, progress: impl Fn()) -> Result<Member, O
 
 fn absent_member(path: PathBuf, mounts: Mounts, error: &OpenError) -> Member {
     let folder = path.display().to_string();
-    tracing::error!(folder, %error, "a block folder cannot be opened; the node runs without it until it can");
+    tracing::error!(
+        code = "block_folder_unavailable", folder, %error,
+        "a block folder cannot be opened; the node runs without it until it can"
+    );
     Member::absent(folder, error.to_string()).with_opener(move || storage(&path, &mounts))
 }
 

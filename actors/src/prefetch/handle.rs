@@ -119,7 +119,10 @@ impl PrefetchHandle {
     /// Sets the sink through which remote blocks are fetched. Later calls are ignored.
     pub fn connect(&self, sink: Arc<dyn PrefetchSink>) {
         if self.port.sink.set(sink).is_err() {
-            tracing::warn!("the prefetcher already has a sink; ignoring the new one");
+            tracing::warn!(
+                code = "prefetch_sink_ignored",
+                "the prefetcher already has a sink; ignoring the new one"
+            );
         }
     }
 

@@ -190,7 +190,7 @@ impl ShardPort {
 
     /// Logs and counts a device failure. The caller sees only a miss.
     pub(crate) fn tier_failed(&self, context: &str, error: &TierError) {
-        tracing::warn!(shard = self.index, %error, "{context}");
+        tracing::warn!(code = "shard_request_failed", shard = self.index, %error, "{context}");
         telemetry::tier_failed(self.index, error.code());
     }
 

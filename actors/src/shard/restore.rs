@@ -46,7 +46,7 @@ impl ShardState {
             Ok(()) => self.link.eviction.check_again(&self.link.port),
             Err(_) if self.is_folder_stuck => {}
             Err(error) => {
-                tracing::warn!(%error, "the files in cache.memory_path cannot follow the budget");
+                tracing::warn!(code = "memory_folder_unwritable", %error, "the files in cache.memory_path cannot follow the budget");
             }
         }
         self.is_folder_stuck = resized.is_err();

@@ -125,7 +125,12 @@ impl SupervisorState {
                     return Err(reason.into());
                 }
                 Verdict::Restart { after_ms: 0 } => {
-                    tracing::warn!(actor = path, reason, "actor died; restarting it");
+                    tracing::warn!(
+                        code = "actor_died",
+                        actor = path,
+                        reason,
+                        "actor died; restarting it"
+                    );
                     context.tree.ended(&path, ActorState::Restarting, &reason);
                     telemetry::restarted(spec.kind);
                     let cell = myself.get_cell();
@@ -136,6 +141,7 @@ impl SupervisorState {
                 }
                 Verdict::Restart { after_ms } => {
                     tracing::warn!(
+                        code = "actor_died",
                         actor = path,
                         reason,
                         after_ms,

@@ -90,6 +90,7 @@ impl Tree {
     /// Logs that a supervisor gave up. The root's reason is recorded as the node's stop reason.
     pub(crate) fn gave_up(&self, path: &str, reason: &str) {
         tracing::error!(
+            code = "restart_limit",
             supervisor = path,
             reason,
             "supervisor reached its restart limit"

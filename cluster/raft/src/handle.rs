@@ -631,7 +631,7 @@ impl Consensus {
         self.loops.stop().await;
         self.inner.queue.close();
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "consensus did not shut down cleanly");
+            tracing::warn!(code = "raft_stop_failed", %error, "consensus did not shut down cleanly");
         }
     }
 }

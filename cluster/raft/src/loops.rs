@@ -23,7 +23,11 @@ impl Loops {
     {
         self.0.lock().spawn(async move {
             while AssertUnwindSafe(start()).catch_unwind().await.is_err() {
-                tracing::error!(name, "a cluster background loop panicked; restarting it");
+                tracing::error!(
+                    code = "panic",
+                    name,
+                    "a cluster background loop panicked; restarting it"
+                );
                 metrics::counter!("ultrakv_cluster_loop_panics_total", "loop" => name).increment(1);
                 tokio::time::sleep(RESTART_DELAY).await;
             }

@@ -123,7 +123,11 @@ impl Inner {
     }
 
     fn report_fatal(&self, reason: String) {
-        tracing::error!(reason, "consensus stopped; this node must stop");
+        tracing::error!(
+            code = "raft_stopped",
+            reason,
+            "consensus stopped; this node must stop"
+        );
         self.fatal.send_replace(Some(reason));
     }
 
@@ -141,6 +145,7 @@ impl Inner {
         if is_silent {
             metrics::counter!("ultrakv_raft_quorum_lost_total").increment(1);
             tracing::warn!(
+                code = "quorum_lost",
                 "this leader lost its quorum and stops sending, so that another leader can be elected"
             );
         } else {
@@ -209,7 +214,10 @@ impl Consensus {
                     self.inner.reconcile_voters.notify_one();
                 }
                 Ok(false) => {}
-                Err(_) => tracing::warn!("a change of voters is taking a long time"),
+                Err(_) => tracing::warn!(
+                    code = "voter_change_slow",
+                    "a change of voters is taking a long time"
+                ),
             }
         }
     }

@@ -88,7 +88,10 @@ impl Inner {
         }
         let now_us = self.client_context.clock.boot_us();
         if self.foreign_peer.lock().replace((peer, now_us)).is_none() {
-            tracing::error!(%peer, "this node founded a second cluster, but another one lists it: join that one instead");
+            tracing::error!(
+                code = "second_cluster", %peer,
+                "this node founded a second cluster, but another one lists it: join that one instead"
+            );
         }
     }
 
@@ -154,7 +157,7 @@ impl Inner {
         let last = match installed {
             Ok(vote) => PeerMessage::response(&vote, Bytes::new()),
             Err(refused) => {
-                tracing::warn!(%peer, %refused, "a received snapshot was rejected");
+                tracing::warn!(code = "snapshot_rejected", %peer, %refused, "a received snapshot was rejected");
                 PeerMessage::new(Kind::Refusal, &refused, Bytes::new())
             }
         };

@@ -58,7 +58,10 @@ impl<const N: usize> Spool<N> {
                 Ok(file) => self.file = Some(file),
                 // A node on a read-only file system can make backups too.
                 Err(error) => {
-                    tracing::warn!(%error, "backup.spool cannot be written, so the list of blocks stays in memory")
+                    tracing::warn!(
+                        code = "backup_spool_unwritable", %error,
+                        "backup.spool cannot be written, so the list of blocks stays in memory"
+                    )
                 }
             }
         }

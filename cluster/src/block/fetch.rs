@@ -640,7 +640,7 @@ impl FetchTask {
                 }
                 BlockResult::Absent => block.correct(&self.fetcher.reports, node, &incarnations),
                 BlockResult::Corrupt => {
-                    tracing::warn!(%node, key = ?block.address.key, "a block arrived damaged");
+                    tracing::warn!(code = "block_damaged", %node, key = ?block.address.key, "a block arrived damaged");
                     telemetry::count(telemetry::CORRUPT, 1);
                     block.correct(&self.fetcher.reports, node, &incarnations);
                 }

@@ -129,7 +129,7 @@ impl ReconcilerShared {
                 entries,
             }),
             (Err(error), _) | (_, Err(error)) => {
-                tracing::warn!(%error, domain = ended.sharing.label(), "a purge is not finished yet");
+                tracing::warn!(code = "purge_unfinished", %error, domain = ended.sharing.label(), "a purge is not finished yet");
                 None
             }
         }

@@ -273,7 +273,7 @@ impl EntryHost {
         let messages = match replication_message::unpack(peer, self.shared.plan.me, frame) {
             Ok(messages) => messages,
             Err(error) => {
-                tracing::warn!(%peer, %error, "dropped invalid replication messages from a peer");
+                tracing::warn!(code = "peer_message_invalid", %peer, %error, "dropped invalid replication messages from a peer");
                 return;
             }
         };

@@ -317,7 +317,7 @@ impl EntryRouter {
             }
         }
         let (slot, wait_ms, request) = result.map_err(|error| {
-            tracing::warn!(%peer, %error, "refused a malformed entry request from a peer");
+            tracing::warn!(code = "peer_message_invalid", %peer, %error, "refused a malformed entry request from a peer");
             malformed(&error)
         })?;
         let (request, ack) = request;

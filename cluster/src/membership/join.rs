@@ -83,7 +83,11 @@ impl ReconcilerShared {
             self.rejoin(view, &origin).await
         };
         if let Err(reason) = tried {
-            tracing::warn!(reason, "this node has not joined its cluster yet; retrying");
+            tracing::warn!(
+                code = "not_joined",
+                reason,
+                "this node has not joined its cluster yet; retrying"
+            );
             self.set_phase(Phase::Entering { reason });
         }
     }

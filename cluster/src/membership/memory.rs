@@ -132,7 +132,7 @@ fn write_token(path: &Path, runs: &str) {
         file.set_len(to_u64(runs.len()))
     };
     if let Err(error) = write() {
-        tracing::error!(%error, "node.data cannot be written, so the memory will not outlast this run");
+        tracing::error!(code = "data_folder_unwritable", %error, "node.data cannot be written, so the memory will not outlast this run");
     }
 }
 

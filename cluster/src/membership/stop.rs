@@ -20,7 +20,7 @@ impl ReconcilerShared {
         };
         let sealed = seal.await;
         if let Err(error) = &sealed {
-            tracing::error!(%error, "the memory is not saved; the next start will be empty");
+            tracing::error!(code = "memory_not_saved", %error, "the memory is not saved; the next start will be empty");
         }
         sealed.is_ok()
     }

@@ -59,7 +59,10 @@ impl Monitor {
             if let Some(reason) = &error
                 && error != logged_error
             {
-                tracing::warn!(%reason, "the files in cluster.certs are unusable; keeping the previous certificate");
+                tracing::warn!(
+                    code = "certs_unusable", %reason,
+                    "the files in cluster.certs are unusable; keeping the previous certificate"
+                );
             }
             logged_error = error;
 
@@ -69,7 +72,7 @@ impl Monitor {
             };
             slow_checks = slow_checks.saturating_add(1);
             if slow_checks >= SLOW_CHECKS_MIN && quiet_until.passed(self.clock.now()) {
-                tracing::warn!("{warning}");
+                tracing::warn!(code = "round_trip_slow", "{warning}");
                 quiet_until = self.clock.deadline(WARN_EVERY);
             }
         }
@@ -89,7 +92,13 @@ impl Monitor {
             metrics::gauge!("ultrakv_cluster_limit_used", "limit" => name).set(used as f64);
             metrics::gauge!("ultrakv_cluster_limit_max", "limit" => name).set(max as f64);
             if limit.is_near() && near.insert(name) {
-                tracing::warn!(limit = name, used, max, "at this limit {effect}; {advice}");
+                tracing::warn!(
+                    code = "cluster_limit",
+                    limit = name,
+                    used,
+                    max,
+                    "at this limit {effect}; {advice}"
+                );
             } else if used < max / 4 * 3
                 && near.remove(name)
                 && let Some(reports) = self

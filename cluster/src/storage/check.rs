@@ -61,7 +61,11 @@ pub(crate) fn load(
     } else if marker.read().is_some_and(|id| Some(id) != image.id(member)) {
         return Err(StorageError::Missing);
     } else if damage.repaired > 0 {
-        tracing::warn!(repairs = damage.repaired, "repaired the entry log");
+        tracing::warn!(
+            code = "entry_log_repaired",
+            repairs = damage.repaired,
+            "repaired the entry log"
+        );
     }
     let is_named = member.is_some() || check_domains(plan, disk, &image, now)?;
     let id = image.id(member).filter(|_| is_named);
@@ -105,6 +109,7 @@ fn set_aside_damaged_log(
     folders.marker().remove()?;
     let file = journal.set_aside("damaged")?;
     tracing::error!(
+        code = "entry_log_damaged",
         file,
         "the entry log is damaged; copying the entries from the other members"
     );

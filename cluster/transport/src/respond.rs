@@ -35,7 +35,7 @@ pub(super) async fn guarded(
         Ok(Ok(response)) => response,
         Ok(Err(_)) => {
             meters.response_failed("lane_panic");
-            tracing::error!(peer = %node, "the handler of a peer's request panicked");
+            tracing::error!(code = "panic", peer = %node, "the handler of a peer's request panicked");
             Err(refused(
                 "lane_panic",
                 "the node failed while it answered",

@@ -83,6 +83,7 @@ impl Store {
         let mut state = self.state.lock();
         if is_stuck && !state.is_stalled {
             tracing::error!(
+                code = "disk_unresponsive",
                 folder,
                 "the disk does not respond; its blocks are misses until it does"
             );

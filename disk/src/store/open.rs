@@ -173,7 +173,7 @@ impl Store {
             }
             drop(state);
             if let Err(error) = is_loaded {
-                tracing::warn!(segment = number, %error, "discarding a segment with a damaged index");
+                tracing::warn!(code = "disk_file_damaged", segment = number, %error, "discarding a segment with a damaged index");
                 self.state.lock().report.damaged += 1;
                 self.retire(&mut writer, number);
             }
@@ -268,7 +268,11 @@ impl Store {
         let sealed = contents.get(HEADER_BYTES..).unwrap_or_default();
         let body = unseal(sealed, 0).map(<[u8]>::to_vec);
         if body.is_none() {
-            tracing::warn!("the {} file of the disk tier is damaged", file.name());
+            tracing::warn!(
+                code = "disk_file_damaged",
+                "the {} file of the disk tier is damaged",
+                file.name()
+            );
         }
         Ok(body.or_else(|| repair(sealed, 0)))
     }

@@ -110,7 +110,7 @@ impl Store {
             || writer.faults.errors >= ERRORS_MAX
             || state.report.limit_bytes < ROOM_SEGMENTS * writer.segment_bytes;
         if is_unusable && state.report.status == Status::Ready {
-            tracing::error!(%error, "the disk cannot be written; it takes no new blocks");
+            tracing::error!(code = "disk_unwritable", %error, "the disk cannot be written; it takes no new blocks");
             state.report.status = Status::Failed;
             state.drop_queue();
         }
@@ -120,7 +120,7 @@ impl Store {
     pub(super) fn set_detached(&self, error: &io::Error) {
         let mut state = self.state.lock();
         if state.report.status == Status::Ready {
-            tracing::error!(%error, "the disk is gone; its blocks are misses until it is mounted again");
+            tracing::error!(code = "disk_gone", %error, "the disk is gone; its blocks are misses until it is mounted again");
             state.report.status = Status::Failed;
         }
         state.report.last_error = Some(error.to_string());
@@ -129,7 +129,7 @@ impl Store {
     }
 
     pub(crate) fn record_error(&self, message: &str, error: &io::Error) {
-        tracing::warn!(%error, "{message}");
+        tracing::warn!(code = "disk_error", %error, "{message}");
         let report = &mut self.state.lock().report;
         report.write_errors += 1;
         report.last_error = Some(error.to_string());

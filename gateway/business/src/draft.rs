@@ -314,7 +314,7 @@ impl From<DraftError> for Fault {
             }
         };
         if let ProcessError::Model { reason } = &error {
-            tracing::error!(%reason, "the model failed to generate a document");
+            tracing::error!(code = "generation_failed", %reason, "the model failed to generate a document");
         }
         Self {
             retry_after_s: error.retry_after_s(),

@@ -356,7 +356,10 @@ impl Webhooks {
         };
         match store.create_as(service, id, new, deadline).await {
             Err(TaskError::Full) => {
-                tracing::error!(service, to = ?order.to, message = %id, "dropped a webhook message: the delivery queue is full");
+                tracing::error!(
+                    code = "webhook_queue_full", service, to = ?order.to, message = %id,
+                    "dropped a webhook message: the delivery queue is full"
+                );
                 metrics::counter!(LOST, "service" => service.to_owned()).increment(1);
                 Ok(())
             }

@@ -8,7 +8,6 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -17,14 +16,14 @@ use tokio::task::JoinHandle;
 use ultrakv_base::to_u64;
 use ultrakv_config::AuditSettings;
 
+use crate::log_limit::LogLimit;
+
 #[doc(hidden)]
 #[deprecated = "use `AuditWriter`"]
 pub use self::AuditWriter as Writing;
 
 /// The limit on lines queued for the audit log's file.
 const WAITING_MAX: usize = 4_096;
-/// The limit on lines per second written to the node's log, if no file is configured.
-const LOGGED_MAX: u32 = 100;
 /// How long a stopping node waits for queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -60,9 +59,31 @@ pub(crate) struct Record<'r> {
     pub(crate) status: u16,
     /// The request's id, as in its response and in the node's log.
     pub(crate) request_id: &'r str,
+    /// The id of the request's trace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) trace_id: Option<String>,
     /// What the request did, if its route says so.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) result: Option<&'r AuditResult>,
+}
+
+impl Record<'_> {
+    /// Writes the record to the node's log: its JSON as the message, and what it is searched by as fields.
+    fn log(&self, json: &str) {
+        tracing::info!(
+            target: "ultrakv_audit",
+            request_id = Some(self.request_id).filter(|id| !id.is_empty()),
+            trace_id = self.trace_id,
+            outcome = self.outcome,
+            code = self.code,
+            who = self.who,
+            service = self.service,
+            method = self.method,
+            route = self.route,
+            status = self.status,
+            "{json}"
+        );
+    }
 }
 
 /// An extension of a response, which becomes the `result` of its audit record. It must hold nothing that the client sent.
@@ -83,24 +104,8 @@ pub struct Audit {
     file: Option<mpsc::Sender<Vec<u8>>>,
     /// The queue that receives a copy of each audit line for the database.
     database: Option<mpsc::Sender<String>>,
-    recent: Arc<Recent>,
-}
-
-/// The current second, and the number of audit lines logged during it.
-#[derive(Debug, Default)]
-struct Recent {
-    second: AtomicU64,
-    lines: AtomicU32,
-}
-
-impl Recent {
-    /// Counts a line and returns whether it is within the rate limit, which keeps a flood of refusals from filling the log.
-    fn try_admit(&self, second: u64) -> bool {
-        if self.second.swap(second, Ordering::Relaxed) != second {
-            self.lines.store(0, Ordering::Relaxed);
-        }
-        self.lines.fetch_add(1, Ordering::Relaxed) < LOGGED_MAX
-    }
+    /// Keeps a flood of refusals from filling the node's log.
+    log_limit: Arc<LogLimit>,
 }
 
 /// The task that writes audit lines to the file.
@@ -124,7 +129,7 @@ impl Audit {
         let writing = tokio::task::spawn_blocking(move || {
             while let Some(line) = waiting.blocking_recv() {
                 if let Err(error) = file.write(&line) {
-                    tracing::error!(%error, "cannot write a line to the audit log");
+                    tracing::error!(code = "audit_lost", %error, "cannot write a line to the audit log");
                     metrics::counter!("ultrakv_audit_lost_total").increment(1);
                 }
             }
@@ -156,9 +161,8 @@ impl Audit {
             }
         }
         let Some(file) = &self.file else {
-            if self.recent.try_admit(record.at_unix_ms / 1_000) {
-                let line = String::from_utf8_lossy(&line);
-                tracing::info!(target: "ultrakv_audit", "{line}");
+            if self.log_limit.try_admit(record.at_unix_ms) {
+                record.log(&String::from_utf8_lossy(&line));
             } else {
                 metrics::counter!("ultrakv_audit_lost_total").increment(1);
             }
@@ -175,7 +179,10 @@ impl AuditWriter {
     /// Waits briefly until every [`Audit`] has been dropped and its lines are written.
     pub async fn end(self) {
         if tokio::time::timeout(FLUSH_TIMEOUT, self.0).await.is_err() {
-            tracing::warn!("the last lines of the audit log may be missing");
+            tracing::warn!(
+                code = "audit_lost",
+                "the last lines of the audit log may be missing"
+            );
         }
     }
 }
@@ -250,14 +257,6 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn log_output_is_rate_limited() {
-        let recent = Recent::default();
-        let logged = (0..200).filter(|_| recent.try_admit(7)).count();
-        assert_eq!(u32::try_from(logged), Ok(LOGGED_MAX));
-        assert!(recent.try_admit(8));
-    }
 
     #[test]
     fn full_file_is_rotated_and_the_oldest_is_deleted() {

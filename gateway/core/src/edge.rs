@@ -3,6 +3,8 @@
 //! Every failure, including a panic, is returned as a problem with the request id, in the error format of its path. Logs and
 //! metrics use the route pattern, never the path, so that they contain no keys or prompts.
 
+mod body;
+mod log;
 mod meters;
 pub mod spans;
 pub mod trace;
@@ -11,6 +13,7 @@ use std::cell::Cell;
 use std::pin::pin;
 use std::time::Duration;
 
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{FromRequestParts, MatchedPath, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -19,6 +22,9 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Instrument, Span};
 use ultrakv_actors::clock::Clock;
 
+use self::body::TracedBody;
+use self::log::PendingRequest;
+pub use self::log::log_partial_failure;
 use self::meters::Meters;
 use self::spans::RequestSpan;
 pub use self::trace::{TRACEPARENT, onward};
@@ -150,8 +156,9 @@ impl Edge {
             .is_audited(request.method(), request.uri().path());
         request.extensions_mut().insert(id.clone());
         let peer = request.extensions().get::<Peer>().map(|peer| peer.0);
+        // At the highest level, so that a line has the ids whatever `log.level` is.
         let new_span = || {
-            tracing::info_span!(
+            tracing::error_span!(
                 "request", door = self.listener.name(), method, route = %route, request_id = id.as_str(),
                 trace_id = trace.id(), peer = peer.map(tracing::field::display),
             )
@@ -159,11 +166,14 @@ impl Edge {
         // A span is a tenth of what an entry request costs, and such a request logs nothing unless it fails.
         let is_debugged = LevelFilter::current() >= LevelFilter::DEBUG;
         let span = (is_debugged || route != ENTRY_ROUTE).then(new_span);
+        let pending = PendingRequest::new(|| span.clone().unwrap_or_else(new_span), stopwatch);
 
         let exported = trace.span(|| format!("{method} {route}"));
         let exported = exported.map(RequestSpan::new);
         let future = pin!(next(request));
-        let future = trace::within(trace, &id, RequestSpan::scope(exported.clone(), future));
+        let origin = trace.origin(&id, exported.is_some());
+        let future =
+            ultrakv_cluster::trace::within(origin, RequestSpan::scope(exported.clone(), future));
         let future = IS_AUDITED.scope(Cell::new(is_audited), async {
             (future.await, IS_AUDITED.with(Cell::get))
         });
@@ -178,6 +188,7 @@ impl Edge {
                 method,
                 route,
                 id: &id,
+                trace,
                 at_unix_ms: self.clock.unix().0,
             };
             self.audit.write(&about.record(&response));
@@ -187,22 +198,12 @@ impl Edge {
             render_for_anthropic(&mut response);
         }
         let elapsed = stopwatch.elapsed();
-        let elapsed_ms = milliseconds(elapsed);
-        if status.is_server_error() {
-            let _entered = span.unwrap_or_else(new_span).entered();
-            tracing::warn!(status = status.as_u16(), elapsed_ms, "request failed");
-        } else if is_debugged {
-            let _entered = span.map(Span::entered);
-            tracing::debug!(status = status.as_u16(), elapsed_ms, "request answered");
-        }
+        pending.log_response(&response, elapsed);
         self.meters
             .record(self.listener, route, method, status, elapsed);
         self.time_generation(route, elapsed);
         response.headers_mut().insert(REQUEST_ID, id.0);
-        match exported {
-            Some(span) => span.respond(response),
-            None => response,
-        }
+        with_spans(response, span, exported)
     }
 
     fn time_generation(&self, route: &str, elapsed: Duration) {
@@ -213,8 +214,21 @@ impl Edge {
     }
 }
 
-fn milliseconds(elapsed: Duration) -> f64 {
-    f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0
+/// Moves a request's spans into its body, if that is a stream or the request is traced.
+fn with_spans(response: Response, span: Option<Span>, exported: Option<RequestSpan>) -> Response {
+    if let Some(exported) = &exported {
+        exported.set_status(response.status());
+    } else if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let span = span.unwrap_or_else(Span::none);
+    response.map(|body| {
+        Body::new(TracedBody {
+            body,
+            span,
+            exported,
+        })
+    })
 }
 
 fn render_for_anthropic(response: &mut Response) {
@@ -230,6 +244,7 @@ struct AuditedRequest<'r> {
     method: &'static str,
     route: &'r str,
     id: &'r RequestId,
+    trace: trace::Trace,
     at_unix_ms: u64,
 }
 
@@ -256,6 +271,7 @@ impl<'r> AuditedRequest<'r> {
             route: self.route,
             status: status.as_u16(),
             request_id: self.id.as_str(),
+            trace_id: Some(self.trace.id()),
             result: found.get(),
         }
     }
@@ -276,6 +292,7 @@ pub fn panicked(cause: Box<dyn std::any::Any + Send + 'static>) -> Response {
     let message = cause.downcast_ref::<&str>().copied();
     let message = message.or_else(|| cause.downcast_ref::<String>().map(String::as_str));
     tracing::error!(
+        code = "panic",
         panic = message.unwrap_or("non-string payload"),
         "a handler panicked"
     );

@@ -99,6 +99,7 @@ impl Gate {
                 route: operation,
                 status: problem.status().as_u16(),
                 request_id: "",
+                trace_id: None,
                 result: None,
             });
         }

@@ -10,6 +10,7 @@ pub mod extract;
 pub mod gate;
 pub mod language;
 pub mod limits;
+mod log_limit;
 pub mod openapi;
 pub mod outbound;
 pub mod problem;

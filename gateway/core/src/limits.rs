@@ -184,6 +184,7 @@ pub fn connections_max(listener: ListenerKind, requested: u32) -> usize {
             );
         } else {
             tracing::warn!(
+                code = "file_limit_low",
                 door,
                 asked = requested,
                 possible,

@@ -95,7 +95,10 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                 ReloadOutcome::Changed
             }
             Err(error) => {
-                tracing::error!(setting = self.key, %error, "the changed files are invalid; keeping the previous contents");
+                tracing::error!(
+                    code = "reload_failed", setting = self.key, %error,
+                    "the changed files are invalid; keeping the previous contents"
+                );
                 ReloadOutcome::Refused
             }
         }

@@ -298,7 +298,7 @@ impl Acceptor {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(door = self.plan.name, %error, "cannot accept a connection");
+                    tracing::warn!(code = "accept_failed", door = self.plan.name, %error, "cannot accept a connection");
                     metrics::counter!("ultrakv_connections_failed_total", "door" => self.plan.name)
                         .increment(1);
                     tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -59,7 +59,7 @@ impl BackgroundVerifier {
         let thread = std::thread::Builder::new().name("verifier".to_owned());
         if let Err(error) = runtime.and_then(|runtime| thread.spawn(move || runtime.block_on(work)))
         {
-            tracing::warn!(%error, "background verification did not start; each load is hashed in full");
+            tracing::warn!(code = "verifier_unavailable", %error, "background verification did not start; each load is hashed in full");
             return None;
         }
         Some(Self(waker))

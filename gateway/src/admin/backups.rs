@@ -112,7 +112,9 @@ async fn export(
     timer.set(PART_TIME_MAX);
     let chunks = chunks?
         .inspect_ok(move |_| timer.set(PART_TIME_MAX))
-        .inspect_err(|error| tracing::warn!(%error, "a backup was aborted"));
+        .inspect_err(
+            |error| tracing::warn!(code = "backup_interrupted", %error, "a backup was aborted"),
+        );
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream"),
         (header::CACHE_CONTROL, "no-store"),

@@ -270,7 +270,7 @@ async fn forget(
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<LayoutResponse>, Problem> {
     let layout = state.cluster.remove_dead(node, deadline).await?;
-    tracing::warn!(%node, "a member was forgotten");
+    tracing::warn!(code = "member_forgotten", %node, "a member was forgotten");
     Ok(JsonResponse(layout.into()))
 }
 

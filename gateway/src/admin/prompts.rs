@@ -178,6 +178,7 @@ async fn trace(
                 match lookups.recv().await {
                     Ok(lookup) => return Some((lookup, lookups)),
                     Err(RecvError::Lagged(prompts)) => tracing::warn!(
+                        code = "trace_incomplete",
                         prompts,
                         "a trace lacks prompts, because it is read too slowly"
                     ),

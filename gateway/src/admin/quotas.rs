@@ -121,7 +121,12 @@ pub(crate) fn warn_about_small_quotas(state: &AppState) {
             ..QuotaRecord::default()
         };
         if let Err(problem) = check_parts(state, name, &quota) {
-            tracing::warn!(service = name, "services.{name}: {}", problem.detail());
+            tracing::warn!(
+                code = "quota_invalid",
+                service = name,
+                "services.{name}: {}",
+                problem.detail()
+            );
         }
     }
 }

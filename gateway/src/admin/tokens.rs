@@ -253,7 +253,7 @@ impl TokenBody {
 fn generate_token() -> Result<String, Problem> {
     let mut secret = [0_u8; 32];
     getrandom::fill(&mut secret).map_err(|error| {
-        tracing::error!(%error, "the system's random number generator failed");
+        tracing::error!(code = "random_failed", %error, "the system's random number generator failed");
         Problem::internal("randomness")
     })?;
     Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(secret)))

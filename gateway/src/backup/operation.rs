@@ -214,7 +214,7 @@ impl Backups {
                 .await;
             match &restored {
                 Ok(report) => tracing::info!(?report, "a backup was restored"),
-                Err(error) => tracing::warn!(%error, "a restore failed"),
+                Err(error) => tracing::warn!(code = "restore_failed", %error, "a restore failed"),
             }
             restored
         });

@@ -89,7 +89,7 @@ impl Bucket {
         if uploaded.is_ok() {
             upload.finish().await.map_err(s3_error)?;
         } else if let Err(error) = upload.abort().await {
-            tracing::warn!(%error, "failed to abort the upload of a backup");
+            tracing::warn!(code = "backup_storage", %error, "failed to abort the upload of a backup");
         }
         uploaded
     }

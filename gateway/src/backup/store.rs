@@ -240,7 +240,7 @@ impl Location {
         let (_, chunks) = self.join(&archive.name).read().await?;
         match verify(chunks).await {
             Err(error @ (BackupError::Damaged(_) | BackupError::Newer(_))) => {
-                tracing::warn!(name = archive.name, %error, "an archive does not count as kept");
+                tracing::warn!(code = "backup_unreadable", name = archive.name, %error, "an archive does not count as kept");
                 Ok(false)
             }
             verified => verified.map(|_| true),

@@ -129,7 +129,7 @@ impl Session {
         let Some(state) = state.filter(|state| state.starts_with(DATA_EXCEPTION)) else {
             return Err(error);
         };
-        tracing::error!(%state, "the database rejected audit records; is its encoding UTF8?");
+        tracing::error!(code = "database_records_lost", %state, "the database rejected audit records; is its encoding UTF8?");
         self.client.batch_execute("ROLLBACK").await?;
         Ok(false)
     }

@@ -18,7 +18,7 @@ pub(super) fn bind(
     let socket = match LocalSocket::bind(settings.binary.socket.as_deref()) {
         Ok(socket) => socket,
         Err(error) if settings.binary.socket.is_none() => {
-            tracing::warn!(%error, "engines on this machine will use TCP");
+            tracing::warn!(code = "socket_unavailable", %error, "engines on this machine will use TCP");
             return Ok(None);
         }
         Err(error) => {
@@ -32,7 +32,7 @@ pub(super) fn bind(
     // The file's mode must protect a socket that needs no token, or that spares its clients their certificates.
     let is_protected = settings.auth.asks_proof() && settings.http.tls_client_ca.is_none();
     if is_protected && let Err(error) = socket.open_to_all_users() {
-        tracing::warn!(%error, "engines of other users will use TCP");
+        tracing::warn!(code = "socket_unavailable", %error, "engines of other users will use TCP");
     }
     Ok(Some(socket))
 }

@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ultrakv_actors::{MemoryFolder, StopReason, buffer_limit};
-use ultrakv_config::Loaded;
+use ultrakv_config::{Loaded, LogFormat};
 
 use crate::announce::Announcement;
 use crate::args::StartArguments;
@@ -14,8 +14,39 @@ use crate::{heap, memory, numa, settings, telemetry};
 
 /// Starts the node and serves until it is stopped.
 pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
+    let loaded = match load_and_start_log(arguments) {
+        Ok(loaded) => loaded,
+        Err(failure) => return Err(log_bad_settings(arguments, failure)),
+    };
+    let log = loaded.settings.log.clone();
+    let outcome = run_node(arguments, loaded);
+    let outcome = outcome.map_err(|failure| telemetry::log_failure(&log, failure));
+    telemetry::flush_log();
+    outcome
+}
+
+fn load_and_start_log(arguments: &StartArguments) -> Result<Loaded, Failure> {
     let loaded = settings::load(&arguments.settings)?;
-    telemetry::start_log(&loaded.settings.log)?;
+    telemetry::start_log(&loaded.settings.log, &loaded.settings.node.name)?;
+    Ok(loaded)
+}
+
+/// Logs why the settings were refused, if they ask for a log of JSON lines all the same.
+fn log_bad_settings(arguments: &StartArguments, failure: Failure) -> Failure {
+    let Some(mut settings) = settings::load_unchecked(&arguments.settings) else {
+        return failure;
+    };
+    // The level may be what is wrong.
+    "error".clone_into(&mut settings.log.level);
+    if settings.log.format != LogFormat::Json
+        || telemetry::start_log(&settings.log, &settings.node.name).is_err()
+    {
+        return failure;
+    }
+    telemetry::log_failure(&settings.log, failure)
+}
+
+fn run_node(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure> {
     // A shell's usual 1 024 files are fewer than `limits.connections_max`.
     raise_limit(Resource::Nofile);
     if loaded.settings.hardware().rdma {
@@ -33,7 +64,6 @@ pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
     let outcome = runtime.block_on(serve(arguments, loaded));
     // A generation that was cut off by the deadline may still be computing on a blocking thread; it is not waited for.
     runtime.shutdown_background();
-    telemetry::flush_log();
     outcome
 }
 
@@ -48,7 +78,7 @@ fn raise_limit(resource: Resource) {
         maximum,
     };
     if let Err(error) = setrlimit(resource, all) {
-        tracing::warn!(?resource, ?current, %error, "cannot raise a limit");
+        tracing::warn!(code = "limit_not_raised", ?resource, ?current, %error, "cannot raise a limit");
     }
 }
 
@@ -139,7 +169,7 @@ fn actors_stopped(reason: StopReason) -> Failure {
         StopReason::Asked => "an internal stop was requested".to_owned(),
         StopReason::Failed(why) => why,
     };
-    Failure::new(Status::Failed, format!("the node's actors stopped: {why}"))
+    Failure::new(Status::Failed, format!("the node's actors stopped: {why}")).code("actors_stopped")
 }
 
 /// Logs the listener addresses, and writes them to the announce file if one was requested.

@@ -47,7 +47,7 @@ impl DownloadProgress for LogProgress {
     }
 
     fn warn(&mut self, message: &str) {
-        tracing::warn!("{message}");
+        tracing::warn!(code = "model_download", "{message}");
     }
 
     fn received(&mut self, done: u64, total: u64) {

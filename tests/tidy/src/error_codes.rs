@@ -1,4 +1,5 @@
 //! Compares the table of error codes in `docs/reference/errors.md`, and their Spanish texts, with the sources, which it reads as text.
+//! Also checks that the log's warnings and errors have codes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -137,4 +138,24 @@ fn spanish_details_translate_existing_messages() {
     let literals = patterns.flat_map(|pattern| pattern.trim_end_matches("{*}").split("{}"));
     let missing = Vec::from_iter(literals.filter(|literal| !sources.contains(literal)));
     assert!(missing.is_empty(), "no message has {missing:?}");
+}
+
+/// Operators search and group the log by these codes.
+#[test]
+fn every_logged_warning_and_error_has_a_code() {
+    let mut found = Vec::new();
+    let sources = sources(&[
+        "actors", "cluster", "config", "disk", "gateway", "gpu", "model", "node", "services",
+    ]);
+    for call in ["warn!(", "error!("] {
+        for arguments in sources.split(call).skip(1) {
+            let fields = arguments.split('"').next().unwrap_or_default();
+            let mut words = fields.split(|it: char| !it.is_alphanumeric() && it != '_');
+            if !words.any(|word| word == "code") {
+                let start: String = arguments.chars().take(120).collect();
+                found.push(format!("{call}{start}"));
+            }
+        }
+    }
+    assert_none("log lines without a `code` field", &found);
 }

@@ -143,6 +143,7 @@ impl LogStore {
         let is_fast_enough = u128::from(worst_us) < limit.as_micros();
         if !is_fast_enough {
             tracing::warn!(
+                code = "raft_disk_slow",
                 flush_p999_us = worst_us,
                 limit_ms = u64::try_from(limit.as_millis()).ok(),
                 "this disk flushes too slowly for the Raft heartbeat; use a faster one, or on every node set \

@@ -173,7 +173,10 @@ impl Leftovers {
                     // Flush, because the disk may move live data and reuse its old location.
                     if let Err(error) = self.remove_some(disk).and_then(|()| disk.flush()) {
                         // The next write fails too, and its caller gets the error.
-                        tracing::warn!(%error, "failed to remove purged log entries; they remain until the next start");
+                        tracing::warn!(
+                            code = "raft_purge_failed", %error,
+                            "failed to remove purged log entries; they remain until the next start"
+                        );
                         self.0.clear();
                     }
                 }
@@ -211,7 +214,7 @@ fn write_all(disk: &dyn Disk, clock: &Clock, jobs: &Receiver<Job>, stats: &Mutex
             leftovers.remove_some(disk)
         });
         if let Err(error) = outcome {
-            tracing::error!(%error, "the Raft log store failed; this member is stopping");
+            tracing::error!(code = "raft_log_failed", %error, "the Raft log store failed; this member is stopping");
             // The durable state is now unknown, so stop writing. Later jobs find the queue closed.
             for done in waiting {
                 let _ = done.send(Err(LogError::Disk(DiskError {

@@ -216,7 +216,10 @@ impl Leadership {
                 continue;
             }
             let slack_ms = slack_us / 1_000;
-            tracing::warn!(node = %incarnation.node, slack_ms, "a node's tenure expired; it is marked down until it renews");
+            tracing::warn!(
+                code = "tenure_expired", node = %incarnation.node, slack_ms,
+                "a node's tenure expired; it is marked down until it renews"
+            );
             metrics::counter!("ultrakv_tenure_down_total").increment(1);
             let declared = DownDeclaration {
                 incarnation,

@@ -415,7 +415,9 @@ impl EntryShard {
                         self.shared.links.callers.post(peer, frame);
                     }
                 }
-                Err(error) => tracing::warn!(%peer, %error, "failed to send replication messages"),
+                Err(error) => {
+                    tracing::warn!(code = "replication_failed", %peer, %error, "failed to send replication messages")
+                }
             }
         }
     }
@@ -443,7 +445,10 @@ impl ShardExtension for EntryShard {
         let mut is_for_clients = !messages.is_empty();
         for ExtensionMessage { body, permit } in messages {
             let Ok(message) = body.downcast::<ExtensionMsg>() else {
-                tracing::warn!("the shard extension received a message of unknown type");
+                tracing::warn!(
+                    code = "shard_message_unknown",
+                    "the shard extension received a message of unknown type"
+                );
                 continue;
             };
             is_for_clients &= matches!(*message, ExtensionMsg::Window(..));

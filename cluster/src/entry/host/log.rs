@@ -150,6 +150,7 @@ impl EntryLog {
             is_lagging,
         ) {
             (false, true) => tracing::error!(
+                code = "entry_log_slow",
                 "the disk of persistence.path hangs, or is too slow for the entry log"
             ),
             (true, false) => tracing::info!("the entry log keeps up again"),
@@ -286,7 +287,7 @@ impl EntryLog {
         let records = snapshot.records().map(Self::encode);
         if let Err(error) = fits.and_then(|()| compaction.run(records, &self.journal)) {
             counter!(ERRORS).increment(1);
-            tracing::warn!(%error, "failed to compact the entry log");
+            tracing::warn!(code = "entry_log_not_compacted", %error, "failed to compact the entry log");
             return false;
         }
         let namespaces = Filter::of(&snapshot);
@@ -321,7 +322,10 @@ impl EntryLog {
         if let Some(marker) = marker.filter(|_| written.is_ok()) {
             self.state.lock().marker = None;
             if let Err(error) = marker.write(self.id) {
-                tracing::warn!(%error, "cannot write to node.data; a start without the entry log will not be noticed");
+                tracing::warn!(
+                    code = "data_folder_unwritable", %error,
+                    "cannot write to node.data; a start without the entry log will not be noticed"
+                );
             }
         }
         match &written {
@@ -333,7 +337,7 @@ impl EntryLog {
             }
             Err(error) => {
                 counter!(ERRORS).increment(1);
-                tracing::error!(%error, "failed to write the entry log");
+                tracing::error!(code = "entry_log_failed", %error, "failed to write the entry log");
             }
         }
         written.is_ok()

@@ -131,6 +131,6 @@ impl Inner {
 }
 
 pub(super) fn undecodable(owner: Incarnation, error: &WireError) -> Attempt {
-    tracing::warn!(node = %owner.node, %error, "failed to decode the slot owner's response");
+    tracing::warn!(code = "peer_message_invalid", node = %owner.node, %error, "failed to decode the slot owner's response");
     Attempt::InDoubt(RequestError::Stopped)
 }

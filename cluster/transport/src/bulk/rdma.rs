@@ -122,7 +122,11 @@ impl BulkTransport {
         };
         let problem = devices.as_ref().err().cloned();
         if let Some(problem) = &problem {
-            tracing::warn!(problem, "RDMA is not available, so blocks travel by TCP");
+            tracing::warn!(
+                code = "rdma_unavailable",
+                problem,
+                "RDMA is not available, so blocks travel by TCP"
+            );
         }
         let devices = devices.into_iter().flatten().enumerate();
         self.shared.rdma.get_or_init(|| Rdma {
@@ -152,7 +156,7 @@ impl Rdma {
             self.meters.failures.increment(1);
             if before.is_none_or(|it| it.is_ok()) {
                 let device = rail.device.name();
-                tracing::warn!(%peer, device, reason, "RDMA failed, so blocks travel by TCP");
+                tracing::warn!(code = "rdma_link_failed", %peer, device, reason, "RDMA failed, so blocks travel by TCP");
             }
         }
     }

@@ -114,7 +114,7 @@ pub(super) async fn accept(
         let (socket, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "failed to accept a peer connection");
+                tracing::warn!(code = "accept_failed", %error, "failed to accept a peer connection");
                 sleep(REFUSED_PAUSE).await;
                 continue;
             }

@@ -272,6 +272,7 @@ impl NodeEventSubscription for Events {
     fn node_session_opened(&self, session: NodeServerSessionInformation) {
         if parse_label(&session.peer_addr).is_none() {
             tracing::warn!(
+                code = "peer_unauthenticated",
                 from = session.peer_addr,
                 "closing a mesh session from an unauthenticated peer"
             );

@@ -50,7 +50,11 @@ impl Actor for ReportActor {
         let report = (self.reporter)().await;
         if report.len() > REPORT_BYTES_MAX {
             // Without a reply the requester times out, whereas an oversized reply would end the session.
-            tracing::error!(bytes = report.len(), "this node's report is too long");
+            tracing::error!(
+                code = "report_too_long",
+                bytes = report.len(),
+                "this node's report is too long"
+            );
             return Ok(());
         }
         // The requester may have given up.

@@ -193,6 +193,6 @@ async fn stream(
     let handled = AssertUnwindSafe(async { shared.responder.stream(node, first, stream).await });
     if handled.catch_unwind().await.is_err() {
         shared.meters.response_failed("lane_panic");
-        tracing::error!(peer = %node, "the handler of a peer's stream panicked");
+        tracing::error!(code = "panic", peer = %node, "the handler of a peer's stream panicked");
     }
 }

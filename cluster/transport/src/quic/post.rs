@@ -178,6 +178,6 @@ fn dispatch(shared: &Shared, peer: NodeId, message: PeerMessage) {
     }));
     if taken.is_err() {
         shared.meters.response_failed("lane_panic");
-        tracing::error!(%peer, "the handler of a peer's one-way message panicked");
+        tracing::error!(code = "panic", %peer, "the handler of a peer's one-way message panicked");
     }
 }

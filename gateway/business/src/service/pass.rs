@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode;
 use serde_json::{Map, Value, json};
 use ultrakv_config::Method;
+use ultrakv_gateway_core::edge::log_partial_failure;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::action::{Call, Events};
@@ -39,6 +40,7 @@ pub(super) async fn call_internal(
 
 /// Converts a problem into a status and a JSON body, in the caller's language.
 pub(super) fn problem_response(call: &Call, problem: Problem) -> (StatusCode, Value) {
+    log_partial_failure(&problem);
     let problem = problem.said_in(super::language::language(call.language));
     let body = problem.body(Some(&call.request_id));
     let json = serde_json::to_value(body).unwrap_or_default();

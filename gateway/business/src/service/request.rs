@@ -245,7 +245,7 @@ impl Endpoint {
             // Good values and a failing expression: the profile's fault, not the caller's.
             let file = &self.service.file;
             let line = self.route.route.line;
-            tracing::error!(file, line, part, %error, "a profile expression failed");
+            tracing::error!(code = "profile_broken", file, line, part, %error, "a profile expression failed");
             Problem::internal("profile_broken")
         })
     }

@@ -17,6 +17,7 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{ClusterHandle, EntryError, OnlyIf};
 use ultrakv_config::Keep;
+use ultrakv_gateway_core::edge::log_partial_failure;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::events::{json_event, response};
 
@@ -134,6 +135,7 @@ impl StreamingResponse {
         let rest = futures::stream::unfold((self, permit), |(mut streaming, permit)| async move {
             let event = streaming.next().await?;
             let event = event.unwrap_or_else(|problem| {
+                log_partial_failure(&problem);
                 let body = problem.body(Some(&streaming.request_id));
                 json_event(Event::default().event("error"), &body)
             });

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::watch;
+use tracing::Instrument as _;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cluster::Incarnation;
 
@@ -12,6 +13,7 @@ use super::Tasks;
 use super::commit::insist;
 use super::error::TaskError;
 use super::index::Row;
+use super::log;
 use super::task_record::{Fault, Status, TaskRecord};
 use super::work::{Job, Progress, Stop, TaskOutput};
 
@@ -72,7 +74,7 @@ impl Attempt {
         let progress = Progress::default();
         progress.raise(record.progress);
         let outcome = tokio::select! {
-            outcome = record.ordered_by.resume(self.work(&record, progress.clone()).boxed()) => outcome,
+            outcome = log::traced(&self.service, &record, self.work(&record, progress.clone()).boxed()).boxed() => outcome,
             () = self.report_progress(&record, &progress) => Err(Stop::Lost),
         };
         self.end(&record, outcome).await
@@ -227,7 +229,10 @@ impl Attempt {
     /// Finalizes the ended task, or defers that to a later poll if it fails.
     async fn finalize(&self, record: &TaskRecord) -> Result<(), TaskError> {
         let service = &self.service;
-        let finalized = insist!(self.tasks, deadline => record.ordered_by.resume(self.tasks.finalize(service, record, deadline).boxed()));
+        let finalized = insist!(self.tasks, deadline => {
+            let finalize = self.tasks.finalize(service, record, deadline).boxed();
+            record.ordered_by.resume(finalize).instrument(log::span(service, record))
+        });
         let Err(error) = finalized else {
             return Ok(());
         };

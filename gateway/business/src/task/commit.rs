@@ -15,7 +15,7 @@ use super::index::TaskIndex;
 use super::records::{Decision, RecordRef};
 use super::task_record::{FileRecord, Payload, TaskRecord};
 use super::work::TaskOutput;
-use super::{Tasks, ended, index};
+use super::{Tasks, ended, index, log};
 
 /// How long the write of an attempt's outcome or state is retried while the store is unavailable.
 const RETRY_FOR: Duration = Duration::from_secs(60);
@@ -120,7 +120,12 @@ impl Tasks {
             added = Some(ended.overflow(bytes_max));
             Decision::Write(ended, ())
         });
-        listed.await?;
+        let listed = listed.await;
+        // Even if the write's outcome is unknown, because a retry may find the task listed.
+        if added.is_some() {
+            log::ended(service, record);
+        }
+        listed?;
         let Some(overflow) = added else {
             // It was listed before, and counted then.
             return Ok(());

@@ -44,6 +44,7 @@ pub mod export;
 mod id;
 mod index;
 mod list;
+mod log;
 mod records;
 pub(crate) mod render;
 mod task_record;
@@ -197,6 +198,7 @@ impl Tasks {
             let within = self.inner.clock.remaining(deadline);
             if tokio::time::timeout(within, left).await.is_err() {
                 tracing::warn!(
+                    code = "tasks_not_released",
                     "tasks were not released in time; other nodes will claim them when this node's heartbeat stops"
                 );
             }

@@ -327,7 +327,7 @@ fn piece_name(stem: &str, index: usize) -> String {
 
 fn parse<T: DeserializeOwned>(value: &[u8]) -> Result<T, TaskError> {
     serde_json::from_slice(value).map_err(|error| {
-        tracing::error!(%error, "a record of the task store cannot be read");
+        tracing::error!(code = "task_unreadable", %error, "a record of the task store cannot be read");
         TaskError::Unreadable
     })
 }

@@ -183,7 +183,7 @@ async fn render_stored(task: &TaskRecord, stored: &[u8]) -> Result<Bytes, TaskEr
         })
     });
     file.await.map(|file| file.bytes.into()).map_err(|fault| {
-        tracing::error!(task = %task.id, detail = fault.detail, "a stored document cannot be rendered");
+        tracing::error!(code = "render_failed", task = %task.id, detail = fault.detail, "a stored document cannot be rendered");
         TaskError::Unreadable
     })
 }
@@ -207,7 +207,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(
             outcome.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))
         }
         Err(panicked) => {
-            tracing::error!(%panicked, "document rendering panicked");
+            tracing::error!(code = "panic", %panicked, "document rendering panicked");
             let hint = "try another format, and report this with the document";
             Err(Fault::new(
                 "export_failed",

@@ -14,8 +14,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinError, JoinSet, spawn_blocking};
-use ultrakv_actors::clock::{Clock, Now};
+use ultrakv_actors::clock::{Clock, Deadline, Now};
+use ultrakv_cluster::trace;
 use ultrakv_gateway_core::auth::Payer;
+use ultrakv_gateway_core::edge::spans::{self, RequestSpan};
 use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
@@ -115,7 +117,7 @@ impl Work for Workflows {
 /// When it was written by another version.
 pub fn run_of(saved: &[u8]) -> Result<Run, TaskError> {
     serde_json::from_slice(saved).map_err(|error| {
-        tracing::error!(%error, "a workflow run cannot be read");
+        tracing::error!(code = "task_unreadable", %error, "a workflow run cannot be read");
         TaskError::Unreadable
     })
 }
@@ -273,24 +275,14 @@ impl Driver {
         let left_ms = start.deadline_ms.saturating_sub(self.now_ms());
         let deadline = self.clock.deadline(Duration::from_millis(left_ms));
         let ticket = start.ticket;
-        let attempt = self
-            .running
-            .spawn(ultrakv_cluster::trace::propagate(async move {
-                let done =
-                    AssertUnwindSafe(steps.perform(&context, &start, deadline)).catch_unwind();
-                let done = done.await.unwrap_or_else(|_panic| {
-                    let hint = "report this with the workflow; the node's log has the cause";
-                    Err(StepFailure {
-                        fault: Fault::new(
-                            "step_broke_off",
-                            "the step failed with an internal error",
-                            hint,
-                        ),
-                        may_retry: false,
-                    })
-                });
-                (ticket, done)
-            }));
+        let work = async move {
+            (
+                ticket,
+                attempt_step(&steps, &context, &start, deadline).await,
+            )
+        };
+        let traced = trace::propagate(spans::in_child("ultrakv.step", work.boxed()));
+        let attempt = self.running.spawn(traced);
         self.attempts.insert(ticket, attempt);
     }
 
@@ -340,6 +332,41 @@ impl Driver {
         };
         fault.unwrap_or_else(fallback).into()
     }
+}
+
+/// Performs a step once, and records a failure in the log and in the step's span.
+async fn attempt_step(
+    steps: &Steps,
+    context: &StepContext,
+    start: &Start,
+    deadline: Deadline,
+) -> Result<Value, StepFailure> {
+    let span = RequestSpan::current();
+    if let Some(span) = &span {
+        span.set("ultrakv.step.name", start.step.as_str());
+    }
+    let done = AssertUnwindSafe(steps.perform(context, start, deadline)).catch_unwind();
+    let done = done.await.unwrap_or_else(|_panic| {
+        let detail = "the step failed with an internal error";
+        let hint = "report this with the workflow; the node's log has the cause";
+        Err(StepFailure {
+            fault: Fault::new("step_broke_off", detail, hint),
+            may_retry: false,
+        })
+    });
+    if let Err(failure) = &done {
+        let code = &*failure.fault.code;
+        tracing::warn!(
+            code,
+            step = start.step,
+            attempt = start.attempt,
+            "a workflow step failed"
+        );
+        if let Some(span) = &span {
+            span.fail(code);
+        }
+    }
+    done
 }
 
 /// Returns the events that continue a paused run, or one that another node began. Its steps in progress are lost, and those that

@@ -53,7 +53,7 @@ pub(crate) fn sign(key: &[u8; 32], user: &User, now_seconds: u64) -> Result<Stri
     let signed =
         EncodingKey::from_secret(key).and_then(|key| jsonwebtoken::encode(&header, &claims, &key));
     signed.map_err(|error| {
-        tracing::error!(%error, "cannot sign a session token");
+        tracing::error!(code = "session_not_signed", %error, "cannot sign a session token");
         Problem::internal("session_unsigned")
     })
 }

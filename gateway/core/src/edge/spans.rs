@@ -7,22 +7,24 @@ mod export;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use axum::body::Body;
-use axum::response::Response;
-use http_body_util::BodyExt as _;
+use axum::http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use ultrakv_actors::clock::Clock;
-use ultrakv_cluster::trace;
+use ultrakv_cluster::trace::{self, Origin};
 
+use self::export::Queued;
 use super::trace::{new_span_id, parent, parse};
 use crate::outbound::Target;
 
 /// The most spans that wait for the collector.
 const WAITING_MAX: usize = 8_192;
+/// How long a stopping node waits for the collector.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Like the recorder of metrics, it belongs to the process.
 static EXPORTER: ArcSwapOption<Exporter> = ArcSwapOption::const_empty();
@@ -32,7 +34,7 @@ tokio::task_local! {
 }
 
 struct Exporter {
-    spans: mpsc::Sender<Value>,
+    spans: mpsc::Sender<Queued>,
     clock: Clock,
 }
 
@@ -56,6 +58,37 @@ pub fn export_to(collector: &Target, node_name: &str, clock: &Clock) {
         resource,
         waiting,
     ));
+}
+
+/// Waits a limited time until the spans that have ended are sent.
+#[doc(hidden)]
+pub async fn flush() {
+    let Some(exporter) = EXPORTER.load_full() else {
+        return;
+    };
+    let (done, sent) = oneshot::channel();
+    let flushed = async {
+        exporter.spans.send(Queued::Flush(done)).await.ok()?;
+        sent.await.ok()
+    };
+    if tokio::time::timeout(FLUSH_TIMEOUT, flushed).await.is_err() {
+        tracing::warn!(
+            code = "spans_dropped",
+            "the collector did not take the last spans in time"
+        );
+    }
+}
+
+/// Runs background work in a span of its own, below the current one. The work finds it with [`RequestSpan::current`].
+#[doc(hidden)]
+pub async fn in_child<F: Future>(name: &str, work: F) -> F::Output {
+    let Some((origin, span)) = trace::current().zip(Span::step(name)) else {
+        return work.await;
+    };
+    let (_, _, id) = span.0.ids;
+    let origin = Origin { span: id, ..origin };
+    let work = RequestSpan::scope(Some(RequestSpan::new(span)), work);
+    trace::within(origin, work).await
 }
 
 fn attribute(name: &str, value: Value) -> Value {
@@ -140,7 +173,7 @@ impl Span {
     }
 }
 
-/// The span of an HTTP request. It ends once the response's body and all clones are dropped.
+/// The span of an HTTP request, or of the background work that it ordered. It ends once all clones are dropped; a response's body has one.
 #[derive(Clone)]
 pub struct RequestSpan(Arc<Mutex<Span>>);
 
@@ -179,18 +212,18 @@ impl RequestSpan {
         self.0.lock().fail(code);
     }
 
-    /// Records the response's status, and moves the span into its body.
-    pub(super) fn respond(self, response: Response) -> Response {
-        let status = response.status();
+    /// Records the status of the request's response.
+    pub(super) fn set_status(&self, status: StatusCode) {
         self.set("http.response.status_code", status.as_u16());
         if status.is_server_error() {
             self.fail(status.as_str());
         }
-        let on_error = move |error: axum::Error| {
-            self.0.lock().0.is_error = true;
-            error
-        };
-        response.map(|body| Body::new(body.map_err(on_error)))
+    }
+
+    /// Marks the span as failed, and keeps the code that it may have.
+    pub(super) fn mark_failed(&self) {
+        let mut span = self.0.lock();
+        span.0.is_error = true;
     }
 }
 
@@ -206,7 +239,7 @@ impl Drop for Span {
             "startTimeUnixNano": format!("{}000", fields.began_us), "endTimeUnixNano": format!("{}000", fields.exporter.clock.unix_us()),
             "status": {"code": if fields.is_error { 2 } else { 0 }},
         });
-        if fields.exporter.spans.try_send(span).is_err() {
+        if fields.exporter.spans.try_send(Queued::Span(span)).is_err() {
             export::count_dropped(1);
         }
     }

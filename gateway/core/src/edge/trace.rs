@@ -51,6 +51,18 @@ impl Trace {
             .then(|| Span::begin(self.trace, self.parent, self.span, name(), true))?
     }
 
+    /// The context that the request's calls propagate, including those to other nodes.
+    pub(super) fn origin(&self, id: &RequestId, is_exported: bool) -> Origin {
+        // A span that no collector gets would leave its children without a parent.
+        let is_skipped = self.is_sampled && !is_exported;
+        Origin {
+            trace: self.trace,
+            span: if is_skipped { self.parent } else { self.span },
+            flags: u8::from(self.is_sampled),
+            request: id.as_str().into(),
+        }
+    }
+
     /// The trace id as it appears in logs.
     pub(super) fn id(&self) -> String {
         let mut text = uuid::Uuid::encode_buffer();
@@ -69,21 +81,6 @@ pub(super) fn parent(origin: &Origin) -> String {
     format!("00-{trace:032x}-{span:016x}-{flags:02x}")
 }
 
-/// Runs a request's work in its trace context, so that its calls, including those to other nodes, can propagate the trace.
-pub(super) fn within<F: Future>(
-    trace: Trace,
-    id: &RequestId,
-    work: F,
-) -> impl Future<Output = F::Output> {
-    let origin = Origin {
-        trace: trace.trace,
-        span: trace.span,
-        flags: u8::from(trace.is_sampled),
-        request: id.as_str().into(),
-    };
-    trace::within(origin, work)
-}
-
 /// The trace context of the request that ordered background work. It is stored with the work, for the node that runs it later.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedBy {
@@ -100,14 +97,28 @@ impl OrderedBy {
         })
     }
 
-    /// Runs work in a new span of the stored trace.
+    /// The id of the request, if there was one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn request_id(&self) -> Option<&str> {
+        Some(self.request_id.as_str()).filter(|id| !id.is_empty())
+    }
+
+    /// The id of the request's trace, as it appears in logs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trace_id(&self) -> Option<&str> {
+        self.traceparent.split('-').nth(1)
+    }
+
+    /// Runs work in the stored trace, below the span of the request.
     pub async fn resume<F: Future>(&self, work: F) -> F::Output {
-        let Some((trace, _, is_sampled)) = parse(&self.traceparent) else {
+        let Some((trace, span, is_sampled)) = parse(&self.traceparent) else {
             return work.await;
         };
         let origin = Origin {
             trace,
-            span: new_span_id(),
+            span,
             flags: u8::from(is_sampled),
             request: self.request_id.as_str().into(),
         };
@@ -191,11 +202,13 @@ mod tests {
         headers.insert(TRACEPARENT, HeaderValue::from_static(SENT));
         let id = RequestId(HeaderValue::from_static("mine"));
         let trace = Trace::of(&headers);
-        let outbound = within(trace, &id, async { onward() }).await;
+        let outbound = trace::within(trace.origin(&id, true), async { onward() }).await;
         assert_eq!(outbound.get(REQUEST_ID).unwrap(), "mine");
         let parent = outbound.get(TRACEPARENT).unwrap().to_str().unwrap();
         assert!(parent.starts_with("00-4bf92f3577b34da6a3ce929d0e0e4736-"));
         assert!(parent.ends_with("-01") && !parent.contains("00f067aa0ba902b7"));
+        let unexported = trace::within(trace.origin(&id, false), async { onward() }).await;
+        assert_eq!(unexported[TRACEPARENT], SENT);
         assert!(onward().is_empty());
         assert_ne!(
             Trace::of(&HeaderMap::new()).id(),

@@ -383,7 +383,7 @@ impl Target {
             let is_apart = self.apart.is_some();
             let circuit = after.name();
             if after == Circuit::Open {
-                tracing::warn!(target_name = %name, is_apart, circuit, "circuit breaker changed state");
+                tracing::warn!(code = "circuit_changed", target_name = %name, is_apart, circuit, "circuit breaker changed state");
             } else {
                 tracing::info!(target_name = %name, is_apart, circuit, "circuit breaker changed state");
             }

@@ -13,6 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::Stream;
+use ultrakv_gateway_core::edge::log_partial_failure;
 use ultrakv_gateway_core::limits::REQUEST_TIMEOUT;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
@@ -125,7 +126,9 @@ impl<W: EventWriter> StreamState<W> {
             }
             Err(error) => {
                 self.ended = true;
-                self.writer.fail(&error.problem(W::PROMPT))
+                let problem = error.problem(W::PROMPT);
+                log_partial_failure(&problem);
+                self.writer.fail(&problem)
             }
         })
     }

@@ -204,7 +204,7 @@ impl RequestContext {
             Ok(TokenizedPrompt { tokens, chain })
         });
         let tokenized = encoded.await.unwrap_or_else(|panicked| {
-            tracing::error!(%panicked, "tokenizing a prompt panicked");
+            tracing::error!(code = "panic", %panicked, "tokenizing a prompt panicked");
             Err(ProcessError::Lost)
         })?;
         let chain = tokenized.chain.matchable();
@@ -249,7 +249,7 @@ impl RequestContext {
             })
         });
         begun.await.unwrap_or_else(|panicked| {
-            tracing::error!(%panicked, "starting a generation panicked");
+            tracing::error!(code = "panic", %panicked, "starting a generation panicked");
             Err(ProcessError::Lost)
         })
     }
@@ -347,7 +347,7 @@ impl RequestContext {
         match thread.await {
             Ok(tokens) => self.charge_quotas(tokens),
             Err(panicked) => {
-                tracing::error!(%panicked, "a generation panicked");
+                tracing::error!(code = "panic", %panicked, "a generation panicked");
                 lead.finish(Err(ProcessError::Lost));
             }
         }

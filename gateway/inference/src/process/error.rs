@@ -274,7 +274,7 @@ impl ProcessError {
     #[must_use]
     pub fn problem(self, prompt: &'static str) -> Problem {
         if let Self::Model { reason } = &self {
-            tracing::error!(%reason, "the model failed");
+            tracing::error!(code = "generation_failed", %reason, "the model failed");
         }
         if let Self::Entry(error) = self {
             return Problem::from(error).documented_as("S002");

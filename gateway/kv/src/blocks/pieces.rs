@@ -41,6 +41,7 @@ pub(crate) async fn verify_with(
     if !is_intact {
         metrics::counter!("ultrakv_blocks_corrupt_total").increment(1);
         tracing::error!(
+            code = "block_damaged",
             ?key,
             "block checksum mismatch; treating the block as missing"
         );

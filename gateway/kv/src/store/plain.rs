@@ -112,7 +112,7 @@ impl Store<'_> {
                     if let Some(parts) = replaced
                         && let Err(error) = Box::pin(self.discard(parts)).await
                     {
-                        tracing::warn!(%error, "the parts of a replaced value were not deleted");
+                        tracing::warn!(code = "parts_not_deleted", %error, "the parts of a replaced value were not deleted");
                     }
                     return Ok(done);
                 }

@@ -106,6 +106,7 @@ impl Logging {
             && !log.is_over_budget.swap(true, Ordering::Relaxed)
         {
             tracing::error!(
+                code = "entries_unavailable",
                 slot,
                 "the entries on disk do not fit in memory; raise cache.entry_bytes_max and restart"
             );

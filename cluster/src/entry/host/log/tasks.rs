@@ -194,7 +194,10 @@ impl EntryHost {
         };
         let closed = timeout(CLOSE_TIMEOUT, close).await;
         if !matches!(closed, Ok(Ok(true))) {
-            tracing::warn!("the last writes of entries did not reach the disk");
+            tracing::warn!(
+                code = "entry_log_not_synced",
+                "the last writes of entries did not reach the disk"
+            );
         }
     }
 }

@@ -81,6 +81,7 @@ impl<T: Send + 'static> Drop for Fenced<T> {
             } else {
                 let device = rail.device.name();
                 tracing::error!(
+                    code = "rdma_memory_lost",
                     device,
                     "an RDMA device did not stop a transfer, whose memory is lost until a restart"
                 );
@@ -89,7 +90,7 @@ impl<T: Send + 'static> Drop for Fenced<T> {
         // There is at most one for each connection. Unlike a task, a thread also runs while the runtime shuts down.
         let thread = std::thread::Builder::new().name("rdma-fence".to_owned());
         if let Err(error) = thread.spawn(fence) {
-            tracing::error!(%error, "failed to stop an RDMA transfer, whose memory is lost until a restart");
+            tracing::error!(code = "rdma_memory_lost", %error, "failed to stop an RDMA transfer, whose memory is lost until a restart");
         }
     }
 }

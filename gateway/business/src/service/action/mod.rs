@@ -216,6 +216,7 @@ impl Call {
     pub(crate) fn parameters<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         serde_path_to_error::deserialize(&self.with).map_err(|error| {
             tracing::error!(
+                code = "profile_broken",
                 file = self.service.file, line = self.route.route.line, %error,
                 "a profile's `with` produced invalid parameters"
             );

@@ -154,7 +154,7 @@ impl Fetched {
                 Ok(keys) => self.keys.store(Arc::new(keys)),
                 Err(reason) => {
                     pauses = true;
-                    tracing::warn!(address = %self.address, reason, "cannot fetch the JWT keys");
+                    tracing::warn!(code = "jwt_keys_unavailable", address = %self.address, reason, "cannot fetch the JWT keys");
                 }
             }
             self.paused.send_replace(pauses);

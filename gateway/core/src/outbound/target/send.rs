@@ -204,7 +204,7 @@ impl Target {
         is_connected: bool,
     ) -> OutboundError {
         let target = self.inner.name.clone();
-        tracing::warn!(target_name = %target, reason = %error, "an outbound call failed");
+        tracing::warn!(code = "outbound_call_failed", target_name = %target, reason = %error, "an outbound call failed");
         let error = match error.get_ref() {
             _ if is_connected => OutboundError::Broken { target },
             Some(cause) if cause.is::<Forbidden>() => OutboundError::Forbidden { target },
@@ -262,7 +262,7 @@ impl Target {
     /// Classifies the client's error. Its message, which may contain addresses, goes only to the log.
     fn classify_error(&self, error: &reqwest::Error) -> OutboundError {
         let target = self.inner.name.clone();
-        tracing::warn!(target_name = %target, reason = %with_causes(error), "an outbound call failed");
+        tracing::warn!(code = "outbound_call_failed", target_name = %target, reason = %with_causes(error), "an outbound call failed");
         let mut cause = error.source();
         while let Some(inner) = cause {
             if inner.is::<Forbidden>() {

@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::edge::log_partial_failure;
 use ultrakv_gateway_core::extract::{Document, RawJson, parse_json};
 use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
@@ -205,13 +206,14 @@ impl Batch {
             Some(match state.next().await {
                 Ok(Some(event)) => (vec![event], Some(state)),
                 Ok(None) => (state.chunks.end(&state.usage), None),
-                Err(error) => (
-                    vec![json_event(
-                        Event::default(),
-                        &error.problem(PROMPT).openai_body(),
-                    )],
-                    None,
-                ),
+                Err(error) => {
+                    let problem = error.problem(PROMPT);
+                    log_partial_failure(&problem);
+                    (
+                        vec![json_event(Event::default(), &problem.openai_body())],
+                        None,
+                    )
+                }
             })
         });
         Ok(events::response(

@@ -14,8 +14,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::{Caller, is_for_us};
-use ultrakv_gateway_core::edge::FromUpstream;
 use ultrakv_gateway_core::edge::spans::RequestSpan;
+use ultrakv_gateway_core::edge::{FromUpstream, log_partial_failure};
 use ultrakv_gateway_core::extract::{self, parse_json, require_json};
 use ultrakv_gateway_core::limits::REQUEST_TIMEOUT;
 use ultrakv_gateway_core::outbound::end_to_end;
@@ -339,9 +339,14 @@ fn events(
             let piece = state.0.next_piece().await;
             match piece {
                 Ok(Piece::Bytes(bytes)) => Some((state.1.events(bytes), Some(state))),
-                // A server's own error is in the stream already.
-                Ok(Piece::Done(_)) | Err(ProcessError::Refused { .. }) => None,
-                Err(error) => Some((error_event(api, &error.problem(api.prompt())).into(), None)),
+                Ok(Piece::Done(_)) => None,
+                Err(error) => {
+                    // A server's own error is in the stream already.
+                    let is_sent = matches!(error, ProcessError::Refused { .. });
+                    let problem = error.problem(api.prompt());
+                    log_partial_failure(&problem);
+                    (!is_sent).then(|| (error_event(api, &problem).into(), None))
+                }
             }
         },
     );

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use ultrakv_base::to_micros;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::edge::RequestId;
+use ultrakv_gateway_core::edge::{RequestId, log_partial_failure};
 use ultrakv_gateway_core::extract::{Document, Json};
 use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::{Problem, ProblemBody};
@@ -126,6 +126,9 @@ pub(crate) async fn process_batch(
                 })
             }
         };
+        if let Err(problem) = &outcome {
+            log_partial_failure(problem);
+        }
         BatchResult {
             index,
             success: outcome.is_ok(),

@@ -48,7 +48,10 @@ impl From<OutboundError> for AttemptError {
 
 impl From<Diverged> for AttemptError {
     fn from(_: Diverged) -> Self {
-        tracing::warn!("a broken response cannot be continued: the next server's output differs");
+        tracing::warn!(
+            code = "response_not_continued",
+            "a broken response cannot be continued: the next server's output differs"
+        );
         Self::Final(ProcessError::Lost)
     }
 }
@@ -136,6 +139,7 @@ impl Job<'_> {
         self.penalize(server);
         if self.api.uses_engine() && server.health().failed(self.now_ms()) {
             tracing::warn!(
+                code = "model_server_failing",
                 server = server.name,
                 "a model server keeps failing, and gets only trial requests"
             );

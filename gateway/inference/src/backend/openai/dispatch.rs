@@ -191,7 +191,11 @@ impl<'a> Dispatch<'a> {
 
     fn suspect_silent(&mut self, server: &Arc<Server>) {
         if self.suspects.iter().all(|it| it.address != server.address) {
-            tracing::warn!(server = server.name, "a model server is silent");
+            tracing::warn!(
+                code = "model_server_silent",
+                server = server.name,
+                "a model server is silent"
+            );
             self.suspects.push(Arc::clone(server));
         }
     }
@@ -228,7 +232,11 @@ impl<'a> Dispatch<'a> {
                 return Ok(());
             }
             AttemptError::Silent | AttemptError::Broken => {
-                tracing::warn!(server = server.name, "a model server's response broke off");
+                tracing::warn!(
+                    code = "response_broken",
+                    server = server.name,
+                    "a model server's response broke off"
+                );
                 self.is_transient = true;
                 self.job.blame(server);
             }
@@ -268,6 +276,7 @@ impl<'a> Dispatch<'a> {
             _ => {
                 let reason = rejection.message();
                 tracing::warn!(
+                    code = "model_server_failed",
                     server = server.name,
                     status,
                     reason,

@@ -319,6 +319,7 @@ impl Group {
         let before = self.unused_addresses.swap(unused, Ordering::Relaxed);
         if unused > 0 && unused != before {
             tracing::warn!(
+                code = "model_servers_too_many",
                 name = self.target.name(),
                 unused,
                 limit = SERVERS_MAX,
@@ -516,6 +517,7 @@ impl Fleet {
                 {
                     if !server.listing().is_slow {
                         tracing::warn!(
+                            code = "model_server_role_unknown",
                             server = server.name,
                             "a model server gets no requests until its /server_info reports its role"
                         );

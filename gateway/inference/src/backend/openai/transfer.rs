@@ -144,7 +144,10 @@ impl Transfer<'_> {
         mut opened: Opened,
     ) -> Result<Completed, AttemptError> {
         if self.form == Form::Text || self.has_head {
-            tracing::error!("a model server's response is too long");
+            tracing::error!(
+                code = "response_too_long",
+                "a model server's response is too long"
+            );
             return Err(AttemptError::Final(ProcessError::Lost));
         }
         self.send_head(ticket, &opened, BodyKind::Long);
