@@ -418,6 +418,7 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
     schedule::start(backups.clone(), draining.clone());
     let app = AppState {
         fallbacks: kv.fallbacks(),
+        refused_commands: kv.refused_commands(),
         backups,
         database_error,
         processor,

@@ -14,7 +14,7 @@ use ultrakv_gateway_core::auth::login::LoginHandler;
 use ultrakv_gateway_core::outbound::Outbound;
 use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::StatsSources;
-use ultrakv_gateway_kv::Fallbacks;
+use ultrakv_gateway_kv::{Fallbacks, RefusedCommands};
 use ultrakv_model::Engine;
 
 use crate::backup::operation::Backups;
@@ -48,10 +48,11 @@ pub struct AppState {
     pub(crate) login: LoginHandler,
     pub(crate) stats: StatsSources,
     pub(crate) fallbacks: Arc<Fallbacks>,
+    pub(crate) refused_commands: Arc<RefusedCommands>,
 }
 
 ultrakv_actors::impl_send_sync!(AppState: processor, tasks, cluster, engine, outbound, settings, warnings, clock, recorded,
-    access, certificates, backups, database_error, login, stats, fallbacks);
+    access, certificates, backups, database_error, login, stats, fallbacks, refused_commands);
 
 impl FromRef<AppState> for Processor {
     fn from_ref(state: &AppState) -> Self {

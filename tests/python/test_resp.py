@@ -12,7 +12,7 @@ import time
 import programs
 import pytest
 import redis
-from harness import misbehaving, resp, testbed
+from harness import diagnosis, misbehaving, resp, testbed
 from harness.misbehaving import TOKENS
 from harness.resp import Raw, encode
 from harness.testbed import MIB
@@ -242,3 +242,20 @@ def test_blocks_have_the_exact_replies_that_lmcache_reads(binary):
         assert client.call("INCR", "chunk").startswith(b"-ERR command_unsupported")
         client.socket.sendall(encode("SET", "chunk", "").replace(b"$0\r\n\r\n", b"$4000000000\r\n"))
         assert client.file.read().startswith(b"-ERR block_too_large")
+
+
+def test_doctor_names_the_commands_that_were_refused(binary):
+    def refuse(*command):
+        with pytest.raises(redis.ResponseError):
+            client.execute_command(*command)
+        return diagnosis.finding(node, "redis_commands_refused")
+
+    with resp.start_node(binary) as node, redis.Redis("127.0.0.1", resp.port(node)) as client:
+        client.rpush("queue", "job")
+        assert refuse("GET", "queue") is None and refuse("session:7") is None
+        refuse("CLIENT", "list")
+        found = refuse("CONFIG", "SET", "appendonly", "yes")
+        assert not found["is_problem"] and found["detail"].endswith(": CLIENT LIST (1), CONFIG SET (1)")
+        refuse("blmove", "queue", "taken", "LEFT", "RIGHT", 1)
+        found = refuse("EVAL", "return redis.call('xadd', KEYS[1], '*', 'event', 'added')", 1, "events")
+        assert found["is_problem"] and "BLMOVE (1)" in found["detail"] and "XADD" in found["detail"]

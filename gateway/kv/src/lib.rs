@@ -20,6 +20,8 @@ use utoipa_axum::router::OpenApiRouter;
 pub use crate::binary::{BinaryProtocol, FallbackReason, Fallbacks};
 use crate::blocks::{HeldLeases, OpenChains};
 use crate::resp::Executor;
+#[doc(hidden)]
+pub use crate::resp::{RefusedCommand, RefusedCommands};
 pub use crate::resp::{RespProtocol, redis_entry};
 pub use crate::store::database_salt;
 use crate::upload::Pools;
@@ -41,6 +43,7 @@ pub struct KvParts {
     open_chains: Mutex<OpenChains>,
     local_socket: Option<Arc<str>>,
     fallbacks: Arc<Fallbacks>,
+    refused_commands: Arc<RefusedCommands>,
     redis: Executor,
 }
 
@@ -72,6 +75,7 @@ impl KvState {
             pools: Pools::new(cluster.cache().bytes_max()),
             open_chains: Mutex::default(),
             fallbacks: Arc::default(),
+            refused_commands: Arc::new(RefusedCommands::new(clock.clone())),
             local_socket: local_socket.map(Arc::from),
             cluster,
             settings,
@@ -85,6 +89,13 @@ impl KvState {
     #[must_use]
     pub fn fallbacks(&self) -> Arc<Fallbacks> {
         Arc::clone(&self.fallbacks)
+    }
+
+    /// The Redis commands that clients were refused.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refused_commands(&self) -> Arc<RefusedCommands> {
+        Arc::clone(&self.refused_commands)
     }
 
     /// The HTTP routes under `/v1/kv`.

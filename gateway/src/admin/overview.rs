@@ -5,6 +5,7 @@ mod gpu_checks;
 mod loss_checks;
 mod member_checks;
 mod node_checks;
+mod redis_checks;
 mod sample;
 
 use std::sync::Arc;

@@ -224,6 +224,7 @@ fn report_split(service: &Service, command: &str) {
     let service = &service.name;
     if count.is_power_of_two() {
         tracing::warn!(
+            code = "command_split",
             service,
             command,
             count,

@@ -111,6 +111,23 @@ pub(super) fn unknown_subcommand(command: &str, name: &[u8]) -> Reply {
     Reply::error(format!("unknown subcommand '{name}'. Try {command} HELP."))
 }
 
+/// The command that an error of [`unknown`], [`unknown_subcommand`] or [`unsupported`] names.
+pub(super) fn refused_command(reply: &Reply) -> Option<String> {
+    let Reply::Error(error) = reply else {
+        return None;
+    };
+    let (kind, rest) = error.line.split_once(" '")?;
+    let (name, rest) = rest.split_once('\'')?;
+    match kind {
+        "ERR unknown command" | "ERR command_unsupported:" => Some(name.to_owned()),
+        "ERR unknown subcommand" => {
+            let command = rest.strip_prefix(". Try ")?.strip_suffix(" HELP.")?;
+            Some(format!("{command} {name}"))
+        }
+        _ => None,
+    }
+}
+
 /// Returns the start of a client's argument as text.
 pub(super) fn shown(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..SHOWN_BYTES_MAX).unwrap_or(arg)).into_owned()

@@ -30,11 +30,12 @@ use self::likely_keys::LikelyKeys;
 use self::lua::Limits;
 pub(super) use self::sources::{look_up, manage};
 use super::command::{Access, Command, find};
-use super::error::{arity, failed};
+use super::error::{arity, failed, shown};
 use super::executor::OwnedScope;
 use super::keyspace::{self, is_match};
 use super::number::number;
 use super::reply::unpacked;
+use super::service::Service;
 use super::snapshot::{Restart, Snapshot};
 use super::{Outcome, Reply, Scope, transaction};
 
@@ -82,6 +83,7 @@ impl Default for Scripts {
 
 /// One run of a script.
 struct Job {
+    service: Arc<Service>,
     snapshot: Snapshot,
     is_read_only: bool,
     /// The means to read further keys, which only a script on its own thread has.
@@ -147,6 +149,7 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
     let slow = service.scripts.slow.get(flag).ok_or_else(stopped)?;
     let is_slow = snapshot.is_slow || slow.load(Ordering::Relaxed);
     let job = Job {
+        service: Arc::clone(scope.service),
         snapshot: std::mem::replace(snapshot, Snapshot::new(scope, 0)),
         is_read_only: command.access == Access::Read
             || lua::parse_header(&script.source).is_ok_and(|it| it.0),
@@ -238,9 +241,11 @@ impl Job {
     }
 
     fn parse(&self, args: Vec<Bytes>) -> Outcome<Command> {
-        let found = args.first().and_then(|name| find(name));
-        let mut command =
-            found.ok_or_else(|| Reply::error("Unknown command called from script"))?;
+        let given = args.first().map_or(&[][..], Bytes::as_ref);
+        let Some(mut command) = find(given) else {
+            self.service.record_refusal(&shown(given));
+            return Err(Reply::error("Unknown command called from script"));
+        };
         let name = command.name;
         command.argv = args;
         command

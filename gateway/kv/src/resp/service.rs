@@ -1,5 +1,6 @@
 //! The state that the Redis clients of one service share on this node.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -11,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::command::{Command, Keys};
 use super::data::strings::Set;
 use super::policy::PolicyState;
+use super::refused::RefusedCommands;
 use super::script::Scripts;
 use crate::KvState;
 use crate::store::Store;
@@ -89,6 +91,7 @@ pub(super) struct Service {
     pub(super) misses: Counter,
     /// Commands on several keys that ran key by key.
     pub(super) splits: Counter,
+    refused: Arc<RefusedCommands>,
 }
 
 impl Service {
@@ -115,7 +118,13 @@ impl Service {
             hits: Counter::default(),
             misses: Counter::default(),
             splits: Counter::default(),
+            refused: state.refused_commands(),
         }
+    }
+
+    /// Records that a client has sent a command that is not supported.
+    pub(super) fn record_refusal(&self, command: &str) {
+        self.refused.record(&self.name, command);
     }
 
     pub(super) fn call_limits(&self, database: u8, commands: &[Command]) -> CallLimits<'_> {

@@ -18,7 +18,7 @@ use ultrakv_wire::resp::Frame;
 use super::batch::{self, Batch};
 use super::command::{self, Access, Command, Keys};
 use super::connection::Connection;
-use super::error::{failed, unsupported, value_too_large};
+use super::error::{failed, refused_command, unsupported, value_too_large};
 use super::memory::{Budget, until_scarce};
 use super::service::{CallPermits, Service};
 use super::transaction::{self, Queue, Watched};
@@ -255,6 +255,11 @@ impl<'a> Session<'a> {
             Err(error) => {
                 if let Some(queue) = &mut self.queue {
                     queue.is_aborted = true;
+                }
+                if let Some(Login(service)) = self.login
+                    && let Some(command) = refused_command(&error)
+                {
+                    service.record_refusal(&command);
                 }
                 error
             }

@@ -35,6 +35,7 @@ pub(super) async fn findings(
     memory(&mut found, state, stats);
     found.extend(stored_work(state).await);
     found.extend(super::loss_checks::findings(state));
+    found.extend(super::redis_checks::findings(state));
     found.extend(super::gpu_checks::findings(gpus));
     for warning in state.certificates.warnings(state.clock.unix()) {
         found.push(of_warning("certificates", warning.code, &warning));

@@ -104,6 +104,28 @@ def test_aiocache(url, port):
     asyncio.run(run())
 
 
+def test_arq_runs_each_job_once(url):
+    import arq
+    from arq.connections import RedisSettings
+
+    async def double(_, number):
+        runs.append(number)
+        return 2 * number
+
+    async def run():
+        settings = RedisSettings.from_dsn(url)
+        pool = await arq.create_pool(settings)
+        jobs = [await pool.enqueue_job("double", number) for number in range(20)]
+        functions = [arq.func(double, name="double")]
+        workers = [arq.Worker(functions, redis_settings=settings, burst=True, poll_delay=0.01, handle_signals=False) for _ in range(2)]
+        await asyncio.gather(*(worker.main() for worker in workers))
+        assert [await job.result(timeout=60) for job in jobs] == list(range(0, 40, 2))
+
+    runs = []
+    asyncio.run(run())
+    assert sorted(runs) == list(range(20))
+
+
 def test_django(url):
     from django.conf import settings
     from django.core.cache.backends.redis import RedisCache
