@@ -1,24 +1,30 @@
-# Alerts for the job `ultrakv`, which holds one cluster. The first group has the original system's names.
+# Alerts for the job `ultrakv`. If it has several clusters, give their targets the label `ultrakv_cluster`.
+# The first group has the original system's names.
 groups:
   - name: cache
     rules:
       - alert: SystemDown
-        expr: up{job="ultrakv", app_kubernetes_io_component!="blocks"} == 0 or absent(up{job="ultrakv"})
+        expr: >-
+          up{job="ultrakv", app_kubernetes_io_component!="blocks"} == 0 or absent(up{job="ultrakv"})
+          or group by (ultrakv_cluster) (last_over_time(up{job="ultrakv", ultrakv_cluster!=""}[1h]))
+          unless on (ultrakv_cluster) up{job="ultrakv"}
         for: 1m
         labels: {severity: critical}
         annotations: {summary: A node cannot be scraped.}
       - alert: CriticalLatency
-        expr: histogram_quantile(0.95, sum by (le) (rate(ultrakv_process_latency_seconds_bucket[5m]))) > 2
+        expr: histogram_quantile(0.95, sum by (ultrakv_cluster, le) (rate(ultrakv_process_latency_seconds_bucket[5m]))) > 2
         for: 5m
         labels: {severity: critical}
         annotations: {summary: The P95 of inference requests is above 2 s.}
       - alert: HighErrorRate
-        expr: sum(rate(system_errors_total[5m])) > 0.1
+        expr: sum by (ultrakv_cluster) (rate(system_errors_total[5m])) > 0.1
         for: 5m
         labels: {severity: critical}
         annotations: {summary: More than 0.1 inference requests per second fail.}
       - alert: LowCacheHitRate
-        expr: sum(rate(kv_cache_requests_total{status="hit"}[5m])) / sum(rate(kv_cache_requests_total[5m])) < 0.5
+        expr: >-
+          sum by (ultrakv_cluster) (rate(kv_cache_requests_total{status="hit"}[5m]))
+          / sum by (ultrakv_cluster) (rate(kv_cache_requests_total[5m])) < 0.5
         for: 15m
         labels: {severity: warning}
         annotations: {summary: Fewer than half of the inference requests hit the cache.}
@@ -29,7 +35,8 @@ groups:
         labels: {severity: info}
         annotations: {summary: A node uses more than 90 % of its budget.}
       - alert: LowThroughput
-        expr: sum(rate(kv_cache_requests_total[5m])) < 20 and sum(ultrakv_generations_queued) > 0
+        expr: >-
+          sum by (ultrakv_cluster) (rate(kv_cache_requests_total[5m])) < 20 and sum by (ultrakv_cluster) (ultrakv_generations_queued) > 0
         for: 15m
         labels: {severity: warning}
         annotations: {summary: Requests are queued while fewer than 20 per second complete.}
@@ -41,8 +48,8 @@ groups:
       # Silent until scheduled backups have been on for a day.
       - alert: BackupPending
         expr: >-
-          sum(increase(ultrakv_scheduled_backups_total{outcome="done"}[1d])) == 0
-          and count(ultrakv_scheduled_backups_total offset 1d)
+          sum by (ultrakv_cluster) (increase(ultrakv_scheduled_backups_total{outcome="done"}[1d])) == 0
+          and count by (ultrakv_cluster) (ultrakv_scheduled_backups_total offset 1d)
         labels: {severity: warning}
         annotations: {summary: No scheduled backup succeeded in the last day.}
       - alert: BackupFailing
@@ -55,31 +62,43 @@ groups:
       # Workloads differ too much for a fixed rate.
       - alert: EngineHitsFell
         expr: >-
-          sum by (model) (rate(ultrakv_engine_tokens_total{result="hit"}[10m])) / sum by (model) (rate(ultrakv_engine_tokens_total[10m]))
-          <= sum by (model) (rate(ultrakv_engine_tokens_total{result="hit"}[6h])) / sum by (model) (rate(ultrakv_engine_tokens_total[6h])) / 2
+          sum by (ultrakv_cluster, model) (rate(ultrakv_engine_tokens_total{result="hit"}[10m]))
+          / sum by (ultrakv_cluster, model) (rate(ultrakv_engine_tokens_total[10m]))
+          <= sum by (ultrakv_cluster, model) (rate(ultrakv_engine_tokens_total{result="hit"}[6h]))
+          / sum by (ultrakv_cluster, model) (rate(ultrakv_engine_tokens_total[6h])) / 2
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "The engines of {{ $labels.model }} have no hits, or half their usual rate; `ultrakv stats` says why."}
       - alert: EngineRequestsRefused
         expr: >-
-          sum by (code) (rate(ultrakv_binary_requests_total{code!~"ok|handle_invalid"}[5m]))
-          > scalar(sum(rate(ultrakv_binary_requests_total[5m]))) / 100
+          sum by (ultrakv_cluster, code) (rate(ultrakv_binary_requests_total{code!~"ok|handle_invalid"}[5m]))
+          > on (ultrakv_cluster) group_left sum by (ultrakv_cluster) (rate(ultrakv_binary_requests_total[5m])) / 100
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "More than 1 % of the engines' requests are refused with {{ $labels.code }}."}
       - alert: EnginesOnTcp
-        expr: sum by (reason) (rate(ultrakv_binary_fallbacks_total[2m])) > 0
+        expr: sum by (ultrakv_cluster, reason) (rate(ultrakv_binary_fallbacks_total[2m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "An engine uses TCP instead of shared memory; `ultrakv doctor` names it."}
+
+  - name: services
+    rules:
+      # A delivery is a webhook's message, and no user's order.
+      - alert: TasksFailing
+        expr: >-
+          sum by (ultrakv_cluster, kind) (increase(ultrakv_tasks_ended_total{kind!="delivery", status="failed"}[15m]))
+          > sum by (ultrakv_cluster, kind) (increase(ultrakv_tasks_ended_total[15m])) / 10
+        labels: {severity: warning}
+        annotations: {summary: "More than 10 % of the {{ $labels.kind }} tasks failed; the log has the error of each."}
 
   - name: cluster
     rules:
       # Service discovery drops a stopped replica, so SystemDown does not see it. Both leave out block members, which come and go.
       - alert: NodesMissing
         expr: >-
-          count(up{job="ultrakv", app_kubernetes_io_component!="blocks"})
-          < max_over_time(count(up{job="ultrakv", app_kubernetes_io_component!="blocks"})[1h:1m])
+          count by (ultrakv_cluster) (up{job="ultrakv", app_kubernetes_io_component!="blocks"})
+          < max_over_time(count by (ultrakv_cluster) (up{job="ultrakv", app_kubernetes_io_component!="blocks"})[1h:1m])
         for: 5m
         labels: {severity: warning}
         annotations: {summary: There are fewer nodes than in the last hour.}
@@ -89,7 +108,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "A node is not ready; /readyz?verbose says why."}
       - alert: NoLeader
-        expr: max(ultrakv_raft_is_leader) == 0
+        expr: max by (ultrakv_cluster) (ultrakv_raft_is_leader) == 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The cluster has no leader, so entries are unavailable."}
@@ -125,7 +144,8 @@ groups:
         labels: {severity: warning}
         annotations: {summary: Evicted blocks do not reach a node's disk.}
       - alert: RequestsFailing
-        expr: sum(rate(ultrakv_http_requests_total{status=~"503|507", route!~"/readyz|/healthz?|.*/health"}[5m])) > 0.1
+        expr: >-
+          sum by (ultrakv_cluster) (rate(ultrakv_http_requests_total{status=~"503|507", route!~"/readyz|/healthz?|.*/health"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "Writes are refused or entries are unavailable; `ultrakv doctor` says why."}

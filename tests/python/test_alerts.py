@@ -29,6 +29,9 @@ HEALTHY = {
     'ultrakv_engine_tokens_total{result="miss"}': f"0+600x{N}",
     'ultrakv_binary_requests_total{code="ok"}': f"0+600x{N}",
     'ultrakv_binary_fallbacks_total{reason="absent"}': f"0+12x2 24x{N}",
+    'ultrakv_tasks_ended_total{kind="document",status="completed"}': f"0+20x{N}",
+    'ultrakv_tasks_ended_total{kind="document",status="failed"}': f"0+1x{N}",
+    'ultrakv_tasks_ended_total{kind="delivery",status="failed"}': f"0+1x{N}",
     "ultrakv_ready": f"1x{N}",
     'ultrakv_http_requests_total{status="503",route="/readyz"}': f"0+60x{N}",
     "ultrakv_raft_is_leader": f"1x{N}",
@@ -54,6 +57,7 @@ SYMPTOMS = [
     ("EngineHitsFell", 150, 'ultrakv_engine_tokens_total{result="hit"}', "0+600x120 72000+60x40"),
     ("EngineRequestsRefused", 15, 'ultrakv_binary_requests_total{code="busy"}', "0+12x30"),
     ("EnginesOnTcp", 20, 'ultrakv_binary_fallbacks_total{reason="denied"}', "0+12x30"),
+    ("TasksFailing", 10, 'ultrakv_tasks_ended_total{kind="export",status="failed"}', "0x5 1x25"),
     ("NodesMissing", 15, 'up{job="ultrakv",instance="b"}', "1x5 stale"),
     ("NodeNotReady", 6, "ultrakv_ready", "0x30"),
     ("CacheLost", 55, 'ultrakv_cache_lost_timestamp_seconds{store="disk",reason="unknown_log"}', "_ 60x60"),
@@ -79,9 +83,15 @@ SYMPTOMS = [
 ]
 
 
-def case(series, minutes, alerts):
-    firing = [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in alerts]
-    query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+def in_cluster(cluster, series):
+    label = f'ultrakv_cluster="{cluster}"'
+    return {name.replace("{", f"{{{label},", 1) if "{" in name else f"{name}{{{label}}}": values for name, values in series.items()}
+
+
+def case(series, minutes, alerts, cluster=""):
+    label = f',ultrakv_cluster="{cluster}"' if cluster else ""
+    firing = [{"labels": f'{{alertname="{alert}"{label}}}', "value": 1} for alert in alerts]
+    query = 'count by (alertname, ultrakv_cluster) (ALERTS{alertstate="firing"})'
     return {
         "interval": "1m",
         "input_series": [{"series": name, "values": values} for name, values in series.items()],
@@ -89,13 +99,25 @@ def case(series, minutes, alerts):
     }
 
 
+def check(tmp_path, cases):
+    tests = tmp_path / "tests.yml"
+    tests.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": cases}))
+    result = subprocess.run([programs.required("promtool"), "test", "rules", tests], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_each_alert_fires_on_its_symptom_alone(tmp_path):
-    promtool = programs.required("promtool")
     alerts = {rule["alert"] for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]}
     assert alerts == {alert for alert, *_ in SYMPTOMS}
     cases = [case(HEALTHY | {name: values}, [minute], [alert]) for alert, minute, name, values in SYMPTOMS]
-    cases.append(case(HEALTHY, [20, N], []))
-    tests = tmp_path / "tests.yml"
-    tests.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": cases}))
-    result = subprocess.run([promtool, "test", "rules", tests], capture_output=True, text=True)
-    assert result.returncode == 0, result.stdout + result.stderr
+    check(tmp_path, [*cases, case(HEALTHY, [20, N], [])])
+
+
+def test_a_healthy_cluster_hides_no_symptom_of_another(tmp_path):
+    staging = in_cluster("staging", HEALTHY)
+    cases = [
+        case(staging | in_cluster("production", HEALTHY | {name: values}), [minute], [alert], "production")
+        for alert, minute, name, values in SYMPTOMS if minute < 60
+    ]
+    vanished = in_cluster("production", {'up{job="ultrakv",instance="a"}': "1x5 stale"})
+    check(tmp_path, [*cases, case(staging | vanished, [10], ["SystemDown"], "production")])
