@@ -89,10 +89,12 @@ rdma:
 serviceMonitor:
   enabled: false
   labels: {}
+  # The cluster's name in the dashboard and the alerts; by default NAMESPACE.RELEASE.
+  cluster: ""
 prometheusRule:
   enabled: false
   labels: {}
-# A ConfigMap with the label that Grafana's sidecar looks for.
+# A ConfigMap with the label that Grafana's sidecar looks for. One release's dashboard serves all clusters.
 grafanaDashboard:
   enabled: false
   labels: {}

@@ -60,6 +60,7 @@ use crate::backup::schedule;
 use crate::certificates::Certificates;
 use crate::database::{self, Database};
 use crate::embedded::EmbeddedBackend;
+use crate::history::HistoryRecorder;
 use crate::routes::Routes;
 use crate::state::AppState;
 
@@ -433,9 +434,11 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
         access: access.clone(),
         certificates,
         login: LoginHandler::new(clock.clone()),
+        history: HistoryRecorder::start(&stats, &recorded),
         stats,
     };
     quotas::warn_about_small_quotas(&app);
+    crate::telemetry::services::register();
     let scheme = settings.http.tls().map_or("http", |_| "https");
     let gate = Gate {
         access: access.clone(),

@@ -9,6 +9,7 @@ mod certificates;
 mod database;
 mod embedded;
 mod gateway;
+mod history;
 pub mod overview;
 mod routes;
 pub mod state;

@@ -10,6 +10,8 @@ use ultrakv_cluster::prompt::{CurvePoint, MissCount};
 use ultrakv_cluster::{JobReport, ModelLookups};
 pub use ultrakv_gateway_inference::backend::ServerReport;
 
+use crate::history::History;
+
 /// The overview of the whole cluster, as gathered by one node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -54,6 +56,8 @@ pub struct NodeOverview {
     pub slots_owned: u32,
     /// The number of slots that the node replicates for another owner.
     pub slots_followed: u32,
+    /// The node's operations on blocks and entries in the last 15 minutes; none if it reported no history.
+    pub(crate) recent_operations: Option<u64>,
     /// The node's statistics; none if it did not report them in time.
     pub stats: Option<NodeStats>,
 }
@@ -69,6 +73,9 @@ pub struct NodeStats {
     pub uptime_ms: u64,
     /// The node's counters.
     pub counters: Counters,
+    /// The node's last hour. Only nodes exchange it; the overview has the sum. A node of an earlier release has none.
+    #[serde(rename = "history_v1", skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<History>,
     /// The lookups of engines, by service and model.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelLookups>,

@@ -19,6 +19,7 @@ use ultrakv_model::Engine;
 
 use crate::backup::operation::Backups;
 use crate::certificates::Certificates;
+use crate::history::HistoryRecorder;
 
 /// The state behind the admin, login and inference routes.
 #[derive(Clone)]
@@ -47,12 +48,13 @@ pub struct AppState {
     pub(crate) database_error: watch::Receiver<Option<String>>,
     pub(crate) login: LoginHandler,
     pub(crate) stats: StatsSources,
+    pub(crate) history: HistoryRecorder,
     pub(crate) fallbacks: Arc<Fallbacks>,
     pub(crate) refused_commands: Arc<RefusedCommands>,
 }
 
 ultrakv_actors::impl_send_sync!(AppState: processor, tasks, cluster, engine, outbound, settings, warnings, clock, recorded,
-    access, certificates, backups, database_error, login, stats, fallbacks, refused_commands);
+    access, certificates, backups, database_error, login, stats, history, fallbacks, refused_commands);
 
 impl FromRef<AppState> for Processor {
     fn from_ref(state: &AppState) -> Self {

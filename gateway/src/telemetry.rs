@@ -7,7 +7,10 @@
 mod catalog;
 mod exposition;
 mod gpu;
+pub(crate) mod latency;
 mod names;
+pub(crate) mod recorded;
+pub(crate) mod services;
 
 use ultrakv_actors::GpuReport;
 use ultrakv_actors::clock::Clock;
@@ -24,6 +27,7 @@ use crate::certificates::Certificates;
 pub(crate) fn render(
     recorded: &str,
     stats: &StatsSnapshot,
+    business: &services::BusinessStats,
     gpus: &GpuReport,
     certificates: &Certificates,
 ) -> String {
@@ -31,6 +35,7 @@ pub(crate) fn render(
     names::native(&mut exposition, stats);
     names::expiries(&mut exposition, &certificates.expiries());
     names::documented(&mut exposition, stats);
+    services::write(&mut exposition, business);
     gpu::devices(&mut exposition, &gpus.devices);
     exposition.finish()
 }

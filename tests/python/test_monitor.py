@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import re
 import select
 import signal
 import struct
@@ -12,7 +13,8 @@ import termios
 from fcntl import ioctl
 
 import pytest
-from harness import common, diagnosis, persistence, prompts, testbed
+from harness import common, diagnosis, persistence, prompts, services, testbed
+from ultrakv import UltraKVError
 
 CLI = [sys.executable, str(common.ROOT / "bulk/core/ultra_adaptive_kv_cache_cli.py")]
 
@@ -48,6 +50,38 @@ def test_doctor_advises_from_the_disk_tier_that_there_is(binary, connect, tmp_pa
         findings = diagnosis.diagnose(node)["findings"]
     assert [it["advice"].partition(":")[0] for it in findings if it["code"] == "capacity_curve"] == advice
     assert "enable persistence" not in str(findings)
+
+
+def recent(binary: str, node: common.Node) -> dict[str, str]:
+    """The rows of the first table of `ultrakv stats`, without the time of the last use."""
+    title, *lines = common.output(binary, "stats", "--url", testbed.url(node)).splitlines()[:5]
+    assert title.startswith(" last 15 minutes")
+    rows = [re.split(" {2,}", line.strip()) for line in lines]
+    return {kind: "|".join([state, *figures]) for kind, state, _, *figures in rows}
+
+
+def test_stats_says_whether_engines_and_services_work(binary: str, connect) -> None:
+    with testbed.start_node(binary, services.SETTINGS) as node:
+        cache, keys = connect(node).namespace("m", tokens=16), testbed.chain(4)
+        assert recent(binary, node) == dict.fromkeys(["engines", "inference", "services", "tasks"], "idle|0|0|-")
+        assert testbed.metric(node, 'ultrakv_service_requests_total{service="export_ia",outcome="succeeded"}') == 0
+        # Prometheus needs the zero to see the first failure.
+        assert b'ultrakv_tasks_ended_total{kind="workflow",status="failed"} 0' in node.get("/metrics", "admin")[1]
+        cache.lookup(keys)
+        assert recent(binary, node)["engines"] == "no hits|1|0|0 (0.0 %)"
+        cache.store(keys, [b"block"] * 4)
+        cache.lookup(keys)
+        assert recent(binary, node)["engines"] == "working|3|0|64 (50.0 %)"
+        with pytest.raises(UltraKVError):
+            connect(node, service="unknown").namespace("m").lookup(keys)
+        assert recent(binary, node)["engines"].startswith("degraded|3|1|")
+
+        client = services.Services.of(node)
+        client.export("A plan.", "txt")
+        client.fail_workflow()
+        testbed.wait_until(lambda: recent(binary, node)["tasks"] == "failing|1|1|-", "the ended tasks")
+        assert recent(binary, node)["services"].startswith("working|")
+        assert testbed.metric(node, 'ultrakv_service_requests_total{service="export_ia",outcome="succeeded"}') >= 3
 
 
 def test_without_a_terminal_the_monitor_prints_lines(own_node: common.Node) -> None:

@@ -18,6 +18,10 @@ spec:
         serverName: {{ include "ultrakv.name" $ }}-0.{{ include "ultrakv.domain" $ }}
         ca: {secret: {name: {{ . }}, key: ca.crt}}
       {{- end }}
+      # The dashboard and the alerts separate clusters by this label.
+      relabelings:
+        - targetLabel: ultrakv_cluster
+          replacement: {{ .Values.serviceMonitor.cluster | default (include "ultrakv.hostName" .) | replace "$" "$$" | quote }}
       authorization:
         credentials: {name: {{ .Values.secrets.tokens }}, key: metrics-token}
 {{- end }}

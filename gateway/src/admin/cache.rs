@@ -21,6 +21,7 @@ pub(crate) use self::response::{CheckResponse, health_label};
 use self::response::{HealthResponse, ShortHealth, StatsResponse};
 use self::settings::SettingsResponse;
 use crate::admin::self_test;
+use crate::history;
 use crate::state::AppState;
 
 /// Returns the cache and health routes.
@@ -66,6 +67,9 @@ async fn stats(
     response
         .misses
         .retain(|count| count.service == caller.service);
+    if let Some(history) = state.history.read().await {
+        response.recent = history::periods(&history);
+    }
     Ok(Json(response))
 }
 

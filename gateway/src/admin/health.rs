@@ -230,7 +230,8 @@ async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoRes
     let stats = StatsSnapshot::gather(&state.stats).await;
     let recorded = state.recorded.render();
     let gpus = state.cluster.cache().gpu_report();
-    let text = telemetry::render(&recorded, &stats, &gpus, &state.certificates);
+    let business = telemetry::services::stats(&state.stats).await;
+    let text = telemetry::render(&recorded, &stats, &business, &gpus, &state.certificates);
     ([(header::CONTENT_TYPE, telemetry::TEXT_FORMAT)], text)
 }
 

@@ -16,6 +16,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::join_all;
+use serde::Serialize;
 use ultrakv_cluster::prompt::MissCount;
 use ultrakv_cluster::transport::mesh::StatsReporter;
 use ultrakv_cluster::{ClusterHandle, ClusterStatus, NodeId};
@@ -24,6 +25,7 @@ use ultrakv_gateway_core::auth::Caller;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::history::{self, HEADLINE_STEPS, History, OPERATION_LATENCY, Period};
 use crate::overview::{
     Finding, NodeOverview, NodeStats, Overview, ServiceActivity, ServiceUsage, TaskCounts,
     TierUsage,
@@ -48,6 +50,15 @@ struct Sources {
     cluster: ClusterHandle,
     tasks: Tasks,
     reporter: Arc<StatsReporter>,
+}
+
+/// The overview, and the recent traffic of the nodes that reported it.
+#[derive(Serialize)]
+struct OverviewResponse {
+    #[serde(flatten)]
+    overview: Overview,
+    recent: Vec<Period>,
+    history: History,
 }
 
 /// Returns the overview route. From this call on, the node also reports its statistics to other nodes.
@@ -76,10 +87,11 @@ async fn report(state: AppState) -> Bytes {
 
 /// Returns the statistics of every node, and a diagnosis of the cluster.
 ///
-/// A node that does not report within three seconds has null `stats`. Counters run from a node's start.
+/// A node that does not report within three seconds has null `stats`. Counters run from a node's start. `recent` summarises the
+/// last 15 minutes and the last hour, and `history` has that hour in steps of 30 seconds, newest first.
 #[utoipa::path(get, path = "/v1/overview", tag = "metrics",
     responses((status = 200, description = "Nodes, tiers, services, jobs and findings.", body = Object)))]
-async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overview> {
+async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<OverviewResponse> {
     let status = sources.cluster.status();
     let (ids, mut nodes): (Vec<_>, Vec<_>) = nodes(&sources.cluster, &status).into_iter().unzip();
     let reports = join_all(ids.into_iter().map(|id| stats_of(&sources, id))).await;
@@ -90,6 +102,7 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
         }
         node.stats = report.and_then(|json| serde_json::from_slice(&json).ok());
     }
+    let history = take_histories(&mut nodes);
     let mut overview = Overview {
         cluster: status.cluster.clone(),
         jobs: sources.cluster.jobs(),
@@ -118,7 +131,23 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     }))
     .await;
     overview.findings.sort_by_key(|finding| !finding.is_problem);
-    Json(Overview { nodes, ..overview })
+    Json(OverviewResponse {
+        overview: Overview { nodes, ..overview },
+        recent: history::periods(&history),
+        history,
+    })
+}
+
+/// Moves the nodes' histories into their sum, so that the response holds one whatever the size of the cluster.
+fn take_histories(nodes: &mut [NodeOverview]) -> History {
+    let mut sum = History::default();
+    for node in nodes {
+        if let Some(history) = node.stats.as_mut().and_then(|stats| stats.history.take()) {
+            node.recent_operations = Some(history.sum(OPERATION_LATENCY, HEADLINE_STEPS));
+            sum.add(history);
+        }
+    }
+    sum
 }
 
 /// Returns a node's statistics as JSON: empty if its shards do not respond, and `None` if the node itself does not.
@@ -152,6 +181,7 @@ fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOv
             },
             slots_owned: slots.map_or(0, |slots| slots.owned),
             slots_followed: slots.map_or(0, |slots| slots.followers),
+            recent_operations: None,
             stats: None,
         };
         nodes.push((id, node));

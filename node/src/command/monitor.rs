@@ -13,6 +13,7 @@ use ultrakv_cluster::prompt::MissCount;
 use ultrakv_gateway::overview::{Finding, NodeOverview, Overview, TierUsage};
 
 use self::rates::Rates;
+pub(super) use self::rates::float;
 use super::cluster;
 use crate::args::{MonitorArguments, Output};
 use crate::client::NodeClient;
@@ -153,7 +154,7 @@ fn model_cells(overview: &Overview) -> Vec<[String; 5]> {
         *missed = missed.saturating_add(row.missed_tokens);
     }
     let cells = sums.into_iter().map(|((model, service), (hit, missed))| {
-        let share = rates::float(hit) / rates::float(hit.saturating_add(missed).max(1));
+        let share = float(hit) / float(hit.saturating_add(missed).max(1));
         [
             model.clone(),
             service.clone(),
@@ -170,7 +171,7 @@ pub(super) fn miss_cells(misses: &[MissCount]) -> Vec<[String; 5]> {
     let models =
         misses.chunk_by(|one, other| (&one.service, &one.model) == (&other.service, &other.model));
     let cells = models.flat_map(|reasons| {
-        let total: f64 = reasons.iter().map(|it| rates::float(it.tokens)).sum();
+        let total: f64 = reasons.iter().map(|it| float(it.tokens)).sum();
         reasons.iter().map(move |it| {
             let age = it
                 .last_used_s
@@ -182,7 +183,7 @@ pub(super) fn miss_cells(misses: &[MissCount]) -> Vec<[String; 5]> {
                 format!(
                     "{} ({})",
                     format::count(it.tokens),
-                    format::share(rates::float(it.tokens) / total)
+                    format::share(float(it.tokens) / total)
                 ),
                 it.advice.clone(),
             ]
@@ -215,7 +216,7 @@ fn curve_cells(overview: &Overview) -> Vec<[String; 5]> {
 
 fn server_cells(overview: &Overview) -> Vec<[String; 5]> {
     let cells = overview.servers.iter().map(|server| {
-        let share = rates::float(server.cached_tokens) / rates::float(server.prompt_tokens.max(1));
+        let share = float(server.cached_tokens) / float(server.prompt_tokens.max(1));
         [
             server.name.clone(),
             server.state.clone(),
@@ -234,8 +235,7 @@ fn server_cells(overview: &Overview) -> Vec<[String; 5]> {
 /// Each business service's requests, errors, latency, tasks and saved tokens.
 fn service_cells(overview: &Overview) -> Vec<[String; 5]> {
     let cells = overview.activity.iter().map(|service| {
-        let mean_ms =
-            rates::float(service.request_us) / rates::float(service.requests.max(1)) / 1_000.0;
+        let mean_ms = float(service.request_us) / float(service.requests.max(1)) / 1_000.0;
         let tasks = service.tasks.map(|it| {
             format!(
                 "tasks {} open, {} done, {} failed",

@@ -1,4 +1,6 @@
-//! `ultrakv stats`: prints the statistics of a running node.
+//! `ultrakv stats`: prints the recent traffic of a running node, and its statistics since it started.
+
+mod recent;
 
 use serde_json::Value;
 use ultrakv_cluster::prompt::MissCount;
@@ -105,7 +107,8 @@ pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
         return Err(Failure::new(Status::Failed, message));
     }
     output::result(stats.json.or(arguments.output), &response.body, || {
-        output::print_number_table(&[], &rows(&response.body))?;
+        recent::print(&response.body)?;
+        output::print_number_table(&["since the start", ""], &rows(&response.body))?;
         let misses = response.body.get("misses").cloned().unwrap_or_default();
         let misses: Vec<MissCount> = serde_json::from_value(misses).unwrap_or_default();
         if misses.is_empty() {

@@ -1,5 +1,6 @@
 """The web console, in Chromium."""
 
+import json
 import pathlib
 
 import programs
@@ -36,7 +37,7 @@ def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str, conne
         api.store(["a", "b"])
         page.await_text("sales\t32.0 KiB")
         testbed.wait_until(lambda: api.read(["a", "b"]) and "100.0 %" in page.text(), "the hit rate")
-        assert page.evaluate("document.querySelectorAll('#charts path[d*=L]').length") > 0
+        assert page.evaluate("document.querySelectorAll('#charts path[d*=H]:not(.grid)').length") > 0
         cache, keys = connect(node).namespace("org/model", tokens=16), testbed.chain(4)
         assert cache.store(keys[:1], [b"block"]) == cache.lookup(keys)
         page.await_text("25.0 %\t16\t48")
@@ -60,8 +61,51 @@ def test_the_console_shows_each_business_service(binary: str) -> None:
         page.await_text("gamma_app\t0\t0\t\N{EN DASH}")
         assert services.Services.of(node).send(f"{services.GAMMA}/content/generate", {}).status == 400
         page.await_text("gamma_app\t1\t1\t")
-        assert all(label in page.text() for label in ("TOKENS SAVED BY SERVICE", "s ago", "0.0 /s"))
+        assert all(label in page.text() for label in ("TOKENS SAVED BY SERVICE", "min ago", "No problems"))
         assert page.events("Log.entryAdded") + page.events("Runtime.exceptionThrown") == []
+
+
+def card(page: browser.Page, title: str) -> list[str]:
+    """The lines of a card after its title."""
+    cards = page.evaluate("[...document.querySelectorAll('.card')].map((card) => card.innerText)")
+    (lines,) = (text.split("\n") for text in cards if text.startswith(f"{title}\n"))
+    return [line for line in lines[1:] if line]
+
+
+def test_a_new_page_shows_the_whole_clusters_earlier_work_and_its_failures(binary: str, connect) -> None:
+    with testbed.start_cluster(binary, 2, services.SETTINGS) as cluster:
+        first, second = cluster.nodes
+        keys, caches = testbed.chain(4), [connect(node).namespace("m", tokens=16) for node in cluster.nodes]
+        caches[0].store(keys[:1], [b"block"])
+        services.Services.of(second).export("A plan.", "txt")
+        services.Services.of(second).fail_workflow()
+        for cache in caches:
+            testbed.wait_until(lambda cache=cache: cache.lookup(keys), "a hit")
+        with browser.visit(f"http://{first.admin}/") as page:
+            page.await_text("1 succeeded, 1 failed")
+            page.await_text("Failures in tasks")
+            assert card(page, "ENGINES")[:2] == ["working", "32"]
+            assert card(page, "TASKS")[:2] == ["failing", "2"]
+            assert card(page, "INFERENCE")[0] == "idle"
+            testbed.kill(second)
+            page.await_text("LAST 15 MINUTES, WITHOUT 1 OF 2 NODES")
+
+
+def test_the_charts_cover_an_hour_and_their_figures_15_minutes(binary: str) -> None:
+    # Of 121 steps, the newest 31 have a hit rate of 75 % and the others none. The buckets between the two are empty, and so absent.
+    series = {"engine_hit_tokens": [300] * 31, "engine_missed_tokens": [100] * 121}
+    series |= {"operation_latency:1000-2500": [98], "operation_latency:50000-100000": [2], "operation_latency:0-100": [0] * 31 + [9000]}
+    history = {"covered_ms": 3_615_000, "newest_ms": 15_000, "series": series}
+    with testbed.start_node(binary) as node, browser.visit(f"http://{node.admin}/") as page:
+        page.await_text("No problems")
+        page.evaluate(f"const real = fetch; fetch = async (...request) => Response.json({{ ...await (await real(...request)).json(), "
+                      f"history: {json.dumps(history)} }})")
+        page.await_text("60 min ago")
+        assert card(page, "ENGINES' HIT RATE")[0].startswith("75.0 %")
+        assert card(page, "TOKENS MISSED")[0].startswith("3,100")
+        assert card(page, "CACHE LATENCY, P99")[0].startswith("75.0 msmedian 1.8 ms")
+        box = page.evaluate("(({ x, y, width, height }) => [x, y, width, height])(document.querySelector('#charts path.good').getBBox())")
+        assert box == pytest.approx([0, 25, 100, 75], abs=0.01)
 
 
 def test_the_console_clears_a_cache_and_keeps_its_work(binary: str) -> None:

@@ -77,6 +77,14 @@ class Services:
         self.json(f"{path}/execute", {"inputs": inputs})
         return self.ended(f"{path}/status")
 
+    def fail_workflow(self) -> None:
+        """Runs a workflow that divides by zero."""
+        step = {"name": "share", "step_type": "document_generation", "parameters": {"title": "{{ 1 / people }}"}}
+        made = self.json(f"{AGENTS}/workflows", {"name": "Shares", "steps": [step], "variables": {"people": 0}})
+        path = f"{AGENTS}/workflows/{made['workflow_id']}"
+        self.json(f"{path}/execute", {"inputs": {}})
+        assert self.ended(f"{path}/status")["status"] == "failed"
+
 
 def picture(side: int) -> str:
     """Markdown with a square PNG of noise."""

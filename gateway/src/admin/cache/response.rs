@@ -12,11 +12,16 @@ use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
 use utoipa::ToSchema;
 
 use super::settings::SettingsResponse;
+use crate::history::Period;
 
 /// The node's statistics since it started.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = StatsAnswer)]
 pub(super) struct StatsResponse {
+    /// The node's traffic in the last 15 minutes and in the last hour: for `engines`, `inference`, `services` and `tasks`, the `state`,
+    /// how many `succeeded` and `failed`, the `hit_tokens` and `missed_tokens`, and `idle_s` since the last use.
+    #[schema(value_type = Vec<Object>)]
+    pub(super) recent: Vec<Period>,
     /// For each `model` of the calling service, the `hit_tokens` and `missed_tokens` of engines' lookups at this node.
     #[schema(value_type = Vec<Object>)]
     models: Vec<ModelLookups>,
@@ -227,6 +232,7 @@ impl StatsResponse {
     ) -> Self {
         let process = &node_stats.process;
         Self {
+            recent: Vec::new(),
             models,
             misses: Vec::new(),
             hit_rate: process.hit_rate,

@@ -1,16 +1,18 @@
 // Polls the cluster's overview and draws it. Text enters the page only as text nodes.
 "use strict";
 
-const REFRESH_MS = 2000, TIMEOUT_MS = 10000, HISTORY_MAX = 60, JOBS_MAX = 8, SLOTS = 16384;
-const samples = [];
-let token = "", earlier = new Map();
+const REFRESH_MS = 2000, REFRESH_MS_PER_NODE = 100, TIMEOUT_MS = 10000, JOBS_MAX = 8, SLOTS = 16384;
+const STEP_MS = 30000, MINUTE_MS = 60000, HOUR_MS = 3600000;
+let token = "", refreshMs = REFRESH_MS;
 
 const byId = (id) => document.getElementById(id);
 const count = (value) => Math.round(value).toLocaleString("en");
+const perMinute = (value) => `${value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 })} /min`;
 const percent = (value) => `${(value * 100).toFixed(1)} %`;
-const rate = (value) => `${value < 100 ? value.toFixed(1) : count(value)} /s`;
 const time = (ms) => (ms >= 1000 ? `${(ms / 1000).toFixed(2)} s` : `${ms.toFixed(ms < 1 ? 2 : 1)} ms`);
 const shown = (value, format) => (value == null ? "–" : format(value));
+const ratio = (part, whole) => (whole ? part / whole : null);
+const total = (values) => values.reduce((sum, value) => sum + value, 0);
 
 function bytes(value) {
   const power = Math.min(4, Math.floor(Math.log2(value || 1) / 10));
@@ -31,57 +33,32 @@ function bar(part, whole, text) {
 }
 
 const usage = (used, limit) => bar(used, limit, `${bytes(used)} of ${bytes(limit)}`);
-const TONES = { up: "good", ready: "good", done: "good", down: "bad", lost: "bad", failed: "bad", running: "info" };
-const badge = (state) => element("span", `badge ${TONES[state] ?? "warn"}`, state);
+const TONES = {
+  up: "good", ready: "good", done: "good", working: "good", down: "bad", lost: "bad", failed: "bad", failing: "bad", running: "info", idle: "muted",
+};
+const badge = (state) => element("span", `badge ${TONES[state] ?? "warn"}`, state.replace("_", " "));
 
-// Interpolates within the bucket. In the last one, which has no real bound, the result is its start.
-function percentile(histogram, fraction) {
-  const buckets = [...histogram].sort((one, other) => one[0] - other[0]);
-  const rank = (buckets.pop()?.[1] ?? 0) * fraction;
-  let start = 0, below = 0;
-  for (const [end, within] of buckets) {
-    if (within >= rank && within > below) return start + ((end - start) * (rank - below)) / (within - below);
-    [start, below] = [end, within];
+// The steps `from` to `to` of the history, which count back from the present. A series is named `family` or `family:member`.
+function period(history, from, to) {
+  const age = (step) => (step ? Math.min(history.covered_ms, history.newest_ms + (step - 1) * STEP_MS) : 0);
+  const members = (family) => Object.entries(history.series)
+    .filter(([name]) => name === family || name.startsWith(`${family}:`))
+    .map(([name, steps]) => [name.slice(family.length + 1), total(steps.slice(from, to))]);
+  const sum = (...families) => total(families.flatMap(members).map(([, value]) => value));
+  // A start must not turn a few events into a high rate.
+  const minutes = Math.max(STEP_MS, age(to) - age(from)) / MINUTE_MS;
+  return { endAge: age(from), startAge: age(from + 1), members, sum, perMinute: (...families) => sum(...families) / minutes };
+}
+
+// Interpolates within the bucket, whose name is its range in microseconds. The last one ends at an hour, and gives its start.
+function percentile(members, fraction) {
+  const buckets = members.map(([range, within]) => [...range.split("-").map((us) => us / 1000), within]);
+  let rank = total(members.map(([, within]) => within)) * fraction;
+  for (const [start, end, within] of buckets.sort((one, other) => one[0] - other[0])) {
+    if (within && within >= rank) return end >= HOUR_MS ? start : start + ((end - start) * rank) / within;
+    rank -= within;
   }
-  return rank ? start : null;
-}
-
-// What these nodes did since the last sample. A node that is new or has restarted is measured from its start.
-function rates(nodes) {
-  const pairs = nodes.filter((node) => node.stats).map(({ stats }) => [stats, earlier.get(stats.boot_id)]);
-  const sum = (name) => pairs.reduce((total, [now, then]) => total + now.counters[name] - (then?.counters[name] ?? 0), 0);
-  const traffic = (hits, misses, latency) => {
-    const histogram = new Map();
-    let perSecond = 0;
-    for (const [now, then] of pairs) {
-      let total = 0;
-      for (const [bound, within] of Object.entries(now.counters[latency])) {
-        const added = within - (then?.counters[latency][bound] ?? 0);
-        histogram.set(bound / 1000, (histogram.get(bound / 1000) ?? 0) + added);
-        total = Math.max(total, added);
-      }
-      perSecond += (total * 1000) / Math.max(1, now.uptime_ms - (then?.uptime_ms ?? 0));
-    }
-    const hitRate = hits + misses ? hits / (hits + misses) : null;
-    return { hitRate, perSecond, p50: percentile(histogram, 0.5), p99: percentile(histogram, 0.99) };
-  };
-  return {
-    requests: traffic(sum("request_hits"), sum("request_misses"), "request_latency"),
-    blocks: traffic(sum("block_hits"), Math.max(sum("blocks_not_found"), sum("blocks_written")), "operation_latency"),
-  };
-}
-
-// What each business service did since the last sample. One that is new or has restarted is measured from its node's start.
-function serviceRates(nodes, activity) {
-  return new Map(activity.map(({ name, tasks }) => {
-    const sum = { requests: 0, errors: 0, request_us: 0, tokens_saved: 0 };
-    for (const { stats } of nodes.filter((node) => node.stats)) {
-      const before = earlier.get(stats.boot_id), seconds = Math.max(1, stats.uptime_ms - (before?.uptime_ms ?? 0)) / 1000;
-      const [now, then] = [stats, before].map((of) => of?.activity?.find((service) => service.name === name) ?? {});
-      for (const field in sum) sum[field] += Math.max(0, (now[field] ?? 0) - (then[field] ?? 0)) / seconds;
-    }
-    return [name, { ...sum, latency: sum.requests ? sum.request_us / sum.requests / 1000 : null, open: tasks?.open }];
-  }));
+  return null;
 }
 
 // The next of 1, 2, 4, 10, 20, 40 and so on, so that half of it is round too.
@@ -90,54 +67,117 @@ function scaleFor(peak) {
   return power * [1, 2, 4, 10].find((factor) => factor * power >= peak);
 }
 
-// A card with a line for each tone in `lines`. `top` is the end of its scale, by default just above the highest value.
-function chart(title, lines, format, { top, latest, caption = "" } = {}) {
+// A card with a line for each tone in `lines`, from the tone's function of a period. `top` is the end of the scale.
+function chart(timeline, title, lines, format, { top, figure = [] } = {}) {
   const svg = (tag, attributes) => {
     const made = document.createElementNS("http://www.w3.org/2000/svg", tag);
     for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
     return made;
   };
-  const end = top ?? scaleFor(Math.max(0, ...lines.flatMap(([, values]) => values.map((value) => value ?? 0))));
-  const now = samples.at(-1).at, span = Math.max(REFRESH_MS, now - samples[0].at);
+  const { points, spanMs } = timeline;
+  const x = (age) => Math.max(0, 100 - (100 * age) / spanMs);
+  const curves = lines.map(([tone, measure]) => [tone, points.map(measure)]);
+  const end = top ?? scaleFor(Math.max(0, ...curves.flatMap(([, values]) => values.map((value) => value ?? 0))));
   const picture = svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true });
   picture.append(svg("path", { class: "grid", d: "M0,0H100M0,50H100" }));
-  for (const [tone, values] of lines) {
+  // Among several lines, one of only zeros would cover the others.
+  for (const [tone, values] of curves.filter(([, values]) => curves.length === 1 || values.some(Boolean))) {
     const steps = values.map((value, at) => {
-      const point = `${100 - (100 * (now - samples[at].at)) / span},${100 - (100 * value) / end}`;
-      return value == null ? "" : `${values[at - 1] == null ? `M${point}` : ""}L${point}`;
+      if (value == null) return "";
+      const point = `${values[at - 1] == null ? "M" : "L"}${x(points[at].endAge)},${100 - (100 * value) / end}`;
+      // The oldest point of a line extends over its step, so that a single one can be seen.
+      return values[at + 1] == null ? `${point}H${x(points[at].startAge)}` : point;
     });
     picture.append(svg("path", { class: tone, d: steps.join("") }));
   }
   const axis = (name, labels) => element("div", `axis ${name}`, ...labels.map((label) => element("span", "", label)));
-  const ago = (share) => `${Math.round((share * span) / 1000)} s ago`;
+  const ago = (share) => `${(share * spanMs) / MINUTE_MS} min ago`;
   const plot = element("div", "plot", axis("y", [end, end / 2, 0].map(format)), picture, axis("x", [ago(1), ago(0.5), "now"]));
-  const figure = latest === undefined ? [] : [element("strong", "", shown(latest, format)), element("small", "", caption)];
   return element("section", "card", element("h2", "", title), ...figure, plot);
 }
 
-function charts(kind, hits, throughput, latency) {
-  const last = samples.at(-1)[kind];
-  const of = (title, tone, name, format, options) =>
-    chart(title, [[tone, samples.map((sample) => sample[kind][name])]], format, { latest: last[name], ...options });
+// The periods that the charts show. A point is two steps, since the newest may have just begun.
+function timelineOf(history, windowMs) {
+  const steps = 1 + Math.max(0, Math.ceil((history.covered_ms - history.newest_ms) / STEP_MS));
+  const points = Array.from({ length: Math.min(steps, HOUR_MS / STEP_MS + 1) }, (_, step) => period(history, step, step + 2));
+  const spanMs = [4, 10, 20, 40].map((minutes) => minutes * MINUTE_MS).find((ms) => ms >= history.covered_ms) ?? HOUR_MS;
+  return { points, spanMs, headline: period(history, 0, windowMs / STEP_MS + 1), hour: period(history, 0, points.length) };
+}
+
+const figure = (text, caption) => [element("strong", "", text), element("small", "", caption)];
+
+// A row of charts for each kind of traffic that the last hour had. Their figures cover the headline's window.
+function charts(timeline, caption) {
+  const { headline, hour } = timeline;
+  const share = (title, measure) =>
+    chart(timeline, title, [["good", measure]], percent, { top: 1, figure: figure(shown(measure(headline), percent), caption) });
+  const volume = (title, tone, ...families) => chart(timeline, title, [[tone, (of) => of.perMinute(...families)]],
+    perMinute, { figure: figure(count(headline.sum(...families)), caption) });
+  const latency = (title, family) => {
+    const [median, tail] = [0.5, 0.99].map((fraction) => shown(percentile(headline.members(family), fraction), time));
+    const measure = (of) => percentile(of.members(family), 0.99);
+    return chart(timeline, title, [["warn", measure]], time, { figure: figure(tail, `median ${median}, ${caption}`) });
+  };
+  // Some clients try to read a block that is missing; others look it up first, and then only write it.
+  const blockMisses = (of) => Math.max(of.sum("blocks_not_found"), of.sum("blocks_written"));
   return [
-    of(hits, "good", "hitRate", percent, { top: 1 }),
-    of(throughput, "info", "perSecond", rate),
-    of(latency, "warn", "p99", time, { caption: `median ${shown(last.p50, time)}` }),
+    ...(hour.sum("engine_hit_tokens", "engine_missed_tokens") ? [
+      share("Engines' hit rate", (of) => ratio(of.sum("engine_hit_tokens"), of.sum("engine_hit_tokens", "engine_missed_tokens"))),
+      volume("Tokens not computed", "info", "engine_hit_tokens"),
+      volume("Tokens missed", "warn", "engine_missed_tokens"),
+    ] : []),
+    ...(hour.sum("request_latency", "request_failures") ? [
+      share("Request hit rate", (of) => ratio(of.sum("request_hits"), of.sum("request_latency"))),
+      volume("Inference requests", "info", "request_latency", "request_failures"),
+      latency("Request latency, p99", "request_latency"),
+    ] : []),
+    share("Block hit rate", (of) => ratio(of.sum("block_hits"), of.sum("block_hits") + blockMisses(of))),
+    volume("Cache operations", "info", "operation_latency"),
+    latency("Cache latency, p99", "operation_latency"),
   ];
 }
 
 const toneOf = (index) => `series-${index % 6}`;
 
 // A line for each service, in the colour that its name has in the table.
-function serviceCharts(activity) {
-  const lines = (field) => activity.map(({ name }, index) => [toneOf(index), samples.map((sample) => sample.services.get(name)?.[field])]);
-  return activity.length ? [
-    chart("Requests by service", lines("requests"), rate),
-    chart("Errors by service", lines("errors"), rate),
-    chart("Mean latency by service", lines("latency"), time),
-    chart("Open tasks by service", lines("open"), (value) => value.toLocaleString("en")),
-    chart("Tokens saved by service", lines("tokens_saved"), rate),
+function serviceCharts(timeline, activity) {
+  const requests = ["service_successes", "service_refusals", "service_failures"];
+  const named = (families, name) => families.map((family) => `${family}:${name}`);
+  const lines = (measure) => activity.map(({ name }, index) => [toneOf(index), (of) => measure(of, name)]);
+  const volume = (title, ...families) =>
+    chart(timeline, title, lines((of, name) => of.perMinute(...named(families, name))), perMinute);
+  const meanMs = (of, name) => ratio(of.sum(`service_request_us:${name}`) / 1000, of.sum(...named(requests, name)));
+  return timeline.hour.sum(...requests, "tasks_completed", "tasks_failed") ? [
+    volume("Requests by service", ...requests),
+    volume("Errors by service", "service_refusals", "service_failures"),
+    chart(timeline, "Mean latency by service", lines(meanMs), time),
+    volume("Tokens saved by service", "service_reused_tokens"),
+    chart(timeline, "Tasks completed", [["good", (of) => of.perMinute("tasks_completed")]], perMinute),
+    chart(timeline, "Tasks failed", [["bad", (of) => of.perMinute("tasks_failed")]], perMinute),
   ] : [];
+}
+
+// Whether one kind of traffic is working. Its figure is the tokens that the cache saved, if it had any tokens.
+function summary(title, noun, { state, succeeded, failed, hit_tokens, missed_tokens, idle_s }) {
+  const tokens = hit_tokens + missed_tokens;
+  const main = tokens
+    ? figure(count(hit_tokens), `tokens not computed (${percent(hit_tokens / tokens)})`) : figure(count(succeeded + failed), noun);
+  const lastUse = idle_s < STEP_MS / 1000 ? "in use now" : `last used ${Math.ceil(idle_s / 60)} min ago`;
+  const detail = idle_s == null ? "No use recorded in the last hour" : `${count(succeeded)} succeeded, ${count(failed)} failed; ${lastUse}`;
+  return element("section", "card", element("h2", "", title, badge(state)), element("div", "", ...main), element("p", "", detail));
+}
+
+function drawRecent({ recent: [latest], history, nodes, activity }) {
+  const caption = `last ${latest.window_s / 60} min`, timeline = timelineOf(history, latest.window_s * 1000);
+  const missing = nodes.filter((node) => node.recent_operations == null).length;
+  byId("window").textContent = `Last ${latest.window_s / 60} minutes${missing ? `, without ${missing} of ${nodes.length} nodes` : ""}`;
+  byId("summary").replaceChildren(
+    summary("Engines", "requests", latest.engines),
+    summary("Inference", "requests", latest.inference),
+    ...(activity.length ? [summary("Services", "requests", latest.services), summary("Tasks", "ended", latest.tasks)] : []),
+  );
+  byId("charts").replaceChildren(...charts(timeline, caption));
+  byId("service-charts").replaceChildren(...serviceCharts(timeline, activity));
 }
 
 function activityRow({ name, requests, errors, request_us, tokens_saved, tasks }, index) {
@@ -155,7 +195,7 @@ function table(id, header, rows) {
 
 function nodeRow(node) {
   const host = node.stats?.tiers.find((tier) => tier.name === "host");
-  const figures = host ? [usage(host.used_bytes, host.limit_bytes), rate(rates([node]).blocks.perSecond)] : ["no data", ""];
+  const figures = host ? [usage(host.used_bytes, host.limit_bytes), shown(node.recent_operations, count)] : ["no data", ""];
   const owned = bar(node.slots_owned, SLOTS, count(node.slots_owned));
   return [node.label, badge(node.state), node.role, owned, count(node.slots_followed), ...figures];
 }
@@ -196,13 +236,11 @@ function clearButton({ name }) {
   return button;
 }
 
-function draw({ cluster, nodes, tiers, services, activity, servers, misses, curve, jobs, findings }) {
-  samples.push({ at: performance.now(), ...rates(nodes), services: serviceRates(nodes, activity) });
-  if (samples.length > HISTORY_MAX) samples.shift();
+function draw(overview) {
+  const { cluster, nodes, tiers, services, activity, servers, misses, curve, jobs, findings } = overview;
   byId("cluster").textContent = cluster == null ? "standalone node" : `cluster ${cluster}`;
-  const models = modelRows(nodes);
-  const hasOnlyEngines = models.length && samples.every((sample) => !sample.requests.perSecond);
-  table("models", ["Model", "Service", "Hit rate", "Hit tokens", "Missed tokens"], models);
+  drawRecent(overview);
+  table("models", ["Model", "Service", "Hit rate", "Hit tokens", "Missed tokens"], modelRows(nodes));
   table("misses", ["Model", "Service", "Reason", "Missed tokens", "What to change"], misses.map((row) => missRow(row, misses)));
   table("curve", ["Tier", "Capacity", "Of the present", "Hit rate", "Evicted after"], curve.map((point) => [
     point.tier, bytes(point.bytes), `${point.percent} %`, bar(point.hit_rate, 1, percent(point.hit_rate)),
@@ -214,14 +252,9 @@ function draw({ cluster, nodes, tiers, services, activity, servers, misses, curv
   ]));
   const columns = ["Service", "Requests", "Errors", "Mean latency", "Open tasks", "Completed", "Failed", "Tokens saved"];
   table("activity", columns, activity.map(activityRow));
-  byId("charts").replaceChildren(
-    ...(hasOnlyEngines ? [] : charts("requests", "Request hit rate", "Inference requests", "Request latency, p99")),
-    ...charts("blocks", "Block hit rate", "Cache operations", "Cache latency, p99"),
-    ...serviceCharts(activity),
-  );
   byId("findings").replaceChildren(...findings.map(finding));
   byId("findings").parentElement.hidden = !findings.length;
-  table("nodes", ["Node", "State", "Role", "Slots owned", "Replicated", "Host memory", "Operations"], nodes.map(nodeRow));
+  table("nodes", ["Node", "State", "Role", "Slots owned", "Replicated", "Host memory", "Recent operations"], nodes.map(nodeRow));
   table("tiers", ["Tier", "Used", "Blocks"], tiers.map((tier) => [tier.name, usage(tier.used_bytes, tier.limit_bytes), count(tier.blocks)]));
   table("services", ["Service", "Host memory", "Quota", "Blocks", ""], services.map((service) => [
     service.name, bytes(service.used_bytes), shown(service.quota_bytes, bytes), count(service.blocks), clearButton(service),
@@ -233,9 +266,18 @@ function draw({ cluster, nodes, tiers, services, activity, servers, misses, curv
     `${job.kind} ${job.id}`, nodes.find((node) => node.node_id === job.node_id)?.label ?? job.node_id ?? "all",
     badge(job.state), bar(job.done, job.total, `${count(job.done)} of ${count(job.total)}`), job.reason,
   ]));
-  earlier = new Map(nodes.filter((node) => node.stats).map(({ stats }) => [stats.boot_id, stats]));
+  setStatus(...overallStatus(overview));
+}
+
+// The tone and text of the page's badge. It must not be green above failing traffic.
+function overallStatus({ findings, recent: [latest] }) {
   const problems = findings.filter((found) => found.is_problem).length;
-  setStatus(problems ? "bad" : "good", problems ? `Problems: ${problems}` : "No problems");
+  if (problems) return ["bad", `Problems: ${problems}`];
+  for (const [state, tone] of [["failing", "bad"], ["degraded", "warn"]]) {
+    const kinds = ["engines", "inference", "services", "tasks"].filter((kind) => latest[kind].state === state);
+    if (kinds.length) return [tone, `Failures in ${kinds.join(", ")}`];
+  }
+  return ["good", "No problems"];
 }
 
 function setStatus(tone, text) {
@@ -264,13 +306,15 @@ async function poll() {
     if ([401, 403].includes(response.status)) return askForToken(token ? body.detail : "It needs the scope admin:read, and is not saved.");
     if (!response.ok) throw new Error(body.detail);
     draw(body);
+    // Every node sends its history for each request.
+    refreshMs = Math.max(REFRESH_MS, REFRESH_MS_PER_NODE * body.nodes.length);
     byId("data").hidden = false;
     byId("data").className = "";
   } catch (error) {
     setStatus("bad", `No data: ${error.message}`);
     byId("data").className = "stale";
   }
-  setTimeout(poll, REFRESH_MS);
+  setTimeout(poll, refreshMs);
 }
 
 byId("find").addEventListener("submit", async (event) => {

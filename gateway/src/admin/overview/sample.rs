@@ -1,20 +1,13 @@
 //! Collects this node's part of the overview.
 
-use std::time::Duration;
-
 use ultrakv_actors::{GpuShardReport, WriteCounts};
 use ultrakv_base::to_millis;
-use ultrakv_gateway_inference::process::LATENCY_BOUNDS_US;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 
 use super::{SAMPLE_TIME, node_checks};
-use crate::overview::{
-    Counters, GpuUsage, Histogram, NodeStats, ServiceActivity, ServiceUsage, TierUsage,
-};
+use crate::overview::{Counters, GpuUsage, NodeStats, ServiceActivity, ServiceUsage, TierUsage};
 use crate::state::AppState;
-
-/// The upper bound of the last, catch-all latency bucket: an hour.
-const LAST_BOUND_US: u64 = 3_600_000_000;
+use crate::telemetry::{latency, services};
 
 /// This node's statistics; none if its shards do not respond.
 pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
@@ -42,6 +35,7 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         boot_id: cluster.boot_id().to_string(),
         uptime_ms: to_millis(state.stats.uptime.elapsed()),
         counters: counters(state, &stats, &writes),
+        history: state.history.read().await,
         models: cluster.model_lookups(),
         misses: cluster.prompts().miss_counts(),
         curve: cluster.prompts().capacity_curve(),
@@ -59,22 +53,16 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
 }
 
 async fn activity(state: &AppState) -> Vec<ServiceActivity> {
-    let mut all = Vec::new();
-    for (name, service) in &state.settings.services {
-        if service.profile.is_some()
-            && let Some(stats) = state.processor.services().stats(name).await
-        {
-            all.push(ServiceActivity {
-                name: name.clone(),
-                requests: stats.asked,
-                errors: stats.refused + stats.failed,
-                request_us: stats.asked_us,
-                tokens_saved: stats.tokens_reused,
-                tasks: None,
-            });
-        }
-    }
-    all
+    let all = services::stats(&state.stats).await.into_iter();
+    let all = all.map(|(name, stats)| ServiceActivity {
+        name,
+        requests: stats.asked,
+        errors: stats.refused + stats.failed,
+        request_us: stats.asked_us,
+        tokens_saved: stats.tokens_reused,
+        tasks: None,
+    });
+    all.collect()
 }
 
 fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> Counters {
@@ -84,7 +72,6 @@ fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> 
     let sum = |field: fn(&WriteCounts) -> u64| writes.iter().map(field).sum::<u64>();
     let disk = stats.disk.as_ref();
     let evicted = disk.map_or(cache.evicted, |disk| disk.evicted + disk.dropped);
-    let buckets = LATENCY_BOUNDS_US.into_iter().zip(process.latency.buckets);
     Counters {
         request_hits: process.cached_requests + process.prefix_hits,
         request_misses: process.misses,
@@ -97,10 +84,8 @@ fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> 
         blocks_stored: cache.stored,
         blocks_discarded: evicted + sum(|shard| shard.rejected),
         blocks_expired: cache.expired,
-        request_latency: buckets
-            .chain([(LAST_BOUND_US, process.latency.count)])
-            .collect(),
-        operation_latency: operation_latency(&state.recorded.render()),
+        request_latency: latency::requests(process),
+        operation_latency: latency::operations(&state.recorded.render()),
     }
 }
 
@@ -130,20 +115,4 @@ fn tiers(state: &AppState, stats: &StatsSnapshot, gpus: &[GpuShardReport]) -> Ve
         tiers.push(tier("disk", disk.used_bytes, disk.limit_bytes, disk.blocks));
     }
     tiers
-}
-
-/// The histogram `ultrakv_request_seconds`, summed over its operations. The recorder offers it only as text.
-fn operation_latency(metrics: &str) -> Histogram {
-    let bucket = |line: &str| {
-        let labels = line.strip_prefix("ultrakv_request_seconds_bucket{")?;
-        let (bound, count) = labels.rsplit_once("le=\"")?.1.split_once("\"} ")?;
-        let bound = Duration::try_from_secs_f64(bound.parse().ok()?).ok();
-        let bound = bound.and_then(|bound| u64::try_from(bound.as_micros()).ok());
-        Some((bound.unwrap_or(LAST_BOUND_US), count.parse::<u64>().ok()?))
-    };
-    let mut histogram = Histogram::new();
-    for (bound, count) in metrics.lines().filter_map(bucket) {
-        *histogram.entry(bound).or_default() += count;
-    }
-    histogram
 }

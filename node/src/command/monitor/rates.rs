@@ -191,7 +191,7 @@ fn percentile_ms(histogram: &Histogram, fraction: f64) -> Option<f64> {
     clippy::cast_precision_loss,
     reason = "figures for people"
 )]
-pub(super) const fn float(count: u64) -> f64 {
+pub(in crate::command) const fn float(count: u64) -> f64 {
     count as f64
 }
 

@@ -133,3 +133,12 @@ def test_the_monitoring_has_the_files_of_deploy_and_finds_every_pod():
     peers = objects["Service", "kv-peers"]
     assert monitor["selector"]["matchLabels"] == peers["metadata"]["labels"]
     assert monitor["endpoints"][0]["port"] in [port["name"] for port in peers["spec"]["ports"]]
+
+
+@pytest.mark.parametrize(("values", "name"), [([], "ns.kv"), (["serviceMonitor.cluster=eu: $1"], "eu: $$1")])
+def test_the_monitoring_names_the_cluster_by_the_label_that_the_dashboard_reads(values, name):
+    objects = render(*MONITORING, *values)
+    (rule,) = objects["ServiceMonitor", "kv"]["spec"]["endpoints"][0]["relabelings"]
+    assert rule["replacement"] == name
+    dashboard = json.loads(objects["ConfigMap", "kv-dashboard"]["data"]["ultrakv.json"])
+    assert dashboard["templating"]["list"][1]["query"] == f'label_values(up{{job="ultrakv"}}, {rule["targetLabel"]})'
