@@ -225,7 +225,7 @@ def test_a_request_is_not_saved_once_its_image_shares_an_identifier_with_another
     def image(pixels):
         return [Object(identifier="uuid", modality="image", data=Item(pixels=Object(data=pixels)), mm_position=Object(length=4))]
 
-    monkeypatch.setattr("ultrakv.vllm._media._digest", lambda _, __, fields: fields["pixels"])
+    monkeypatch.setattr("ultrakv.vllm._media.content_digest", lambda _, __, fields: fields["pixels"])
     with Engine(testbed.url(node), BY_LAYER) as engine:
         for later, is_saved in (("cat", True), ("dog", False)):
             request = new_request(chain(2), mm_features=image("cat"))

@@ -13,7 +13,7 @@ from harness.link import Link
 from harness.testbed import chain, wait_until
 from test_vllm_connector import BY_LAYER, compute, load, matched, new_request, unsettled
 from ultrakv._connection import Connection
-from ultrakv.vllm import _health, _queue, _worker
+from ultrakv.vllm import _breaker, _health, _queue, _worker
 from vllm_calls import settled
 
 
@@ -21,7 +21,7 @@ from vllm_calls import settled
 def skip_seconds(monkeypatch):
     """Advances the clock of the scheduler's decisions."""
     skipped = []
-    for module in (_health, _queue):
+    for module in (_breaker, _health, _queue):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + sum(skipped))
     return skipped.append
 

@@ -130,7 +130,8 @@ def with_layout(config: Any, pages: Pages, group: Group) -> Pages:
     )
 
 
-def _model_attributes(model: Any) -> list[Any]:
+def model_attributes(model: Any) -> list[Any]:
+    """The settings of a model, besides its weights, that determine what it computes."""
     media = model.multimodal_config
     hf_config = model.hf_config.to_json_string()
     return [
@@ -156,9 +157,9 @@ def page_attributes(config: Any, groups: dict[int, Pages], share: Fraction) -> l
     draft = draft_config(config)
     return [
         vllm.__version__,
-        _model_attributes(config.model_config),
+        model_attributes(config.model_config),
         draft
-        and (config.speculative_config.method, _model_attributes(draft), lookahead_tokens(config)),
+        and (config.speculative_config.method, model_attributes(draft), lookahead_tokens(config)),
         cache.cache_dtype,
         cache.kv_cache_layout,
         _backends(config),

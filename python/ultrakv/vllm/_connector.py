@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
@@ -18,6 +17,7 @@ from vllm.v1.worker.worker_base import WorkerBase
 
 from ..client import Namespace
 from . import _access, _hooks, _release
+from ._breaker import outage_breaker
 from ._components import Components
 from ._config import Options, preferred_layout
 from ._messages import Report, Step
@@ -26,9 +26,9 @@ from ._pages import shared_allocations
 from ._scheduler import Scheduler
 from ._shard import Shard
 from ._siblings import siblings
-from ._stats import Counters, Metrics, Stats
+from ._stats import SKIPS, Counters, Metrics, Stats
 from ._types import Allocation, Request, SchedulerOutput, WorkerOutput
-from ._weights import Weights
+from ._weights import weights_of
 from ._worker import LOAD_THREADS, Worker
 
 _NAMESPACES_MAX = 1024
@@ -61,7 +61,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._components = Components(vllm_config, kv_cache_config)
         self._client = self._options.client()
         self._namespace = functools.lru_cache(_NAMESPACES_MAX)(self._new_namespace)
-        self._counters = Counters()
+        self._counters = Counters(SKIPS)
         self._client._on_load = self._counters.add_loaded_blocks
         self._failed_pages: set[int] = set()
 
@@ -122,7 +122,8 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._client.close()
 
     def get_kv_connector_stats(self) -> Stats | None:
-        return self._counters.take()
+        counts = self._counters.take()
+        return Stats(counts) if counts else None
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, float] | None = None) -> Stats:
@@ -142,8 +143,8 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     @_release.refusing()
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        worker = _caller("worker", lambda it: isinstance(it, WorkerBase))
-        weights = Weights(worker, self._options.revision)
+        worker = _hooks.caller("worker", lambda it: isinstance(it, WorkerBase))
+        weights = weights_of(worker, self._options.revision)
         shard = Shard(
             self._vllm_config,
             self._kv_cache_config,
@@ -213,7 +214,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     @_release.refusing()
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
         manager = kv_cache_manager
-        scheduler = _caller(
+        scheduler = _hooks.caller(
             "scheduler", lambda it: getattr(it, "kv_cache_manager", None) is manager
         )
         # Without a core, nothing can give the weights a version.
@@ -227,6 +228,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._components,
             self._open_cache,
             self._client.end_holds,
+            outage_breaker(scheduler, self._options),
             self._counters,
         )
         # vLLM collects events only in its steps, and blocks are also removed while it is idle.
@@ -282,10 +284,3 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     def reset_cache(self) -> bool:
         """Deletes nothing: other engines share the blocks, and other weights have other names."""
         return True
-
-
-def _caller(role: str, matches: Callable[[Any], bool]) -> Any:
-    found = next(_hooks.callers(matches), None)
-    if found is None:
-        raise AttributeError(f"its {role} does not call the connector")
-    return found

@@ -6,7 +6,9 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 # For each of vLLM's objects, its methods and the methods of the connector that wrap them.
 # A wrapper is called as ``wrapper(method, *arguments, **options)``.
@@ -60,6 +62,14 @@ def _is_built_in(owner: Any) -> bool:
     return any(base.__module__.startswith("vllm.") for base in bases)
 
 
+def shared(owner: object, name: str, create: Callable[[], T]) -> T:
+    """A value that the K/V and the encoder connector both use, kept on one of vLLM's objects."""
+    values: dict[str, T] = vars(owner).setdefault("ultrakv_shared", {})
+    if name not in values:
+        values[name] = create()
+    return values[name]
+
+
 def _frames() -> Iterator[FrameType]:
     frame = inspect.currentframe()
     while frame is not None:
@@ -73,6 +83,14 @@ def callers(matches: Callable[[Any], bool]) -> Iterator[Any]:
         owner = frame.f_locals.get("self")
         if matches(owner):
             yield owner
+
+
+def caller(role: str, matches: Callable[[Any], bool]) -> Any:
+    """The innermost of `callers`. If there is none, that is an `AttributeError`."""
+    found = next(callers(matches), None)
+    if found is None:
+        raise AttributeError(f"its {role} does not call the connector")
+    return found
 
 
 def variables(module: str, name: str) -> Iterator[Any]:

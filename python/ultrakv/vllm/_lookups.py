@@ -12,10 +12,11 @@ from typing import NamedTuple
 from ..client import Namespace
 from ..errors import UltraKVError
 from ..keys import Keys, Match
+from ._breaker import OUTAGES
 from ._catalog import Catalog
 from ._components import Components
 from ._costs import Costs
-from ._health import OUTAGES, Health
+from ._health import Health
 from ._names import Division, Name, Scope
 from ._stats import Counters
 

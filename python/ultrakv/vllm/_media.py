@@ -22,19 +22,19 @@ _NAMES_MAX = 1 << 17
 _NUMBERS_PER_TOKEN_MIN = 16
 
 
-def _leaves(data: Any) -> Iterator[Any]:
+def leaves_of(data: Any) -> Iterator[Any]:
     if isinstance(data, list | tuple):
         for item in data:
-            yield from _leaves(item)
+            yield from leaves_of(item)
     else:
         yield data
 
 
-def _digest(modality: str, tokens: int, fields: dict[str, Any]) -> str | None:
+def content_digest(modality: str, tokens: int, fields: dict[str, Any]) -> str | None:
     """`None` unless the item's contents are here: a cache in shared memory passes only their
     address.
     """
-    leaves = [(name, leaf) for name in sorted(fields) for leaf in _leaves(fields[name])]
+    leaves = [(name, leaf) for name in sorted(fields) for leaf in leaves_of(fields[name])]
     tensors = [
         leaf
         for _, leaf in leaves
@@ -63,7 +63,7 @@ def _name(
 
     Neither gets the name of its contents.
     """
-    digest = _digest(modality, tokens, fields)
+    digest = content_digest(modality, tokens, fields)
     known = earlier and earlier.result()
     if known and digest in (None, known):
         return known

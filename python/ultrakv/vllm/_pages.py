@@ -358,7 +358,7 @@ def _neighbours(slots: dict[int, int]) -> list[tuple[int, int, int]]:
     return runs
 
 
-def _event_behind(stream: torch.cuda.Stream) -> GpuEvent:
+def event_behind(stream: torch.cuda.Stream) -> GpuEvent:
     # CUDA busy-waits for an event that is not blocking.
     event = torch.cuda.Event(blocking=True)
     event.record(stream)
@@ -420,7 +420,7 @@ class CudaPages(Pages):
             torch.cuda.cudart().cudaHostUnregister(address_of(staging))
 
     def fence(self) -> GpuEvent | None:
-        return _event_behind(torch.cuda.current_stream(self.device))
+        return event_behind(torch.cuda.current_stream(self.device))
 
     def copy(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> GpuEvent | None:
         stream = _stream(self.device.index)
@@ -431,7 +431,7 @@ class CudaPages(Pages):
             # The caller reuses the staging memory and the pages.
             stream.synchronize()
             raise
-        return _event_behind(stream)
+        return event_behind(stream)
 
     def _enqueue(self, slots: dict[int, int], staged: memoryview, *, load: bool) -> None:
         blocks = torch.frombuffer(staged, dtype=torch.uint8)

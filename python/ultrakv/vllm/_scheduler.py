@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ..keys import Keys
+from ._breaker import Breaker
 from ._catalog import Catalog
 from ._components import Components, OfferedState
 from ._config import Options, hashes_cover_media
@@ -52,6 +53,7 @@ class Scheduler:
         components: Components,
         open_cache: OpenCache,
         end_holds: Callable[[], None],
+        down: Breaker,
         counters: Counters,
     ) -> None:
         self._options = options
@@ -75,7 +77,7 @@ class Scheduler:
         self._origins = Origins(components, len(self._pool.blocks))
         self._catalog = Catalog(workers)
         self._costs = Costs(config, options, components)
-        self._health = Health(options, self._costs.round_trips)
+        self._health = Health(options, down, self._costs.round_trips)
         self.saves = Saves(self._pool, workers)
         self._lookups = Lookups(
             components,

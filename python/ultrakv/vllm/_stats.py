@@ -1,12 +1,15 @@
-"""The connector's counters, in vLLM's log line and ``/metrics``, and its repeated warnings."""
+"""Counters for vLLM's log line and ``/metrics``, repeated warnings, and the K/V connector's
+table of counters.
+"""
 
 # mypy: disable-error-code="import-not-found, misc"
 from __future__ import annotations
 
+import copy
 import logging
 import threading
 from time import monotonic
-from typing import Any
+from typing import Any, ClassVar
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorPromMetrics,
@@ -18,7 +21,7 @@ from .._connection import TRANSPORTS
 logger = logging.getLogger("vllm.ultrakv")
 
 _WARNING_INTERVAL_SECONDS = 30.0
-_SKIPS = {
+SKIPS = {
     "loads_skipped_down": "Requests that were computed, because no node responds.",
     "loads_skipped_slow": "Requests that were computed, because the link is too slow to load.",
     "saves_skipped_down": "Saves that were skipped, because no node responds.",
@@ -46,37 +49,44 @@ _COUNTERS = {
     "save_failures": "Saves that ended with an error.",
     "late_save_tokens": "Tokens that were saved again, shortly before vLLM dropped their pages.",
     "loads_skipped_short": "Requests that were computed, because a load would miss a long step.",
-    **_SKIPS,
+    **SKIPS,
 }
 
 
-class Stats(KVConnectorStats):
+class Sums:
+    """The methods of vLLM's classes for a connector's statistics."""
+
+    # Each counter's help text, by its name.
+    texts: ClassVar[dict[str, str]]
     data: dict[str, float]
 
     def reset(self) -> None:
         self.data = {}
 
-    def aggregate(self, other: Stats) -> Stats:
-        return Stats(
-            {
-                name: self.data.get(name, 0) + other.data.get(name, 0)
-                for name in self.data.keys() | other.data.keys()
-            }
-        )
+    def aggregate(self, other: Sums) -> Sums:
+        total = copy.copy(self)
+        total.data = add_counts(self.data, other.data)
+        return total
 
     def reduce(self) -> dict[str, float]:
         return {
-            f"ultrakv_{name}": round(self.data[name], 3) for name in _COUNTERS if name in self.data
+            f"ultrakv_{name}": round(self.data[name], 3) for name in self.texts if name in self.data
         }
 
     def is_empty(self) -> bool:
         return not self.data
 
 
+def add_counts(first: dict[str, float], second: dict[str, float]) -> dict[str, float]:
+    return {name: first.get(name, 0) + second.get(name, 0) for name in first | second}
+
+
 class Counters:
     """Collects counts from any thread, until vLLM takes them."""
 
-    def __init__(self) -> None:
+    def __init__(self, skips: dict[str, str]) -> None:
+        """`skips` has the help texts of the counters that also warn."""
+        self._skips = skips
         self._lock = threading.Lock()
         self._counts: dict[str, float] = {}
         self._quiet_until: dict[str, float] = {}
@@ -100,21 +110,29 @@ class Counters:
 
     def skip(self, name: str) -> None:
         self.add(**{name: 1})
-        if name in _SKIPS:
-            self.warn(f"UltraKV counts in vllm:ultrakv_{name}: {_SKIPS[name]}")
+        if name in self._skips:
+            self.warn(f"UltraKV counts in vllm:ultrakv_{name}: {self._skips[name]}")
 
-    def take(self) -> Stats | None:
+    def take(self) -> dict[str, float]:
         with self._lock:
             counts = self._counts
             self._counts = {}
-        return Stats(counts) if counts else None
+        return counts
 
 
-class Metrics(KVConnectorPromMetrics):
+class Exporter:
+    """The methods of vLLM's classes for a connector's Prometheus metrics."""
+
+    texts: ClassVar[dict[str, str]]
+    # vLLM's constructor sets these.
+    _counter_cls: Any
+    _labelnames: list[str]
+    per_engine_labelvalues: dict[int, list[object]]
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._counters = {}
-        for name, text in _COUNTERS.items():
+        for name, text in self.texts.items():
             counter = self._counter_cls(
                 name=f"vllm:ultrakv_{name}", documentation=text, labelnames=self._labelnames
             )
@@ -124,3 +142,11 @@ class Metrics(KVConnectorPromMetrics):
     def observe(self, transfer_stats_data: dict[str, float], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():
             self._counters[name, engine_idx].inc(count)
+
+
+class Stats(Sums, KVConnectorStats):
+    texts = _COUNTERS
+
+
+class Metrics(Exporter, KVConnectorPromMetrics):
+    texts = _COUNTERS

@@ -74,6 +74,11 @@ def name_version(core: Any, version: str) -> None:
         )
 
 
+def weights_of(worker: Any, revision: str | None) -> Weights:
+    """One for each worker, so that its files are hashed and its methods are wrapped only once."""
+    return _hooks.shared(worker, "weights", lambda: Weights(worker, revision))
+
+
 def _adapter_files(adapter: Adapter) -> Checkpoint:
     return Checkpoint(adapter.lora_path, logger)
 
@@ -157,8 +162,16 @@ class Weights:
             self._base.version,
         )
 
+    def target_identity(self, adapter: Adapter | None) -> Identity:
+        """As `identity`, without the draft model's files."""
+        identity = self.identity(adapter)
+        own = tuple(it for it in identity.checkpoints if it not in self._draft)
+        return identity._replace(checkpoints=own)
+
     def verify(self) -> None:
         """Notices parameters that were written to directly, if they `may_have_changed`."""
+        if not self._is_mapped:
+            return
         is_due = self.may_have_changed
         self.may_have_changed = False
         if is_due and self._base.is_known() and self._sampled().fixed != self._sample.fixed:

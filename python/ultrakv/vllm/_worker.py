@@ -15,8 +15,8 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from ..errors import UltraKVError
 from ..keys import Handles, with_handles
+from ._breaker import OUTAGES
 from ._config import Options
-from ._health import OUTAGES
 from ._jobs import Job, LinkMeter
 from ._messages import Load, Names, NewKeys, Report, Save, Step, Transfer
 from ._names import Naming
