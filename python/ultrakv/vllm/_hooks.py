@@ -31,8 +31,11 @@ HOOKS = {
     "worker's memory": {"discard": "on_unmap", "sleep": "on_unmap"},
     # To `_Reserve`.
     "worker's module": {"measure_kv_cache_blocks": "on_measure"},
-    # To `Scheduler`.
+    # To the encoder connector's `Names`.
+    "executor": {"collective_rpc": "on_call"},
+    # To those, and to `Scheduler`.
     "engine core": {"set_weight_version": "on_weight_version"},
+    # To `Scheduler`.
     "engine process": {"_handle_shutdown": "on_stop"},
     "scheduler": {"update_from_output": "on_step_end"},
     "cache manager": {"allocate_slots": "on_allocate", "reset_prefix_cache": "on_reset"},

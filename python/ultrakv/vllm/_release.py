@@ -61,6 +61,18 @@ MEMBERS = {
         num_tokens priority request_id shared_prefix_boundary trace_headers update_block_hashes
         skip_reading_prefix_cache|skip_reading_external_kv""",
 }
+# The same for the encoder connector.
+ENCODER_MEMBERS = {
+    "vllm.distributed.ec_transfer.ec_connector.base.ECConnectorBase": """build_connector_worker_meta
+        ensure_cache_available get_ec_connector_stats get_finished request_finished
+        start_save_caches start_worker_services take_unavailable_requests
+        update_connector_output""",
+    "vllm.multimodal.inputs.PlaceholderRange": "get_num_embeds length offset",
+    "vllm.v1.core.encoder_cache_manager.EncoderCacheManager": "cached",
+    "vllm.v1.core.sched.output.SchedulerOutput": "scheduled_encoder_inputs",
+    "vllm.v1.outputs.ECConnectorOutput": "ec_connector_worker_meta",
+    "vllm.v1.request.Request": "arrival_time",
+}
 
 Kind = Literal["full", "window", "state"]
 # By the class of a layer's spec, or from 0.35 on of its group's manager, without that suffix.
@@ -99,8 +111,8 @@ def _has_member(owner: type, name: str) -> bool:
     return hasattr(owner, name) or any(code and name in code.co_names for code in constructors)
 
 
-def check() -> None:
-    for path, members in MEMBERS.items():
+def check_members(table: dict[str, str]) -> None:
+    for path, members in table.items():
         module, _, name = path.rpartition(".")
         owner = getattr(importlib.import_module(module), name)
         if missing := [
@@ -109,6 +121,10 @@ def check() -> None:
             if not any(_has_member(owner, one) for one in member.split("|"))
         ]:
             raise AttributeError(f"it has no {name}.{missing[0]}")
+
+
+def check() -> None:
+    check_members(MEMBERS)
     if not OLDEST <= tuple(map(int, re.findall(r"\d+", vllm.__version__)[:2])) <= NEWEST:
         logger.warning(
             "%s; %s has the interfaces that it uses, but is not tested",

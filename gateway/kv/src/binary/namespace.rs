@@ -64,6 +64,8 @@ pub(super) struct Request {
     /// The service that the user's salt names.
     pub(super) tenant: Option<Tenant>,
     pub(super) may_hide_user: bool,
+    /// The blocks are an encoder's output, which is counted apart from prompts.
+    pub(super) is_encoder_output: bool,
     /// How the blocks travel, as the metrics name it.
     pub(super) transport: &'static str,
     /// A digest of the model and the layout, and the seed of the prefixes' hashes, which differs by domain and user.
@@ -107,6 +109,7 @@ impl Request {
             domain,
             tenant,
             may_hide_user: options.may_hide_user(),
+            is_encoder_output: options.is_encoder_output(),
             transport: "tcp",
             resolved: match has_handle {
                 true => shared
@@ -273,6 +276,10 @@ impl Request {
         metrics::counter!("ultrakv_binary_bytes_total", "operation" => operation).increment(bytes);
         metrics::counter!("ultrakv_binary_transport_bytes_total", "transport" => self.transport)
             .increment(bytes);
+        if self.is_encoder_output {
+            metrics::counter!("ultrakv_encoder_bytes_total", "operation" => operation)
+                .increment(bytes);
+        }
     }
 
     /// Sends the request's `next_use_ms` retention hint, if it has one, to the nodes that hold the chain.

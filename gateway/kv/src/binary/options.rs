@@ -133,6 +133,11 @@ impl Options {
             && self.prompt.began_unix_ms.is_none()
     }
 
+    /// Whether the blocks are outputs of vLLM's multimodal encoder.
+    pub(super) fn is_encoder_output(&self) -> bool {
+        self.model.starts_with("vllm-encoder/")
+    }
+
     /// The tokens of a block, if the client has given them.
     pub(super) fn tokens(&self) -> Option<u32> {
         self.layout.map(|layout| layout.tokens).or(self.tokens)

@@ -106,6 +106,10 @@ impl Request {
             return;
         };
         let wanted = self.blocks() + unresolved.len() - self.start;
+        if self.is_encoder_output {
+            self.count_encoder_lookup(usable == wanted);
+            return;
+        }
         let hit = if self.prompt.too_slow { 0 } else { usable };
         let local = self
             .prompt
@@ -141,6 +145,16 @@ impl Request {
             .report_lookup(service, lookup, self.ticket(cluster));
     }
 
+    /// An item is of use only if it is whole. An engine reports one that it skips by a lookup with `too_slow`.
+    fn count_encoder_lookup(&self, is_whole: bool) {
+        if self.prompt.too_slow {
+            metrics::counter!("ultrakv_encoder_skips_total").increment(1);
+            return;
+        }
+        let result = if is_whole { "hit" } else { "miss" };
+        metrics::counter!("ultrakv_encoder_lookups_total", "result" => result).increment(1);
+    }
+
     /// Reports consecutive items that were offered to a node. Those without an outcome follow one that was declined.
     pub(super) fn report_store(
         &self,
@@ -149,7 +163,7 @@ impl Request {
         items: &[Item],
         outcomes: &[Outcome],
     ) {
-        if !cluster.prompts().explains_misses() {
+        if self.is_encoder_output || !cluster.prompts().explains_misses() {
             return;
         }
         // A block is reported with its last part. Each part of an attachment is reported by itself.

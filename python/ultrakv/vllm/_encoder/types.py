@@ -1,0 +1,62 @@
+"""The members of vLLM's objects that the encoder connector uses."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any, Protocol
+
+from .. import _types
+
+if TYPE_CHECKING:
+    from .messages import Report
+
+
+class Position(Protocol):
+    """vLLM's `PlaceholderRange`."""
+
+    offset: int
+    length: int
+
+    def get_num_embeds(self) -> int: ...
+
+
+class Field(Protocol):
+    # Tensors or numbers, possibly in nested lists.
+    data: Any
+
+
+class Feature(Protocol):
+    """vLLM's `MultiModalFeatureSpec`: one picture, video or sound of a prompt."""
+
+    # A client can choose it, so it names the item only within one engine.
+    identifier: str
+    modality: str
+    mm_position: Position
+    data: Mapping[str, Field] | None
+
+
+class Request(_types.Request, Protocol):
+    arrival_time: float
+
+
+class SchedulerOutput(Protocol):
+    num_scheduled_tokens: dict[str, int]
+    # By request, the indices of the features that the step encodes.
+    scheduled_encoder_inputs: dict[str, list[int]]
+
+
+class WorkerOutput(Protocol):
+    """vLLM's `ECConnectorOutput`."""
+
+    ec_connector_worker_meta: Report | None
+
+
+class CacheManager(Protocol):
+    """vLLM's `EncoderCacheManager`."""
+
+    # The identifiers of the items that the workers have after the step that is being scheduled.
+    cached: Collection[str]
+
+
+class Scheduler(Protocol):
+    encoder_cache_manager: CacheManager
