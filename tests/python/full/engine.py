@@ -85,7 +85,7 @@ def generate(llm, prompts, tokens=14, adapter=None, parameters=None, drain=True,
     from vllm.lora.request import LoRARequest
 
     sampling = SamplingParams(max_tokens=tokens, temperature=0, ignore_eos=True, logprobs=0, extra_args={"kv_transfer_params": parameters})
-    requests = [{"prompt_token_ids": prompt, **fields} for prompt in prompts]
+    requests = [(prompt if isinstance(prompt, dict) else {"prompt_token_ids": prompt}) | fields for prompt in prompts]
     outputs = llm.generate(requests, sampling, use_tqdm=False, lora_request=adapter and LoRARequest(**adapter))
     while drain and scheduler(llm).has_requests():
         llm.llm_engine.step()

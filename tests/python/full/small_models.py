@@ -4,6 +4,12 @@ import json
 
 VOCABULARY = 640
 IMAGE_TOKEN = VOCABULARY - 1
+QWEN_TOKENS = {
+    "image": ("<|image_pad|>", IMAGE_TOKEN),
+    "video": ("<|video_pad|>", VOCABULARY - 2),
+    "vision_start": ("<|vision_start|>", VOCABULARY - 3),
+    "vision_end": ("<|vision_end|>", VOCABULARY - 4),
+}
 SIZES = {
     "vocab_size": VOCABULARY,
     "num_hidden_layers": 4,
@@ -70,14 +76,14 @@ def write_model(kind, folder, seed=0, **settings):
     return folder
 
 
-def write_llava(folder):
+def write_llava(folder, seed=0):
     """A "llama" that sees images of 32 pixels a side."""
     import tokenizers
     import torch
     import transformers
     from safetensors.torch import load_file, save_file
 
-    torch.manual_seed(0)
+    torch.manual_seed(seed)
     pixels, widths = 32, {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2}
     config = transformers.LlavaConfig(
         vision_config=transformers.CLIPVisionConfig(image_size=pixels, patch_size=8, **widths),
@@ -95,6 +101,43 @@ def write_llava(folder):
     features = {"patch_size": 8, "vision_feature_select_strategy": "default", "num_additional_image_tokens": 1}
     transformers.LlavaProcessor(images, tokenizer, **features).save_pretrained(folder)
     return folder
+
+
+def write_qwen3_vl(folder, seed=0):
+    """It sees pictures and videos of any size, with a token for 16 by 16 pixels. An item is twice as wide as a token's embedding."""
+    import tokenizers
+    import torch
+    import transformers
+
+    torch.manual_seed(seed)
+    rope = {"rope_type": "default", "rope_theta": 10000, "mrope_section": [6, 5, 5], "mrope_interleaved": True}
+    widths = {"hidden_size": 64, "intermediate_size": 64, "depth": 2, "num_heads": 2, "out_hidden_size": SIZES["hidden_size"]}
+    config = transformers.Qwen3VLConfig(
+        vision_config=widths | {"patch_size": 8, "num_position_embeddings": 64, "deepstack_visual_indexes": [0], "initializer_range": 0.12},
+        text_config=SIZES | SETTINGS["llama"] | {"head_dim": 32, "rope_parameters": rope},
+        **{f"{name}_token_id": token for name, (_, token) in QWEN_TOKENS.items()},
+    )
+    transformers.Qwen3VLForConditionalGeneration(config).save_pretrained(folder)
+    vocabulary = {str(token): token for token in range(VOCABULARY - len(QWEN_TOKENS))} | dict(QWEN_TOKENS.values())
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "0"))
+    special = {f"{name}_token": text for name, (text, _) in QWEN_TOKENS.items()}
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, extra_special_tokens=special)
+    patches = {"patch_size": 8, "merge_size": 2, "temporal_patch_size": 2, "size": {"shortest_edge": 32 * 32, "longest_edge": 256 * 256}}
+    images, videos = transformers.Qwen2VLImageProcessor(**patches), transformers.Qwen3VLVideoProcessor(**patches)
+    transformers.Qwen3VLProcessor(images, tokenizer, videos).save_pretrained(folder)
+    return folder
+
+
+def write_tower_adapter(folder, seed):
+    """A LoRA adapter of the encoder of `write_qwen3_vl`."""
+    import torch
+    from safetensors.torch import save_file
+
+    folder.mkdir(exist_ok=True)
+    (folder / "adapter_config.json").write_text(json.dumps({"r": 8, "lora_alpha": 16, "target_modules": ["linear_fc1"]}))
+    torch.manual_seed(seed)
+    name = "base_model.model.model.visual.blocks.0.mlp.linear_fc1.lora_{}.weight"
+    save_file({name.format("A"): torch.randn(8, 64), name.format("B"): torch.randn(64, 8)}, folder / "adapter_model.safetensors")
 
 
 def write_adapter(folder, seed):

@@ -43,6 +43,16 @@ def connector(url, name="UltraKVConnector", module="ultrakv.vllm", **options):
     return {"kv_connector": name, "kv_connector_module_path": module, "kv_role": "kv_both", "kv_connector_extra_config": options}
 
 
+def encoder_connector(url, role="ec_both", **options):
+    names = {"ec_connector": "UltraKVEncoderConnector", "ec_connector_module_path": "ultrakv.vllm"}
+    return names | {"ec_role": role, "ec_connector_extra_config": ({"url": url} if url else {}) | options}
+
+
+def encoder_files(folder):
+    """vLLM's own encoder connector, which keeps a file for each item."""
+    return {"ec_connector": "ECExampleConnector", "ec_role": "ec_both", "ec_connector_extra_config": {"shared_storage_path": str(folder)}}
+
+
 def prompt(seed, length):
     """Token ids that repeat a random passage. To continue it, the model must attend to tokens half a prompt away."""
     passage = random.Random(seed).choices(range(1000, 20000), k=length // 2 + 8)
