@@ -47,7 +47,7 @@ impl ClusterHandle {
     /// Whether this node is the Raft leader, as far as it knows. A standalone node is.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.inner.reconciler.consensus.leader() == Some(self.node_id())
+        self.inner.local.consensus.leader() == Some(self.node_id())
     }
 
     fn request_deadline(&self) -> Deadline {
@@ -62,7 +62,7 @@ impl ClusterHandle {
 
     /// The current metadata, if the cluster has backups.
     async fn current_view(&self) -> Result<View, BackupError> {
-        let consensus = &self.inner.reconciler.consensus;
+        let consensus = &self.inner.local.consensus;
         let read = consensus.read_point(self.clock().deadline(RETRY_FOR)).await;
         read.map_err(|error| BackupError::Unavailable(error.to_string()))?;
         let view = View::clone(&consensus.view());

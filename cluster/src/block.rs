@@ -1,7 +1,7 @@
 //! The distributed block cache: locates, reads, writes and replicates blocks across nodes.
 //!
 //! It handles everything about a block beyond this node's own cache. The transport, the way to commit directory batches and the
-//! slot layout are passed in as traits.
+//! slot layout are passed in as traits. [`crate::ClusterHandle`] is above it, and forwards to [`BlockRouter`].
 //!
 //! ```text
 //!   shards ──changes──► BlockReports ──► DirectoryReporting ──RecordSink──► Raft log ──► Directory on every node
@@ -37,6 +37,7 @@ mod prefetch;
 mod progress;
 mod reader;
 mod recent;
+mod remove;
 mod reporting;
 mod router;
 mod serve;
@@ -44,6 +45,7 @@ mod shortfall;
 mod slow;
 mod survey;
 mod telemetry;
+pub(crate) mod traffic;
 mod verify;
 mod write;
 
@@ -67,7 +69,7 @@ pub use reader::{
 pub use reporting::DirectoryReporting;
 pub use router::{BlockParts, BlockRouter};
 pub use serve::BlockService;
-pub(crate) use serve::{domain_of, find_here};
+pub(crate) use serve::domain_of;
 pub use shortfall::Shortfall;
 
 #[doc(hidden)]

@@ -6,7 +6,7 @@
 //! | a clearing, an erasure | a record in that log, which [`replay`] applies |
 //! | a purge | a new generation of the domain in the metadata ([`purge`]) |
 //!
-//! [`stores`] has what the node tells the cluster about its durable stores.
+//! [`stores`] has the state of the node's durable stores, and what the node publishes about them.
 
 pub(crate) mod blocks;
 mod diagnosis;

@@ -2,6 +2,8 @@
 //!
 //! Callers name services and keys, never nodes. The handle finds the nodes.
 
+mod blocks;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,23 +13,27 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
-    ActorInfo, BlockPut, BootId, Coder, Domain, LeasedBlock, Node, PolicyReport, PrefetchHandle,
-    PutError, RequestError, ShardReport, Stored,
+    ActorInfo, BootId, Domain, Node, PolicyReport, PrefetchHandle, RequestError, ShardReport,
 };
-use ultrakv_cache::{BlockAddress, BlockKey, BlockStatus, Paging};
+use ultrakv_cache::{BlockKey, BlockStatus, Paging};
 use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_cluster_protocol::replica::OnlyIf;
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_cluster_raft::tenure::Tenures;
+use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_cluster_transport::tls::Identity;
 use ultrakv_wire::NodeId;
 
+use crate::admin::lookups::LookupCounters;
 use crate::admin::report::ReportSource;
-use crate::admin::stats::TrafficCounters;
-use crate::block::{Ack, BlockRouter, Exists};
+use crate::block::BlockRouter;
+use crate::deletion::purge::Purges;
+use crate::deletion::stores::Stores;
 use crate::domains::UnknownService;
 use crate::entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter};
-use crate::membership::{Phase, ReconcilerShared};
+use crate::local::LocalNode;
+use crate::membership::{Joining, Phase};
+use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::Handlers;
 use crate::prompt::Prompts;
 use crate::rate::Rates;
@@ -36,6 +42,9 @@ use crate::start::plan::ClusterPlan;
 use crate::start::{self, ClusterStartError};
 use crate::storage::Folders;
 
+/// How long a start waits to enter the cluster. A node that has not been admitted by then opens its listeners anyway, and reports
+/// that there.
+const ENTER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a start waits for the disk tier. A larger one loads while the node serves.
 const DISK_LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a start waits for the blocks of a memory folder. That is enough for tens of millions.
@@ -57,7 +66,13 @@ pub(crate) struct Inner {
     pub(crate) plan: ClusterPlan,
     pub(crate) cluster_name: Option<String>,
     pub(crate) node: Node,
-    pub(crate) reconciler: Arc<ReconcilerShared>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) joining: Arc<Joining>,
+    pub(crate) stores: Arc<Stores>,
+    pub(crate) purges: Arc<Purges>,
+    /// The actor mesh between the nodes; `None` on a standalone node.
+    pub(crate) mesh: Option<Mesh>,
+    pub(crate) control_addresses: PeerAddresses,
     pub(crate) report_source: ReportSource,
     pub(crate) tenures: Arc<Tenures>,
     pub(crate) entries: EntryRouter,
@@ -65,8 +80,7 @@ pub(crate) struct Inner {
     pub(crate) rates: Rates,
     pub(crate) prompts: Arc<Prompts>,
     pub(crate) handlers: Arc<Handlers>,
-    pub(crate) traffic: TrafficCounters,
-    pub(crate) coder: Coder,
+    pub(crate) lookups: LookupCounters,
     /// See [`ClusterHandle::has_joined`].
     pub(crate) has_joined: AtomicBool,
     pub(crate) _control: ControlRuntime,
@@ -90,7 +104,9 @@ impl ClusterHandle {
         folders: Folders,
         node: &Node,
     ) -> Result<Self, ClusterStartError> {
-        start::start(plan, folders, node).await
+        let handle = start::start(plan, folders, node).await?;
+        handle.wait_until_settled(ENTER_TIMEOUT).await;
+        Ok(handle)
     }
 
     pub(crate) fn new(inner: Inner) -> Self {
@@ -100,11 +116,11 @@ impl ClusterHandle {
     }
 
     /// Waits until this node serves, is in the `Waiting` or `Left` phase, or `within` has passed.
-    pub(crate) async fn wait_until_settled(&self, within: Duration) {
-        let reconciler = &self.inner.reconciler;
-        let deadline = reconciler.clock.deadline(within);
-        let mut phase = reconciler.phase.subscribe();
-        let mut changes = reconciler.consensus.changes();
+    async fn wait_until_settled(&self, within: Duration) {
+        let local = &self.inner.local;
+        let deadline = local.clock.deadline(within);
+        let mut phase = self.inner.joining.phase.subscribe();
+        let mut changes = local.consensus.changes();
         loop {
             let waits = matches!(*phase.borrow_and_update(), Phase::Waiting | Phase::Left);
             if waits {
@@ -113,7 +129,7 @@ impl ClusterHandle {
             if self.is_settled() {
                 return self.await_blocks().await;
             }
-            let left = reconciler.clock.remaining(deadline);
+            let left = local.clock.remaining(deadline);
             if left.is_zero() {
                 tracing::warn!(
                     code = "not_joined",
@@ -135,7 +151,7 @@ impl ClusterHandle {
         let clock = self.clock();
         let _still_restoring = cache.memory_restored(clock.deadline(RESTORE_TIMEOUT)).await;
         let deadline = clock.deadline(DISK_LOAD_TIMEOUT);
-        let mut changes = self.inner.reconciler.consensus.changes();
+        let mut changes = self.inner.local.consensus.changes();
         if let Some(disk) = cache.disk() {
             let _still_loading = disk.loaded(deadline).await;
         }
@@ -153,21 +169,21 @@ impl ClusterHandle {
 
     /// Returns whether this incarnation is up or drained, its services have domains, and every slot has an owner.
     fn is_settled(&self) -> bool {
-        let reconciler = &self.inner.reconciler;
-        let view = reconciler.consensus.view();
-        let me = view.members().get(reconciler.me);
-        let me = me.filter(|me| me.boot == reconciler.boot);
+        let local = &self.inner.local;
+        let view = local.consensus.view();
+        let me = view.members().get(local.me);
+        let me = me.filter(|me| me.boot == local.boot);
         let is_drained = me.is_some_and(|me| {
-            let emptied = view.emptied(reconciler.me);
+            let emptied = view.emptied(local.me);
             // A drained node that restarted before it was marked down stays drained. One that was marked down will be up in a moment.
-            view.jobs().draining(reconciler.me).is_some()
+            view.jobs().draining(local.me).is_some()
                 || me.state == MemberState::Draining && emptied.is_some()
         });
-        let domains = reconciler.domains.load();
+        let domains = local.domains.load();
         let has_domain = |service: &String| domains.domain(service, None).is_ok();
         (self.is_up() || is_drained)
             && view.slots().ownerless() == 0
-            && reconciler.services.keys().all(has_domain)
+            && local.services.keys().all(has_domain)
     }
 
     /// Returns a client's domain for entries and for opaque blocks, which are always stored losslessly. Different salts never share
@@ -197,7 +213,7 @@ impl ClusterHandle {
     /// data for other nodes. `None` before the cluster is founded.
     #[must_use]
     pub fn key(&self, purpose: &'static str) -> Option<[u8; 32]> {
-        let domains = self.inner.reconciler.domains.load();
+        let domains = self.inner.local.domains.load();
         domains.key(ultrakv_config::DEFAULT_SERVICE, purpose)
     }
 
@@ -218,138 +234,10 @@ impl ClusterHandle {
         ))
     }
 
-    /// Returns how many leading blocks of a chain are cached on any node.
-    ///
-    /// # Errors
-    /// If no response arrived; the caller proceeds as if none were cached.
-    pub async fn match_prefix(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        self.inner
-            .blocks
-            .match_prefix(domain, chain, deadline)
-            .await
-    }
-
-    /// Reads each of these blocks from any node that has it.
-    ///
-    /// # Errors
-    /// If no response arrived; the caller treats all blocks as missing.
-    pub async fn get(
-        &self,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        let blocks = self.inner.blocks.get(domain, addresses, deadline).await?;
-        self.count_reads(addresses.len(), blocks.iter().flatten().count());
-        let coder = &self.inner.coder;
-        Ok(coder.decode(domain, addresses, blocks, deadline).await)
-    }
-
-    /// Reads the leading blocks of a chain that are cached.
-    ///
-    /// # Errors
-    /// If no response arrived; the caller proceeds as if none were cached.
-    pub async fn get_prefix(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<Vec<LeasedBlock>, RequestError> {
-        let blocks = self
-            .inner
-            .blocks
-            .get_prefix(domain, chain, deadline)
-            .await?;
-        self.count_reads(chain.len(), blocks.len());
-        let blocks = blocks.into_iter().map(Some).collect();
-        let blocks = self.inner.coder.decode(domain, chain, blocks, deadline);
-        Ok(blocks.await.into_iter().map_while(|block| block).collect())
-    }
-
-    /// Returns which of these blocks are cached, without transferring any. With a lease, they are kept for that long.
-    ///
-    /// # Errors
-    /// If no response arrived; the caller treats all blocks as missing.
-    pub async fn exists(
-        &self,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        lease_ms: Option<u32>,
-        deadline: Deadline,
-    ) -> Result<Exists, RequestError> {
-        let blocks = &self.inner.blocks;
-        blocks.exists(domain, addresses, lease_ms, deadline).await
-    }
-
-    /// Stores a block on its slot's target nodes. When this returns, it can be read at least through this node.
-    ///
-    /// # Errors
-    /// If the block cannot fit, all capacity is in use, or no response arrived.
-    pub async fn put(
-        &self,
-        domain: &Domain,
-        put: BlockPut,
-        deadline: Deadline,
-    ) -> Result<Stored, PutError> {
-        self.put_with(domain, put, Ack::default(), deadline).await
-    }
-
-    /// As [`ClusterHandle::put`], but returns when `ack` is satisfied.
-    ///
-    /// # Errors
-    /// As [`ClusterHandle::put`].
-    pub async fn put_with(
-        &self,
-        domain: &Domain,
-        put: BlockPut,
-        ack: Ack,
-        deadline: Deadline,
-    ) -> Result<Stored, PutError> {
-        // A standalone node has no peers to inform, so every client finds the block as soon as it is stored.
-        let is_alone = self.inner.reconciler.transports.is_none();
-        let ack = match ack {
-            Ack::Committed if is_alone => Ack::One,
-            ack => ack,
-        };
-        let put = self.inner.coder.encode(domain, put, deadline).await;
-        let stored = self
-            .inner
-            .blocks
-            .put_with(domain, put, ack, deadline)
-            .await?;
-        if !matches!(stored, Stored::Known) {
-            self.count_write();
-        }
-        Ok(stored)
-    }
-
-    /// Hints to a chain's holders that it will be used in about `ms` milliseconds. Look-ahead policies prefer it to blocks without
-    /// a hint.
-    ///
-    /// # Errors
-    /// If no response arrived, which can be ignored.
-    pub async fn expect(
-        &self,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        ms: u64,
-        deadline: Deadline,
-    ) -> Result<(), RequestError> {
-        self.inner
-            .blocks
-            .expect(domain, addresses, ms, deadline)
-            .await
-    }
-
     /// The version of the commands and formats that all members know.
     #[must_use]
     pub fn version(&self) -> u16 {
-        self.inner.reconciler.consensus.view().version()
+        self.inner.local.consensus.view().version()
     }
 
     /// Returns the entry router, with writes that are acknowledged as `ack` specifies.
@@ -361,7 +249,7 @@ impl ClusterHandle {
     /// [`EntryAck::Disk`] if every full member has a working entry log or has given up its entries, and otherwise [`EntryAck::All`].
     #[must_use]
     pub fn strongest_entry_ack(&self) -> EntryAck {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let has_given_up = |node| {
             let counts = view.slots().counts().get(&node);
             counts.is_none_or(|it| it.owned + it.following == 0) && view.may_give_up_entries(node)
@@ -387,9 +275,9 @@ impl ClusterHandle {
     /// Whether this node has an entry log that cannot be written, lags, or could not be used after a restart.
     #[must_use]
     pub fn is_entry_log_failing(&self) -> bool {
-        let reconciler = &self.inner.reconciler;
-        let report_source = reconciler.consensus.view().entry_log(reconciler.me);
-        let log = reconciler.host.log();
+        let local = &self.inner.local;
+        let report_source = local.consensus.view().entry_log(local.me);
+        let log = local.host.log();
         log.is_some_and(|log| {
             log.status().is_failing
                 || log.is_lagging()
@@ -460,7 +348,7 @@ impl ClusterHandle {
     /// Every service's name, in order.
     #[must_use]
     pub fn services(&self) -> Vec<String> {
-        let domains = self.inner.reconciler.domains.load();
+        let domains = self.inner.local.domains.load();
         let services = domains.iter();
         services.map(|(service, _, _)| service.to_owned()).collect()
     }
@@ -470,7 +358,7 @@ impl ClusterHandle {
     /// # Errors
     /// If a shard did not respond.
     pub async fn stats(&self, deadline: Deadline) -> Result<Vec<ShardReport>, RequestError> {
-        self.inner.reconciler.cache.stats(deadline).await
+        self.inner.local.cache.stats(deadline).await
     }
 
     /// Returns the shard that holds a local block, and the block's eviction status. It does not count as an access, and queries no
@@ -483,7 +371,7 @@ impl ClusterHandle {
         key: BlockKey,
         deadline: Deadline,
     ) -> Result<Option<(usize, BlockStatus)>, RequestError> {
-        self.inner.reconciler.cache.explain(key, deadline).await
+        self.inner.local.cache.explain(key, deadline).await
     }
 
     /// Returns how blocks are laid out in the pages of each shard of this node.
@@ -491,7 +379,7 @@ impl ClusterHandle {
     /// # Errors
     /// If a shard did not respond.
     pub async fn pagings(&self, deadline: Deadline) -> Result<Vec<Paging>, RequestError> {
-        self.inner.reconciler.cache.pagings(deadline).await
+        self.inner.local.cache.pagings(deadline).await
     }
 
     /// Returns each local shard's eviction policy report, with the blocks that it would evict next.
@@ -503,26 +391,19 @@ impl ClusterHandle {
         next_max: usize,
         deadline: Deadline,
     ) -> Result<Vec<PolicyReport>, RequestError> {
-        self.inner
-            .reconciler
-            .cache
-            .policies(next_max, deadline)
-            .await
+        self.inner.local.cache.policies(next_max, deadline).await
     }
 
     /// Records that computing `tokens` tokens after a prefix of `before` took `elapsed`. This determines the value of the blocks
     /// that save such work.
     pub fn note_computed(&self, tokens: u32, before: u64, elapsed: Duration) {
-        self.inner
-            .reconciler
-            .cache
-            .computed(tokens, before, elapsed);
+        self.inner.local.cache.computed(tokens, before, elapsed);
     }
 
     /// Returns the handle of this node's prefetcher.
     #[must_use]
     pub fn prefetch(&self) -> &PrefetchHandle {
-        self.inner.reconciler.cache.prefetch()
+        self.inner.local.cache.prefetch()
     }
 
     /// The supervision tree, parents before their children.
@@ -534,13 +415,13 @@ impl ClusterHandle {
     /// Returns this node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.inner.reconciler.me
+        self.inner.local.me
     }
 
     /// Returns the addresses of this node's control and bulk transports; `None` on a standalone node.
     #[must_use]
     pub fn lanes(&self) -> Option<(SocketAddr, SocketAddr)> {
-        let transports = self.inner.reconciler.transports.as_ref()?;
+        let transports = self.inner.local.transports.as_ref()?;
         Some((
             transports.quic.local_addr().ok()?,
             transports.bulk.local_addr(),
@@ -550,7 +431,7 @@ impl ClusterHandle {
     /// The certificates by which this node proves its membership; none for a standalone node.
     #[must_use]
     pub fn identity(&self) -> Option<&Identity> {
-        Some(self.inner.reconciler.transports.as_ref()?.quic.identity())
+        Some(self.inner.local.transports.as_ref()?.quic.identity())
     }
 
     /// Returns this node's current incarnation.
@@ -562,17 +443,17 @@ impl ClusterHandle {
     /// The node's clock, for deadlines.
     #[must_use]
     pub fn clock(&self) -> &Clock {
-        &self.inner.reconciler.clock
+        &self.inner.local.clock
     }
 
     /// Waits until Raft has stopped permanently on this node, and returns the reason: its removal, a full or failing disk, or a log of a
     /// newer build. The node must then exit, since it gets no more metadata and restarting its actors does not help.
     pub async fn failed(&self) -> ControlError {
-        let mut fatal = self.inner.reconciler.consensus.fatal();
+        let mut fatal = self.inner.local.consensus.fatal();
         let reason = tokio::select! {
             reason = fatal.wait_for(Option::is_some) => reason.ok().and_then(|reason| reason.clone()),
             reason = self.discard_when_replaced() => Some(reason),
-            () = self.inner.reconciler.forgotten() => {
+            () = self.inner.joining.forgotten() => {
                 Some("the cluster removed this node while it was down; after a restart it joins again".to_owned())
             }
         };
@@ -594,7 +475,7 @@ impl ClusterHandle {
     async fn stop_raft(&self, deadline: Deadline) {
         let stop = async {
             self.inner.tenures.shutdown().await;
-            self.inner.reconciler.consensus.shutdown().await;
+            self.inner.local.consensus.shutdown().await;
         };
         let within = self.clock().remaining(deadline).min(RAFT_STOP_TIMEOUT);
         if timeout(within, stop).await.is_err() {
@@ -606,7 +487,7 @@ impl ClusterHandle {
     }
 
     async fn close_transports(&self, deadline: Deadline) {
-        if let Some(transports) = &self.inner.reconciler.transports {
+        if let Some(transports) = &self.inner.local.transports {
             let deadline = deadline.min(self.clock().deadline(TRANSPORTS_CLOSE_TIMEOUT));
             transports.quic.close(deadline).await;
             transports.bulk.close(deadline).await;
@@ -614,7 +495,7 @@ impl ClusterHandle {
     }
 
     async fn close_entry_log(&self, deadline: Deadline) {
-        let close = self.inner.reconciler.host.close_log();
+        let close = self.inner.local.host.close_log();
         if timeout(self.clock().remaining(deadline), close)
             .await
             .is_err()
@@ -629,23 +510,20 @@ impl ClusterHandle {
     /// Seals the memory folder, if there is one, and returns `false` if that fails. Requests for blocks fail from then on.
     #[doc(hidden)]
     pub async fn seal_memory(&self, deadline: Deadline) -> bool {
-        self.inner.reconciler.seal_memory(deadline).await
+        self.inner.stores.seal_memory(deadline).await
     }
 
     /// Stops the node's actors after [`Self::shut_down`], and waits up to `within` for them. Returns whether they stopped in time, and the
     /// memory folder is sealed.
     pub async fn stop_node(&self, within: Duration) -> bool {
-        self.inner
-            .reconciler
-            .stop_node(&self.inner.node, within)
-            .await
+        self.inner.stores.stop_node(&self.inner.node, within).await
     }
 }
 
 impl std::fmt::Debug for ClusterHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ClusterHandle")
-            .field("node_id", &self.inner.reconciler.me)
+            .field("node_id", &self.inner.local.me)
             .finish_non_exhaustive()
     }
 }

@@ -19,6 +19,7 @@ mod deletion;
 mod domains;
 pub mod entry;
 mod handle;
+mod local;
 mod membership;
 mod network;
 mod prompts;
@@ -54,10 +55,10 @@ pub use admin::purge::{PurgeError, PurgeReport};
 pub use admin::quota::{KeptRoom, ServiceUse};
 pub use admin::report::{NodeReport, NodeReportResult};
 pub use admin::slots::{SlotMap, SlotRange};
-pub use admin::stats::BlockTraffic;
 pub use admin::status::{
     Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,
 };
+pub use block::traffic::BlockTraffic;
 pub use domains::{Tenant, UnknownService};
 pub use entry::{
     COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, EntryAck, EntryCall, EntryChange, EntryError, EntryFound,

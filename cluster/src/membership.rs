@@ -19,120 +19,67 @@ mod stop;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use bootstrap::InitialMembers;
 pub(crate) use disk::{FoundDisk, saved_groups, saved_tags};
-pub(crate) use join::{Origin, Phase};
+pub(crate) use join::{Joining, Origin, Phase};
 pub(crate) use memory::FoundMemory;
-use parking_lot::Mutex;
 use pins::PinKeeper;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
-use ultrakv_actors::{BootId, CacheHandle, Clock, Entropy};
-use ultrakv_cache::{Quota, SLOT_COUNT};
+use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::metadata::{
-    BRANCHES_SINCE, Command, JobKind, JobState, JobUpdate, MemberJoin, MemberRecord, MemberState,
-    Slots, View,
+    BRANCHES_SINCE, Command, JobKind, JobState, JobUpdate, MemberRecord, MemberState, Secret,
+    ServiceSet, Sharing, Slots, View,
 };
 use ultrakv_cluster_protocol::rebalance::DRAIN_BLOCKS;
-use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::mesh::Mesh;
-use ultrakv_wire::{Incarnation, NodeId};
+use ultrakv_wire::NodeId;
 
 use crate::block::{BlockMover, BlockReports};
-use crate::deletion::purge::{Leftovers, Purged};
-use crate::deletion::replay::Replay;
-use crate::domains::Domains;
-use crate::entry::{EntryHost, LiveMembers, SlotState};
+use crate::deletion::purge::Purges;
+use crate::deletion::stores::Stores;
+use crate::entry::{LiveMembers, SlotState};
+use crate::local::LocalNode;
 use crate::membership::layout::ClusterView;
 use crate::membership::worker::Failed;
 use crate::network::addresses::PeerAddresses;
-use crate::network::dispatch::Transports;
-use crate::prompt::{Erased, Prompts};
+use crate::prompt::Prompts;
 use crate::throttle::Throttle;
 
 /// The longest interval between passes of the membership reconciler.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between passes of the membership reconciler, so that a burst of changes is applied together.
 const PASS_PAUSE: Duration = Duration::from_millis(2);
-/// The timeout for committing a proposal within a pass of the membership reconciler.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Slot states passed to the entry host at a time, which is a millisecond or two of work. The task yields in between.
 const SLOT_BATCH_MAX: usize = 2_048;
 /// The interval at which host names are resolved again, for members whose IP address may have changed.
 const RESOLVE_EVERY_MS: u64 = 5_000;
 
-/// State that survives restarts of the reconciler.
-pub(crate) struct ReconcilerShared {
-    pub(crate) me: NodeId,
-    pub(crate) boot: BootId,
-    /// This node's description, as it is sent when joining.
-    pub(crate) join_info: MemberJoin,
-    pub(crate) origin: Mutex<Origin>,
-    /// Set when this node founds a cluster whose other members are already running.
-    pub(crate) initial_members: OnceLock<InitialMembers>,
-    /// Every service of the settings, and its share group when it has one.
-    pub(crate) services: BTreeMap<String, Option<String>>,
-    /// The services' quotas from the settings.
-    pub(crate) quotas: BTreeMap<String, Quota>,
-    pub(crate) directory_bytes_max: u64,
-    pub(crate) consensus: Consensus,
-    pub(crate) cache: CacheHandle,
-    pub(crate) host: EntryHost,
-    pub(crate) transports: Option<Arc<Transports>>,
+/// The components that the reconciler keeps current. They outlive its restarts.
+pub(crate) struct ReconcilerParts {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) joining: Arc<Joining>,
+    pub(crate) stores: Arc<Stores>,
+    pub(crate) purges: Arc<Purges>,
     pub(crate) control: PeerAddresses,
     pub(crate) bulk: PeerAddresses,
-    pub(crate) domains: Arc<ArcSwap<Domains>>,
     pub(crate) cluster_view: ClusterView,
-    pub(crate) mover: Option<BlockMover>,
-    /// The shards' reports to the directory; `None` on a standalone node.
-    pub(crate) reports: Option<Arc<BlockReports>>,
+    pub(crate) prompts: Arc<Prompts>,
     /// The rate limit that jobs set on this node's transfers.
     pub(crate) throttle: Arc<Throttle>,
-    /// The actor mesh between the nodes; `None` on a standalone node.
+    /// `None` on a standalone node, as are `reports` and `mesh`.
+    pub(crate) mover: Option<BlockMover>,
+    /// The shards' reports to the directory.
+    pub(crate) reports: Option<Arc<BlockReports>>,
+    /// The actor mesh between the nodes.
     pub(crate) mesh: Option<Mesh>,
-    pub(crate) phase: watch::Sender<Phase>,
-    /// Whether this node is about to stop, so that this incarnation must not be marked up again.
-    pub(crate) stepping_aside: watch::Sender<bool>,
-    /// What purges dropped here, by domain and the generation that followed.
-    pub(crate) purged: Mutex<BTreeMap<(String, u64), Purged>>,
-    /// The purged data that this node has yet to free.
-    pub(crate) leftovers: Mutex<Leftovers>,
-    /// What this node saved in its disk tier before it last stopped.
-    pub(crate) disk: FoundDisk,
-    pub(crate) memory: FoundMemory,
-    pub(crate) replay: Replay,
-    /// The values of the settings that must be equal on all members.
-    pub(crate) shared_settings: BTreeMap<String, String>,
-    pub(crate) erased: Arc<Erased>,
-    pub(crate) prompts: OnceLock<Arc<Prompts>>,
-    /// A lock that is held while the disk tier's state file is saved, so that saves stay in order.
-    pub(crate) saving: tokio::sync::Mutex<()>,
-    pub(crate) clock: Clock,
-    pub(crate) entropy: Entropy,
-}
-
-impl ReconcilerShared {
-    /// Whether this is no standalone node.
-    pub(crate) const fn is_member(&self) -> bool {
-        self.transports.is_some()
-    }
-
-    pub(crate) const fn incarnation(&self) -> Incarnation {
-        Incarnation {
-            node: self.me,
-            boot: self.boot,
-        }
-    }
 }
 
 /// One incarnation of the membership reconciler.
 struct Reconciler {
-    shared: Arc<ReconcilerShared>,
+    parts: Arc<ReconcilerParts>,
     /// The slots that were last passed to the host of this node's replicas, and a checksum of the members at that time.
     published: Option<(Slots, u64)>,
     /// The sick members at that time.
@@ -150,13 +97,13 @@ struct Reconciler {
 }
 
 /// Runs reconciliation passes until Raft has stopped permanently.
-pub(crate) async fn run(shared: Arc<ReconcilerShared>) -> Failed {
-    let mut changes = shared.consensus.changes();
-    let mut incarnations = shared.host.lives();
-    let mut fatal = shared.consensus.fatal();
-    let mut aside = shared.stepping_aside.subscribe();
+pub(crate) async fn run(parts: Arc<ReconcilerParts>) -> Failed {
+    let mut changes = parts.local.consensus.changes();
+    let mut incarnations = parts.local.host.lives();
+    let mut fatal = parts.local.consensus.fatal();
+    let mut aside = parts.joining.stepping_aside.subscribe();
     let mut reconciler = Reconciler {
-        shared,
+        parts,
         published: None,
         sick: BTreeSet::new(),
         live_members: None,
@@ -195,9 +142,9 @@ impl Reconciler {
     /// Runs one reconciliation pass. While only directory records change, which happens hundreds of times a second, it only advances the
     /// log index that the replicas are current with.
     async fn reconcile(&mut self) {
-        let view = self.shared.consensus.view();
+        let view = self.parts.local.consensus.view();
         if self.settled == Some(view.revision()) {
-            let published = &self.shared.cluster_view.published_index;
+            let published = &self.parts.cluster_view.published_index;
             published.send_replace(view.applied_index());
             return;
         }
@@ -206,37 +153,39 @@ impl Reconciler {
             // This comes first, since a restarted node finds the others by the addresses in its store.
             self.follow_members(&view);
         }
-        self.shared.enter(&view).await;
+        self.parts.joining.enter(&view).await;
         if !is_in_cluster {
             return;
         }
-        if let Some(reports) = &self.shared.reports
+        if let Some(reports) = &self.parts.reports
             && view.version() >= BRANCHES_SINCE
         {
             reports.set_sparse();
         }
-        self.shared.follow_domains(&view, self.is_leaving(&view));
+        self.parts
+            .purges
+            .follow_domains(&view, self.is_leaving(&view));
         self.erase_after_leaving(&view);
-        self.shared.note_folder_losses(&view);
-        self.shared.apply_quotas(&view);
+        self.parts.stores.note_folder_losses(&view);
+        self.parts.local.apply_quotas(&view);
         self.follow_pins(&view);
         self.follow_slots(&view).await;
         // Publish the index only now: a tenure based on it requires that the replicas have these slot states.
-        let published = &self.shared.cluster_view.published_index;
+        let published = &self.parts.cluster_view.published_index;
         published.send_replace(view.applied_index());
         let is_registered = self.register_self(&view).await;
-        self.shared.throttle.limit(view.jobs().throttle_bytes_s());
+        self.parts.throttle.limit(view.jobs().throttle_bytes_s());
         self.drive_drain(&view).await;
-        self.shared.tend_metadata(&view).await;
-        let is_settled = is_registered && self.shared.leftovers.lock().is_empty();
+        self.parts.tend_metadata(&view).await;
+        let is_settled = is_registered && self.parts.purges.are_finished();
         self.settled = is_settled.then_some(view.revision());
     }
 
     /// Updates the peers' addresses when a member has changed, and periodically.
     fn follow_members(&mut self, view: &View) {
-        let shared = &self.shared;
+        let parts = &self.parts;
         // Keep communicating with a departed node until Raft has removed it, since its vote may have to be handed over.
-        let raft = shared.consensus.status();
+        let raft = parts.local.consensus.status();
         let is_removed = |node| {
             let record = view.members().get(node);
             record.is_some_and(|record| record.state == MemberState::Left) && !raft.knows(node)
@@ -245,28 +194,28 @@ impl Reconciler {
         let members: Vec<(NodeId, u64)> = peers()
             .map(|(node, record)| (node, record.changed_index))
             .collect();
-        let now_ms = shared.clock.now().0;
+        let now_ms = parts.local.clock.now().0;
         let is_due = self
             .resolved_ms
             .is_none_or(|at| now_ms.saturating_sub(at) >= RESOLVE_EVERY_MS);
         if self.members_revision.as_ref() == Some(&members) && !is_due {
             return;
         }
-        if let Some(mesh) = &shared.mesh {
+        if let Some(mesh) = &parts.mesh {
             let others = members.iter().map(|(node, _)| *node);
-            let others: Vec<NodeId> = others.filter(|node| *node != shared.me).collect();
+            let others: Vec<NodeId> = others.filter(|node| *node != parts.local.me).collect();
             mesh.set_peers(others);
         }
-        if let Some(transports) = &shared.transports {
-            let others = peers().filter(|(node, _)| *node != shared.me);
+        if let Some(transports) = &parts.local.transports {
+            let others = peers().filter(|(node, _)| *node != parts.local.me);
             let mut control = BTreeMap::new();
             let mut bulk = BTreeMap::new();
             for (node, record) in others {
                 control.insert(node, (record.addresses.control.clone(), record.boot));
                 bulk.insert(node, (record.addresses.bulk.clone(), record.boot));
             }
-            shared.control.set(control);
-            shared.bulk.set(bulk);
+            parts.control.set(control);
+            parts.bulk.set(bulk);
             // Stop communicating with removed nodes, including over open connections.
             for peer in transports.quic.peers() {
                 if is_removed(peer.node) {
@@ -284,9 +233,9 @@ impl Reconciler {
                 // Slow name resolution must not delay slot updates; the next pass tries again.
                 return;
             }
-            let shared = Arc::clone(shared);
+            let parts = Arc::clone(parts);
             self.resolving = Some(tokio::spawn(async move {
-                tokio::join!(shared.control.resolve_due(), shared.bulk.resolve_due());
+                tokio::join!(parts.control.resolve_due(), parts.bulk.resolve_due());
             }));
         }
         self.resolved_ms = Some(now_ms);
@@ -295,12 +244,12 @@ impl Reconciler {
 
     /// Passes slot states to the entry host: all of them at first and after a membership change, otherwise only those that changed.
     async fn follow_slots(&mut self, view: &View) {
-        let shared = &self.shared;
-        shared.host.set_view(view);
+        let parts = &self.parts;
+        parts.local.host.set_view(view);
         let members = view.members();
         let mine = members
-            .get(shared.me)
-            .filter(|record| record.boot == shared.boot);
+            .get(parts.local.me)
+            .filter(|record| record.boot == parts.local.boot);
         let incarnations = mine.map_or_else(BTreeMap::new, |record| {
             let shards = record.shards.iter();
             shards
@@ -317,10 +266,10 @@ impl Reconciler {
         let live_members = LiveMembers {
             lives: incarnations,
             alive,
-            retired: shared.domains.load().retired().into_iter().collect(),
+            retired: parts.local.domains.load().retired().into_iter().collect(),
         };
         if self.live_members.as_ref() != Some(&live_members) {
-            shared.host.set_roll(live_members.clone());
+            parts.local.host.set_roll(live_members.clone());
             self.live_members = Some(live_members);
         }
         let sick = view.sick_members();
@@ -339,7 +288,7 @@ impl Reconciler {
             let slot_states = part
                 .iter()
                 .filter_map(|slot| slot_state(*slot, view, &self.sick));
-            shared.host.learn(slot_states);
+            parts.local.host.learn(slot_states);
             if part.len() == SLOT_BATCH_MAX {
                 tokio::task::yield_now().await;
             }
@@ -351,7 +300,7 @@ impl Reconciler {
             *published_state != state || published.plan() != view.slots().plan()
         });
         if is_plan_new {
-            let revision = &shared.cluster_view.revision;
+            let revision = &parts.cluster_view.revision;
             revision.send_modify(|revision| *revision += 1);
         }
         if is_plan_new
@@ -365,33 +314,37 @@ impl Reconciler {
     /// Commits what the metadata lacks about this incarnation: its shards, its services, and that it is up. Returns whether there
     /// was nothing to commit.
     async fn register_self(&self, view: &View) -> bool {
-        let shared = &self.shared;
-        let me = view.members().get(shared.me);
-        let Some(me) = me.filter(|record| record.boot == shared.boot) else {
+        let parts = &self.parts;
+        let me = view.members().get(parts.local.me);
+        let Some(me) = me.filter(|record| record.boot == parts.local.boot) else {
             return false;
         };
         if matches!(me.state, MemberState::Left) {
             return true;
         }
-        let mut commands = shared.entry_log_commands(view).await;
-        commands.extend(shared.publish_stores(view));
+        let mut commands = parts.stores.entry_log_commands(view).await;
+        commands.extend(parts.stores.publish_stores(view));
         if !commands.is_empty() {
-            shared.propose(commands).await;
+            parts.local.propose(commands).await;
             return false;
         }
-        let incarnations = shared.host.lives().borrow().clone();
+        let incarnations = parts.local.host.lives().borrow().clone();
         for (shard, incarnation) in (0_u16..).zip(&incarnations) {
             if let Some(boot) = incarnation
                 && me.shards.get(&shard) != Some(boot)
             {
-                commands.push(Command::shard_start(shared.incarnation(), shard, *boot));
+                commands.push(Command::shard_start(
+                    parts.local.incarnation(),
+                    shard,
+                    *boot,
+                ));
             }
         }
-        commands.extend(shared.missing_services(view));
+        commands.extend(parts.missing_services(view));
         let is_registered = incarnations.iter().all(Option::is_some) && commands.is_empty();
         if is_registered && self.may_be_up(view, me) {
             commands.push(Command::member_state(
-                shared.incarnation(),
+                parts.local.incarnation(),
                 me.state,
                 MemberState::Up,
             ));
@@ -399,22 +352,22 @@ impl Reconciler {
         if commands.is_empty() {
             return true;
         }
-        shared.propose(commands).await;
+        parts.local.propose(commands).await;
         false
     }
 
     /// Returns whether this incarnation should be marked up and is not yet. One that is down requests that together with its tenure.
     fn may_be_up(&self, view: &View, me: &MemberRecord) -> bool {
-        let shared = &self.shared;
-        if *shared.stepping_aside.borrow() {
+        let parts = &self.parts;
+        if *parts.joining.stepping_aside.borrow() {
             return false;
         }
         let is_drained = view.jobs().iter().any(|job| {
-            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == shared.me);
+            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == parts.local.me);
             drains && (job.state == JobState::Running || job.state == JobState::Cancelling)
         });
         let was_drained = view.jobs().iter().any(|job| {
-            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == shared.me);
+            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == parts.local.me);
             drains && job.state == JobState::Done && job.created_unix_ms >= me.started_unix_ms
         });
         match me.state {
@@ -426,29 +379,29 @@ impl Reconciler {
 
     /// Drives the part of a drain that only this node can do: moving its blocks.
     async fn drive_drain(&mut self, view: &View) {
-        let shared = Arc::clone(&self.shared);
-        let Some(mover) = &shared.mover else {
+        let parts = Arc::clone(&self.parts);
+        let Some(mover) = &parts.mover else {
             return;
         };
         let job = view.jobs().running().find(|job| {
             job.state == JobState::Running
-                && matches!(job.kind, JobKind::Drain { node, .. } if node == shared.me)
+                && matches!(job.kind, JobKind::Drain { node, .. } if node == parts.local.me)
         });
         mover.drain(job.is_some());
         let Some(job) = job else {
             return;
         };
-        let mine = view.slots().counts().get(&shared.me);
+        let mine = view.slots().counts().get(&parts.local.me);
         let holds_slots = mine.is_some_and(|counts| counts.owned + counts.following > 0);
-        if holds_slots || view.awaits_log(shared.me) {
+        if holds_slots || view.awaits_log(parts.local.me) {
             return;
         }
         let progress = mover.progress();
         // A job that ended before this incarnation is marked as draining would neither keep slots away from it nor let it leave.
-        let me = view.members().get(shared.me);
+        let me = view.members().get(parts.local.me);
         let is_draining = me.is_some_and(|me| me.state == MemberState::Draining);
         let obstacle = match progress.is_drained && is_draining {
-            true => shared.prompts.get().and_then(|it| it.hand_over()),
+            true => parts.prompts.hand_over(),
             false => Some(progress.lacks.reason()),
         };
         let (state, reason, done) = match obstacle {
@@ -481,7 +434,7 @@ impl Reconciler {
             done,
             total: job.total,
         };
-        shared.propose(vec![Command::JobUpdate(update)]).await;
+        parts.local.propose(vec![Command::JobUpdate(update)]).await;
     }
 }
 
@@ -504,29 +457,45 @@ fn drain_reason(lacking: &str) -> String {
     }
 }
 
-impl ReconcilerShared {
+impl ReconcilerParts {
     /// The leader ends the logging for former members. A standalone node saves the tokens that it has revoked.
-    async fn tend_metadata(self: &Arc<Self>, view: &View) {
-        if self.consensus.leader() == Some(self.me)
-            && let Some(expiry) = view.expire_former_members(self.clock.unix().0)
+    async fn tend_metadata(&self, view: &View) {
+        if self.local.consensus.leader() == Some(self.local.me)
+            && let Some(expiry) = view.expire_former_members(self.local.clock.unix().0)
         {
-            self.propose(vec![expiry]).await;
+            self.local.propose(vec![expiry]).await;
         }
-        self.save_revocations(view);
+        self.stores.save_revocations(view);
     }
 
-    /// Proposes commands. If they are not committed, a later pass proposes them again.
-    pub(crate) async fn propose(&self, commands: Vec<Command>) {
-        let deadline = self.clock.deadline(PROPOSE_TIMEOUT);
-        match self.consensus.propose(commands, deadline).await {
-            Ok(outcomes) => {
-                for outcome in outcomes.iter().filter(|outcome| !outcome.is_applied()) {
-                    tracing::debug!(?outcome, "a metadata update from this node had no effect");
-                }
-            }
-            Err(error) => {
-                tracing::debug!(%error, "failed to commit this node's metadata update; retrying");
-            }
-        }
+    /// Returns the commands that register the configured services that the cluster does not have yet.
+    fn missing_services(&self, view: &View) -> Vec<Command> {
+        let missing = self
+            .local
+            .services
+            .iter()
+            .filter(|(service, _)| view.services().find(service).is_none());
+        let set = missing.filter_map(|(service, group)| {
+            let sharing = match group {
+                Some(group) => Sharing::Group(group.clone()),
+                None => Sharing::Alone(service.clone()),
+            };
+            let saved = self.stores.saved_domain(&sharing);
+            let set = |secret| ServiceSet {
+                service: service.clone(),
+                sharing,
+                secret,
+            };
+            Some(match saved {
+                Some((secret, generation, restored)) => Command::ServiceRestore {
+                    set: set(secret),
+                    generation,
+                    restored,
+                },
+                // This new secret is used only if the command is the first to register its domain.
+                None => Command::ServiceSet(set(Secret::generate(self.local.entropy.draw().ok()?))),
+            })
+        });
+        set.collect()
     }
 }

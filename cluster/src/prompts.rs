@@ -8,10 +8,10 @@ use ultrakv_cache::{BlockKey, INTERNAL_PREFIX};
 use ultrakv_wire::NodeId;
 
 use crate::block::{BlockLayout as _, BlockMover, BlockParts, NodeAvailability, domain_of};
+use crate::deletion::stores::Stores;
 use crate::domains::Tenant;
 use crate::entry::{EntryError, EntrySlots, OnlyIf};
 use crate::handle::ClusterHandle;
-use crate::membership::ReconcilerShared;
 use crate::membership::layout::ClusterView;
 use crate::membership::worker::worker;
 use crate::prompt::{LocalView, NodeParts, Prompts};
@@ -41,27 +41,36 @@ impl LocalView for Local {
     }
 }
 
-/// Creates a node's state for prompts, and the actor that maintains it.
-pub(crate) fn start(node: &ReconcilerShared, blocks: &BlockParts) -> (Arc<Prompts>, ChildSpec) {
-    let prompts = Prompts::new(NodeParts {
-        me: node.me,
-        consensus: node.consensus.clone(),
-        cache: node.cache.clone(),
+/// Creates a node's state for prompts.
+pub(crate) fn new(
+    stores: &Stores,
+    blocks: &BlockParts,
+    view: &ClusterView,
+    mover: Option<BlockMover>,
+) -> Arc<Prompts> {
+    let local = &stores.local;
+    Prompts::new(NodeParts {
+        me: local.me,
+        consensus: local.consensus.clone(),
+        cache: local.cache.clone(),
         callers: Arc::clone(&blocks.callers),
         local: Arc::new(Local {
-            view: node.cluster_view.clone(),
-            mover: node.mover.clone(),
+            view: view.clone(),
+            mover,
         }),
-        erased: Arc::clone(&node.erased),
-        clock: node.clock.clone(),
-        entropy: node.entropy.clone(),
-    });
-    let own = Arc::clone(node.prompts.get_or_init(|| Arc::clone(&prompts)));
-    let child = worker("prompts", "PromptActor", move || {
-        let run = Arc::clone(&own).run();
+        erased: Arc::clone(&stores.erased),
+        clock: local.clock.clone(),
+        entropy: local.entropy.clone(),
+    })
+}
+
+/// The actor that maintains that state.
+pub(crate) fn child(prompts: &Arc<Prompts>) -> ChildSpec {
+    let prompts = Arc::clone(prompts);
+    worker("prompts", "PromptActor", move || {
+        let run = Arc::clone(&prompts).run();
         async move { match run.await {} }
-    });
-    (prompts, child)
+    })
 }
 
 impl ClusterHandle {
@@ -74,7 +83,7 @@ impl ClusterHandle {
     /// The service for which this cluster's gateway gave a salt to a model server.
     #[must_use]
     pub fn tenant(&self, cache_salt: &str) -> Option<Tenant> {
-        self.inner.reconciler.domains.load().tenant(cache_salt)
+        self.inner.local.domains.load().tenant(cache_salt)
     }
 
     /// Deletes a domain's cached responses and conversations, and returns their number.

@@ -3,6 +3,7 @@
 //!
 //! All choices come from the plan. Requests from other nodes are served as soon as their handler has started.
 
+mod actors;
 mod check;
 pub(crate) mod control;
 pub(crate) mod monitor;
@@ -11,13 +12,12 @@ mod rebalancing;
 mod saved;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use ultrakv_actors::{CacheHandle, ChildSpec, EntropyError, Node, StartError};
+use ultrakv_actors::{CacheHandle, EntropyError, Node, StartError};
 use ultrakv_base::to_millis;
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
@@ -37,18 +37,17 @@ use ultrakv_cluster_transport::{
 };
 use ultrakv_wire::{Incarnation, NodeId};
 
+use crate::admin::lookups::LookupCounters;
 use crate::admin::report::ReportSource;
-use crate::admin::stats::TrafficCounters;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, BlockRouter};
-use crate::deletion::replay::{self, Replay};
-use crate::deletion::stores::shared_settings;
+use crate::deletion::purge::Purges;
+use crate::deletion::stores::Stores;
 use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, TenureCheck};
 use crate::handle::{ClusterHandle, Inner};
-use crate::membership;
+use crate::local::LocalNode;
 use crate::membership::layout::ClusterView;
 use crate::membership::proposals::{Records, SlotProposals};
-use crate::membership::worker::worker;
-use crate::membership::{FoundDisk, FoundMemory, Origin, Phase, ReconcilerShared};
+use crate::membership::{Joining, Origin, ReconcilerParts};
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::{Handlers, NoPeers, Transports};
 use crate::rate::Rates;
@@ -58,9 +57,6 @@ use crate::start::saved::{find_saved, open_entry_log};
 use crate::storage::Folders;
 use crate::throttle::Throttle;
 
-/// How long a start waits to enter the cluster. A node that has not been admitted by then opens its listeners anyway, and reports
-/// that there.
-const ENTER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The directory size of a standalone node, whose blocks no other node requests.
 const DIRECTORY_BYTES_STANDALONE: u64 = 0;
 /// How long an entry request waits for a failover, in maximum election timeouts. A failover takes about four.
@@ -161,11 +157,11 @@ pub(crate) async fn start(
     let ControlPlane {
         control,
         network,
-        consensus,
+        cluster_view,
         tenures,
         rates,
-        published_index,
     } = start_control_plane(&plan, node, &handlers).await?;
+    let consensus = cluster_view.consensus.clone();
     let proposals = Arc::new(SlotProposals::default());
     let host = entry_host(&plan, node, &network, &proposals, &tenures);
     let log = open_entry_log(&plan, folders.clone(), node, &consensus, &network).await?;
@@ -177,54 +173,55 @@ pub(crate) async fn start(
     let entries = EntryRouter::new(&host);
     let _ = handlers.entries.set((entries.clone(), host.clone()));
 
-    let cluster_view = ClusterView {
-        consensus: consensus.clone(),
-        domains: Arc::default(),
-        transports: network.transports.clone(),
-        revision: watch::Sender::new(0),
-        published_index,
-    };
-    let parts = block_parts(&plan, node, &network, &cluster_view);
-    let _ = handlers.blocks.set(parts.service());
-    let is_member = plan.member.is_some();
-    let mover = is_member.then(|| parts.mover());
-
+    let blocks = block_parts(&plan, node, &network, &cluster_view);
+    let _ = handlers.blocks.set(blocks.service());
+    let local = local_node(&plan, node, host, &cluster_view);
+    let _ = handlers.backup.set(Arc::downgrade(&local));
+    let member = plan.member.as_ref();
+    let mover = member.map(|_| blocks.mover());
     let report_source = report_source(&plan, node, &consensus, &tenures, mover.as_ref());
-    let mesh = mesh(node, &network, &report_source);
-    if let Some(mesh) = &mesh {
-        let _ = handlers.mesh.set(mesh.clone());
-    }
-    let cluster_name = network.cluster_name.as_ref().map(ToString::to_string);
-    let reconciler_shared = Arc::new(ReconcilerShared {
-        mesh,
-        disk,
-        memory,
-        ..reconciler_shared(&plan, node, network, host, cluster_view, mover)
-    });
-    let _ = handlers.backup.set(Arc::downgrade(&reconciler_shared));
-    let (prompts, child) = crate::prompts::start(&reconciler_shared, &parts);
+    let mesh = mesh(node, &network, &report_source, &handlers);
+    let published_index = cluster_view.published_index.clone();
+    let stores = Arc::new(Stores::new(&local, member, disk, memory, published_index));
+    let prompts = crate::prompts::new(&stores, &blocks, &cluster_view, mover.clone());
     let _ = handlers.prompts.set(Arc::downgrade(&prompts));
-    let branch = branch(&plan, node, &reconciler_shared, &parts, &proposals, child);
-    node.attach(branch).await?;
-    let handle = ClusterHandle::new(Inner {
+    let parts = Arc::new(ReconcilerParts {
+        joining: joining(&plan, node, &network, &local),
+        purges: Arc::new(Purges::new(&stores)),
+        local,
+        stores,
+        control: network.control,
+        bulk: network.bulk,
+        cluster_view,
         prompts,
-        plan,
-        cluster_name,
+        throttle: network.throttle,
+        mover,
+        reports: member.and(plan.reports.clone()),
+        mesh,
+    });
+    node.attach(actors::branch(&plan, node, &parts, &blocks, &proposals))
+        .await?;
+    Ok(ClusterHandle::new(Inner {
+        cluster_name: network.cluster_name.as_ref().map(ToString::to_string),
         node: node.clone(),
-        reconciler: reconciler_shared,
+        local: Arc::clone(&parts.local),
+        joining: Arc::clone(&parts.joining),
+        stores: Arc::clone(&parts.stores),
+        purges: Arc::clone(&parts.purges),
+        prompts: Arc::clone(&parts.prompts),
+        mesh: parts.mesh.clone(),
+        control_addresses: parts.control.clone(),
+        blocks: block_router(&blocks, member.is_some()),
+        plan,
         report_source,
-        _control: control,
         tenures,
         entries,
-        blocks: block_router(&parts, is_member),
         rates,
         handlers,
-        traffic: TrafficCounters::default(),
-        coder: node.cache().coder().clone(),
+        lookups: LookupCounters::default(),
         has_joined: false.into(),
-    });
-    handle.wait_until_settled(ENTER_TIMEOUT).await;
-    Ok(handle)
+        _control: control,
+    }))
 }
 
 fn block_router(parts: &BlockParts, is_member: bool) -> BlockRouter {
@@ -236,47 +233,13 @@ fn block_router(parts: &BlockParts, is_member: bool) -> BlockRouter {
     blocks
 }
 
-/// The cluster's branch of the supervision tree.
-fn branch(
-    plan: &ClusterPlan,
-    node: &Node,
-    reconciler_shared: &Arc<ReconcilerShared>,
-    parts: &BlockParts,
-    proposals: &Arc<SlotProposals>,
-    prompts: ChildSpec,
-) -> ChildSpec {
-    let mut children = vec![
-        prompts,
-        proposals_child(&reconciler_shared.consensus, proposals),
-        rebalancing::child(plan, node, reconciler_shared),
-    ];
-    if let Some(log) = reconciler_shared.host.log() {
-        let host = reconciler_shared.host.clone();
-        let log = Arc::clone(log);
-        children.push(worker("entry_log", "EntryLogActor", move || {
-            host.clone().write_log(Arc::clone(&log))
-        }));
-    }
-    // Only a cluster member reports its blocks to the directory.
-    if reconciler_shared.mover.is_some() {
-        children.push(parts.reporting());
-    }
-    children.extend(reconciler_shared.mover.as_ref().map(BlockMover::child));
-    children.extend(reconciler_shared.mesh.as_ref().map(Mesh::spec));
-    children.extend(monitor::child(plan, reconciler_shared));
-    children.push(reconciler_child(reconciler_shared));
-    children.push(replay::child(reconciler_shared));
-    ChildSpec::supervisor("cluster", "ClusterSupervisor", children)
-}
-
 /// The control plane of a node: its threads, network, Raft, tenures and rate limiter.
 struct ControlPlane {
     control: ControlRuntime,
     network: NodeNetwork,
-    consensus: Consensus,
+    cluster_view: ClusterView,
     tenures: Arc<Tenures>,
     rates: Rates,
-    published_index: watch::Sender<u64>,
 }
 
 /// Starts the control plane on the high-priority threads; each component spawns its tasks on the runtime where it is created. The
@@ -327,13 +290,19 @@ async fn start_control_plane(
     let callers = Arc::clone(&network.callers);
     let rates = Rates::new(consensus.clone(), callers, node.entropy())?;
     let _ = handlers.rates.set(rates.clone());
+    let cluster_view = ClusterView {
+        consensus,
+        domains: Arc::default(),
+        transports: network.transports.clone(),
+        revision: watch::Sender::new(0),
+        published_index,
+    };
     Ok(ControlPlane {
         control,
         network,
-        consensus,
+        cluster_view,
         tenures,
         rates,
-        published_index,
     })
 }
 
@@ -357,16 +326,23 @@ fn report_source(
     }
 }
 
-/// Creates the actor mesh; `None` on a standalone node.
-fn mesh(node: &Node, network: &NodeNetwork, report_source: &ReportSource) -> Option<Mesh> {
+/// Creates the actor mesh, and has it handle its requests; `None` on a standalone node.
+fn mesh(
+    node: &Node,
+    network: &NodeNetwork,
+    report_source: &ReportSource,
+    handlers: &Handlers,
+) -> Option<Mesh> {
     let cluster = network.cluster_name.clone()?;
-    Some(Mesh::new(MeshPlan {
+    let mesh = Mesh::new(MeshPlan {
         cluster,
         node: network.me,
         lane: Arc::clone(&network.callers),
         reporter: report_source.reporter(),
         clock: node.clock().clone(),
-    }))
+    });
+    let _ = handlers.mesh.set(mesh.clone());
+    Some(mesh)
 }
 
 /// Creates the host of this node's slot replicas.
@@ -404,53 +380,39 @@ fn entry_host(
     EntryHost::new(host, links)
 }
 
-/// Creates the reconciler's shared state.
-fn reconciler_shared(
+fn local_node(
     plan: &ClusterPlan,
     node: &Node,
-    network: NodeNetwork,
     host: EntryHost,
-    cluster_view: ClusterView,
-    mover: Option<BlockMover>,
-) -> ReconcilerShared {
-    let member = plan.member.as_ref();
-    ReconcilerShared {
-        me: network.me,
+    view: &ClusterView,
+) -> Arc<LocalNode> {
+    Arc::new(LocalNode {
+        me: view.consensus.node(),
         boot: node.boot_id(),
-        initial_members: OnceLock::new(),
-        join_info: join_info(plan, node, &network, &cluster_view.consensus),
-        origin: Mutex::new(member.map_or(Origin::Found, |member| member.origin.clone())),
         services: plan.services.clone(),
         quotas: plan.quotas.clone(),
-        directory_bytes_max: member.map_or(DIRECTORY_BYTES_STANDALONE, |member| {
-            member.directory_bytes_max
-        }),
-        consensus: cluster_view.consensus.clone(),
+        consensus: view.consensus.clone(),
         cache: node.cache(),
         host,
-        transports: network.transports,
-        control: network.control,
-        bulk: network.bulk,
-        domains: Arc::clone(&cluster_view.domains),
-        cluster_view,
-        mover,
-        reports: member.and(plan.reports.clone()),
-        throttle: network.throttle,
-        mesh: None,
-        phase: watch::Sender::new(Phase::Starting),
-        stepping_aside: watch::Sender::new(false),
-        purged: Mutex::default(),
-        leftovers: Mutex::default(),
-        disk: FoundDisk::default(),
-        memory: FoundMemory::default(),
-        replay: Replay::default(),
-        shared_settings: member.map(shared_settings).unwrap_or_default(),
-        erased: Arc::default(),
-        prompts: OnceLock::new(),
-        saving: tokio::sync::Mutex::default(),
+        transports: view.transports.clone(),
+        domains: Arc::clone(&view.domains),
         clock: node.clock().clone(),
         entropy: node.entropy().clone(),
-    }
+    })
+}
+
+fn joining(
+    plan: &ClusterPlan,
+    node: &Node,
+    network: &NodeNetwork,
+    local: &Arc<LocalNode>,
+) -> Arc<Joining> {
+    let join_info = join_info(plan, node, network, &local.consensus);
+    let (origin, directory_bytes_max) = match &plan.member {
+        Some(member) => (member.origin.clone(), member.directory_bytes_max),
+        None => (Origin::Found, DIRECTORY_BYTES_STANDALONE),
+    };
+    Arc::new(Joining::new(local, join_info, origin, directory_bytes_max))
 }
 
 /// Determines the node's id and, for a cluster member, starts its transports. The bulk transport runs on the client listeners' runtime.
@@ -674,21 +636,4 @@ impl TenureCheck for NodeTenure {
     fn slack_ms(&self) -> u64 {
         self.0.slack_us() / 1_000
     }
-}
-
-fn proposals_child(consensus: &Consensus, proposals: &Arc<SlotProposals>) -> ChildSpec {
-    let consensus = consensus.clone();
-    let proposals = Arc::clone(proposals);
-    worker("slots", "SlotActor", move || {
-        let consensus = consensus.clone();
-        let proposals = Arc::clone(&proposals);
-        async move { proposals.run(&consensus).await }
-    })
-}
-
-fn reconciler_child(reconciler_shared: &Arc<ReconcilerShared>) -> ChildSpec {
-    let reconciler_shared = Arc::clone(reconciler_shared);
-    worker("membership", "MembershipActor", move || {
-        membership::run(Arc::clone(&reconciler_shared))
-    })
 }

@@ -255,16 +255,16 @@ async fn slots_do_not_wait_for_a_purge_that_a_stuck_shard_holds_up() {
     let soon = fixture.cluster.clock().deadline(SOON);
     let error = fixture.cluster.purge("a", soon).await.unwrap_err();
     assert_eq!(error.code(), "purge_unconfirmed");
-    let reconciler = &fixture.cluster.inner.reconciler;
-    let purge_index = reconciler.consensus.applied_index();
+    let local = &fixture.cluster.inner.local;
+    let purge_index = local.consensus.applied_index();
     // The replicas still get the current slot states.
-    let mut published_index = reconciler.cluster_view.published_index.subscribe();
+    let mut published_index = fixture.cluster.inner.stores.published_index.subscribe();
     published_index
         .wait_for(|published_index| *published_index >= purge_index)
         .await
         .unwrap();
     assert!(
-        !reconciler.leftovers.lock().is_empty(),
+        !fixture.cluster.inner.purges.are_finished(),
         "the purge is not over"
     );
     drop(stall);
@@ -521,7 +521,7 @@ async fn service_at_its_quota_evicts_its_own_data_and_a_committed_quota_override
 #[tokio::test]
 async fn node_whose_consensus_stopped_reports_a_fatal_error() {
     let fixture = Fixture::start().await;
-    let consensus = &fixture.cluster.inner.reconciler.consensus;
+    let consensus = &fixture.cluster.inner.local.consensus;
     assert!(!consensus.append_unreadable_entry().await);
     let failed = tokio::time::timeout(Duration::from_secs(120), fixture.cluster.failed());
     let error = failed.await.expect("it says so by itself");
@@ -534,7 +534,7 @@ async fn a_founder_that_lost_its_disk_joins_its_cluster_again() {
     let mut cluster = members::Members::start(3).await;
     let ids = |cluster: &members::Members| {
         let members = cluster.members.iter();
-        let views = members.map(|member| member.cluster.inner.reconciler.consensus.view());
+        let views = members.map(|member| member.cluster.inner.local.consensus.view());
         views.map(|view| view.cluster()).collect::<Vec<_>>()
     };
     let before = ids(&cluster);

@@ -102,12 +102,12 @@ impl ClusterHandle {
         if !self.metadata_fresh() {
             return TokenStatus::Unsure;
         }
-        let reconciler = &self.inner.reconciler;
-        let view = reconciler.consensus.view();
+        let local = &self.inner.local;
+        let view = local.consensus.view();
         let Some(token) = view.access().token(digest) else {
             return TokenStatus::Unknown;
         };
-        let now_ms = reconciler.clock.unix().0;
+        let now_ms = local.clock.unix().0;
         let is_expired = token
             .expires_unix_ms
             .is_some_and(|expires_ms| expires_ms <= now_ms);
@@ -122,13 +122,13 @@ impl ClusterHandle {
     /// must not authenticate clients from its metadata. Always true for a single-node cluster.
     #[must_use]
     pub fn metadata_fresh(&self) -> bool {
-        self.inner.reconciler.transports.is_none() || self.inner.tenures.metadata_fresh()
+        self.inner.local.transports.is_none() || self.inner.tenures.metadata_fresh()
     }
 
     /// Returns all tokens in this node's metadata by digest, including expired ones.
     #[must_use]
     pub fn tokens(&self) -> BTreeMap<TokenDigest, Arc<TokenRecord>> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let tokens = view.access().tokens();
         tokens
             .map(|(digest, token)| (*digest, Arc::clone(token)))
@@ -178,7 +178,7 @@ impl ClusterHandle {
     /// The quota of every service that has one.
     #[must_use]
     pub fn quotas(&self) -> BTreeMap<String, QuotaRecord> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let quotas = view.access().quotas();
         quotas
             .map(|(service, quota)| (service.to_owned(), *quota))
@@ -188,7 +188,7 @@ impl ClusterHandle {
     /// The quota of a service; without one it has no limits. Local, and cheap enough for every request.
     #[must_use]
     pub fn quota(&self, service: &str) -> QuotaRecord {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         view.access().quota(service).copied().unwrap_or_default()
     }
 
@@ -222,7 +222,7 @@ impl ClusterHandle {
         change: impl Fn(&Access) -> Command,
         deadline: Deadline,
     ) -> Result<(Done, u64), AccessError> {
-        let consensus = &self.inner.reconciler.consensus;
+        let consensus = &self.inner.local.consensus;
         loop {
             consensus.read_point(deadline).await?;
             let command = change(consensus.view().access());
@@ -246,28 +246,26 @@ impl ClusterHandle {
         propagation: Propagation,
         deadline: Deadline,
     ) -> Result<(), AccessError> {
-        let reconciler = &self.inner.reconciler;
-        let lease_end = reconciler
-            .clock
-            .deadline(self.inner.tenures.metadata_lease());
+        let local = &self.inner.local;
+        let lease_end = local.clock.deadline(self.inner.tenures.metadata_lease());
         loop {
-            let poll_deadline = deadline.min(reconciler.clock.deadline(POLL_TIMEOUT));
+            let poll_deadline = deadline.min(local.clock.deadline(POLL_TIMEOUT));
             let reports = self.reports(poll_deadline).await.into_iter();
             let confirmed: BTreeSet<NodeId> = reports
                 .filter_map(|response| response.report)
                 .filter(|report| report.applied_index >= index)
                 .map(|report| report.node_id)
                 .collect();
-            let view = reconciler.consensus.view();
+            let view = local.consensus.view();
             let members = view.members().present();
             let waiting: Vec<NodeId> = members
                 .filter(|(node, record)| propagation.includes(record) && !confirmed.contains(node))
                 .map(|(node, _)| node)
                 .collect();
-            if waiting.is_empty() || reconciler.clock.remaining(lease_end).is_zero() {
+            if waiting.is_empty() || local.clock.remaining(lease_end).is_zero() {
                 return Ok(());
             }
-            let left = reconciler.clock.remaining(deadline);
+            let left = local.clock.remaining(deadline);
             if left.is_zero() {
                 return Err(AccessError::Unconfirmed { waiting });
             }

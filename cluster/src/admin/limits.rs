@@ -5,7 +5,7 @@ use ultrakv_cluster_protocol::directory::INCARNATIONS_MAX;
 use ultrakv_cluster_protocol::metadata::MEMBERS_MAX;
 
 use crate::handle::ClusterHandle;
-use crate::membership::ReconcilerShared;
+use crate::local::LocalNode;
 
 /// The name of the directory's limit in bytes.
 pub(crate) const DIRECTORY_BYTES: &str = "directory_bytes";
@@ -34,7 +34,7 @@ impl Limit {
     }
 }
 
-impl ReconcilerShared {
+impl LocalNode {
     pub(crate) fn limits(&self) -> Vec<Limit> {
         let view = self.consensus.view();
         let (Some(transports), Some(directory)) = (&self.transports, view.directory()) else {
@@ -80,6 +80,6 @@ impl ClusterHandle {
     /// The limits that a growing cluster can reach; none on a standalone node.
     #[must_use]
     pub fn limits(&self) -> Vec<Limit> {
-        self.inner.reconciler.limits()
+        self.inner.local.limits()
     }
 }

@@ -137,8 +137,8 @@ impl ClusterHandle {
     /// Returns the current and the target placement of the slots.
     #[must_use]
     pub fn layout(&self) -> LayoutReport {
-        let reconciler = &self.inner.reconciler;
-        let view = reconciler.consensus.view();
+        let local = &self.inner.local;
+        let view = local.consensus.view();
         let slots = view.slots();
         let counts = slots.counts();
         let of = |node: NodeId| counts.get(&node).copied().unwrap_or_default();
@@ -164,7 +164,7 @@ impl ClusterHandle {
             }
         });
         LayoutReport {
-            node_id: reconciler.me,
+            node_id: local.me,
             plan: slots.plan(),
             unsettled: slots.unsettled(),
             nodes: nodes.collect(),
@@ -179,7 +179,7 @@ impl ClusterHandle {
     /// Returns all jobs in the metadata, newest first.
     #[must_use]
     pub fn jobs(&self) -> Vec<JobReport> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let mut jobs: Vec<_> = view.jobs().iter().collect();
         jobs.sort_by_key(|job| std::cmp::Reverse((job.created_unix_ms, job.id)));
         jobs.into_iter().map(|job| self.report(job)).collect()
@@ -190,7 +190,7 @@ impl ClusterHandle {
     /// # Errors
     /// If the metadata has no such job.
     pub fn job(&self, id: JobId) -> Result<JobReport, OperateError> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let job = view.jobs().get(id).map(|job| self.report(job));
         job.ok_or(OperateError::UnknownJob(id))
     }
@@ -285,11 +285,11 @@ impl ClusterHandle {
         seeds: &[String],
         deadline: Deadline,
     ) -> Result<JoinReport, OperateError> {
-        let reconciler = &self.inner.reconciler;
+        let local = &self.inner.local;
         let Some(cluster) = self.inner.cluster_name.clone() else {
             return Err(OperateError::NoCluster);
         };
-        if *reconciler.phase.borrow() == Phase::Member {
+        if *self.inner.joining.phase.borrow() == Phase::Member {
             return Err(OperateError::Member { cluster });
         }
         for seed in seeds {
@@ -300,14 +300,14 @@ impl ClusterHandle {
                 return Err(OperateError::BadSeed { seed: seed.clone() });
             }
         }
-        let mut phase = reconciler.phase.subscribe();
-        *reconciler.origin.lock() = Origin::Join(seeds.to_vec());
+        let mut phase = self.inner.joining.phase.subscribe();
+        *self.inner.joining.origin.lock() = Origin::Join(seeds.to_vec());
         // Wakes the reconciler, which starts the join.
-        reconciler.stepping_aside.send_if_modified(|_| true);
-        let left = reconciler.clock.remaining(deadline);
+        self.inner.joining.stepping_aside.send_if_modified(|_| true);
+        let left = local.clock.remaining(deadline);
         let joined = phase.wait_for(|phase| *phase == Phase::Member);
         if tokio::time::timeout(left, joined).await.is_err() {
-            let phase = reconciler.phase.borrow().clone();
+            let phase = self.inner.joining.phase.borrow().clone();
             let reason = match phase {
                 Phase::Entering { reason } => reason,
                 _ => "no answer in time".to_owned(),
@@ -315,14 +315,13 @@ impl ClusterHandle {
             return Err(OperateError::NoSeed { reason });
         }
         // The join job is created a few commits later, once the node is up.
-        let is_mine =
-            |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(reconciler.me);
+        let is_mine = |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(local.me);
         let is_assigned = || {
             if self.inner.plan.is_blocks_only() {
                 return self.is_up();
             }
-            let view = reconciler.consensus.view();
-            let counts = view.slots().counts().get(&reconciler.me);
+            let view = local.consensus.view();
+            let counts = view.slots().counts().get(&local.me);
             counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0)
                 || self
                     .jobs()
@@ -330,9 +329,9 @@ impl ClusterHandle {
                     .any(|job| is_mine(job) && !job.state.is_over())
         };
         self.wait_until(is_assigned, deadline).await?;
-        let view = reconciler.consensus.view();
+        let view = local.consensus.view();
         Ok(JoinReport {
-            node_id: reconciler.me,
+            node_id: local.me,
             cluster,
             members: u32::try_from(view.members().present().count()).unwrap_or(u32::MAX),
             job: self.jobs().into_iter().find(is_mine),
@@ -353,7 +352,7 @@ impl ClusterHandle {
         if !self.has_another(node) {
             return Err(OperateError::LastMember(node));
         }
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let counts = view.slots().counts().get(&node);
         let holds = counts.is_some_and(|counts| counts.owned + counts.following > 0);
         if state != MemberState::Draining || holds {
@@ -377,7 +376,7 @@ impl ClusterHandle {
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
         self.refresh_metadata(deadline).await?;
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         if self.member(node).is_err() && view.unerased_members().contains(&node) {
             self.commit_command(Command::DeletionsApplied { node, index: 0 }, deadline)
                 .await?;
@@ -397,12 +396,12 @@ impl ClusterHandle {
     /// Hands this node's slots and its vote to other members before it stops. Returns once they have them, or at the deadline. The
     /// node stays a member.
     pub async fn step_aside(&self, deadline: Deadline) -> SteppedAside {
-        let reconciler = &self.inner.reconciler;
-        reconciler.stepping_aside.send_replace(true);
+        let local = &self.inner.local;
+        self.inner.joining.stepping_aside.send_replace(true);
         self.inner.tenures.step_aside();
         let held = || {
-            let view = reconciler.consensus.view();
-            let mine = view.slots().counts().get(&reconciler.me);
+            let view = local.consensus.view();
+            let mine = view.slots().counts().get(&local.me);
             mine.map_or((0, 0), |counts| (counts.owned, counts.following))
         };
         let (before, _) = held();
@@ -414,15 +413,15 @@ impl ClusterHandle {
                 alone: true,
             };
         }
-        let mut changes = reconciler.consensus.changes();
+        let mut changes = local.consensus.changes();
         loop {
             changes.mark_unchanged();
             let is_marked = self.mark_draining(deadline).await;
             let (kept, following) = held();
-            let left = reconciler.clock.remaining(deadline);
+            let left = local.clock.remaining(deadline);
             // Also wait for slots without an in-sync follower, since their targets are copying them. If all members are stopping,
             // none waits.
-            let is_free = kept + following == 0 && !reconciler.consensus.awaits_vote_handover();
+            let is_free = kept + following == 0 && !local.consensus.awaits_vote_handover();
             let is_done = is_marked && is_free || !self.has_successor();
             if is_done || left.is_zero() {
                 return SteppedAside {
@@ -439,20 +438,17 @@ impl ClusterHandle {
 
     /// Commits this node's `Draining` state if it is still up, so that it is assigned nothing more. Returns false if the commit failed.
     async fn mark_draining(&self, deadline: Deadline) -> bool {
-        let reconciler = &self.inner.reconciler;
-        let view = reconciler.consensus.view();
-        let me = view.members().get(reconciler.me);
-        let is_up = me.is_some_and(|me| me.boot == reconciler.boot && me.state == MemberState::Up);
+        let local = &self.inner.local;
+        let view = local.consensus.view();
+        let me = view.members().get(local.me);
+        let is_up = me.is_some_and(|me| me.boot == local.boot && me.state == MemberState::Up);
         if !is_up {
             return true;
         }
-        let command = Command::member_state(
-            reconciler.incarnation(),
-            MemberState::Up,
-            MemberState::Draining,
-        );
-        let deadline = deadline.min(reconciler.clock.deadline(POLL_INTERVAL));
-        let proposed = reconciler.consensus.propose(vec![command], deadline).await;
+        let command =
+            Command::member_state(local.incarnation(), MemberState::Up, MemberState::Draining);
+        let deadline = deadline.min(local.clock.deadline(POLL_INTERVAL));
+        let proposed = local.consensus.propose(vec![command], deadline).await;
         if let Err(error) = &proposed {
             tracing::debug!(%error, "failed to commit that this node steps aside; retrying");
         }
@@ -461,12 +457,12 @@ impl ClusterHandle {
 
     /// Waits until the local metadata is up to date, so that no request is refused because of stale state.
     async fn refresh_metadata(&self, deadline: Deadline) -> Result<(), OperateError> {
-        let seen = self.inner.reconciler.consensus.read_point(deadline).await;
+        let seen = self.inner.local.consensus.read_point(deadline).await;
         seen.map(|_| ()).map_err(OperateError::from)
     }
 
     fn member(&self, node: NodeId) -> Result<MemberState, OperateError> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let record = view.members().get(node);
         match record.map(|record| record.state) {
             None | Some(MemberState::Left) => Err(OperateError::UnknownNode(node)),
@@ -481,13 +477,13 @@ impl ClusterHandle {
 
     /// Returns whether another member could take this node's slots, now or once it has finished joining.
     fn has_successor(&self) -> bool {
-        self.has_other(self.inner.reconciler.me, |state| {
+        self.has_other(self.inner.local.me, |state| {
             matches!(state, MemberState::Up | MemberState::Joining)
         })
     }
 
     fn has_other(&self, node: NodeId, is_eligible: impl Fn(MemberState) -> bool) -> bool {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         view.members()
             .successors(node)
             .any(|record| is_eligible(record.state))
@@ -499,14 +495,14 @@ impl ClusterHandle {
         throttle_bytes_s: Option<u64>,
         deadline: Deadline,
     ) -> Result<JobReport, OperateError> {
-        let reconciler = &self.inner.reconciler;
-        let id = reconciler.entropy.draw().map(u128::from_le_bytes);
+        let local = &self.inner.local;
+        let id = local.entropy.draw().map(u128::from_le_bytes);
         let id = JobId(id.map_err(|_| RequestError::Stopped)?);
         let create = Command::JobCreate(JobCreate {
             id,
             kind,
             throttle_bytes_s,
-            at_unix_ms: reconciler.clock.unix().0,
+            at_unix_ms: local.clock.unix().0,
         });
         self.commit_command(create, deadline).await?;
         self.job(id)
@@ -536,7 +532,7 @@ impl ClusterHandle {
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
         let boot = {
-            let view = self.inner.reconciler.consensus.view();
+            let view = self.inner.local.consensus.view();
             let record = view.members().get(node);
             record.map(|record| record.boot)
         };
@@ -551,14 +547,14 @@ impl ClusterHandle {
 
     /// Returns whether a node has left but is still a voter, so that stopping it could cost the cluster its majority.
     fn is_departed_voter(&self, node: NodeId) -> bool {
-        self.member(node).is_err() && self.inner.reconciler.consensus.status().has_voter(node)
+        self.member(node).is_err() && self.inner.local.consensus.status().has_voter(node)
     }
 
     /// Builds a job's report. A job after which a node leaves is reported as running until that node can safely be switched off.
     fn report(&self, job: &Job) -> JobReport {
         let mut report = JobReport::of(job);
         if let (JobState::Done, true, Some(node)) = (report.state, report.leave, report.node_id) {
-            let view = self.inner.reconciler.consensus.view();
+            let view = self.inner.local.consensus.view();
             if view.leaving(node).is_some() || self.is_departed_voter(node) {
                 report.state = JobState::Running;
                 "the node is leaving".clone_into(&mut report.reason);
@@ -573,10 +569,10 @@ impl ClusterHandle {
         holds: impl Fn() -> bool,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let reconciler = &self.inner.reconciler;
-        let mut changes = reconciler.consensus.changes();
+        let local = &self.inner.local;
+        let mut changes = local.consensus.changes();
         while !holds() {
-            let left = reconciler.clock.remaining(deadline);
+            let left = local.clock.remaining(deadline);
             if left.is_zero() {
                 return Err(RequestError::Deadline);
             }
@@ -595,7 +591,7 @@ impl ClusterHandle {
         command: Command,
         deadline: Deadline,
     ) -> Result<(), OperateError> {
-        let consensus = &self.inner.reconciler.consensus;
+        let consensus = &self.inner.local.consensus;
         let outcomes = consensus.propose(vec![command], deadline).await?;
         let outcome = outcomes.into_iter().next();
         consensus.read_point(deadline).await?;

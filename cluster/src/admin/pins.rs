@@ -140,7 +140,7 @@ impl ClusterHandle {
     /// Returns all hard pins in this node's metadata.
     #[must_use]
     pub fn pins(&self) -> Vec<PinReport> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let pins = view.access().pins();
         pins.map(|(pin, record)| PinReport {
             shares: pin.sharing.label(),
@@ -159,9 +159,9 @@ impl ClusterHandle {
         bytes: Option<u64>,
         deadline: Deadline,
     ) -> Result<bool, PinError> {
-        let reconciler = &self.inner.reconciler;
+        let local = &self.inner.local;
         let (sharing, _) = {
-            let domains = reconciler.domains.load();
+            let domains = local.domains.load();
             let (sharing, generation) = domains.find(service)?;
             (sharing.clone(), generation)
         };
@@ -171,9 +171,9 @@ impl ClusterHandle {
                 key: *key.as_bytes(),
             },
             bytes,
-            at_unix_ms: reconciler.clock.unix().0,
+            at_unix_ms: local.clock.unix().0,
         });
-        let outcomes = reconciler.consensus.propose(vec![command], deadline).await;
+        let outcomes = local.consensus.propose(vec![command], deadline).await;
         let outcome = outcomes.map_err(AccessError::from)?.into_iter().next();
         match outcome {
             Some(Outcome::Refused(refusal)) => Err(AccessError::from(refusal).into()),

@@ -89,9 +89,9 @@ impl ClusterHandle {
         service: &str,
         deadline: Deadline,
     ) -> Result<PurgeReport, PurgeError> {
-        let reconciler = &self.inner.reconciler;
+        let local = &self.inner.local;
         let (sharing, previous_generation) = {
-            let domains = reconciler.domains.load();
+            let domains = local.domains.load();
             let (sharing, generation) = domains.find(service)?;
             (sharing.clone(), generation)
         };
@@ -100,7 +100,7 @@ impl ClusterHandle {
             .await?;
         self.wait_for_confirmation(&sharing, generation, deadline)
             .await?;
-        let purged = reconciler.purged.lock();
+        let purged = self.inner.purges.purged.lock();
         let purged = purged.get(&(sharing.label(), generation));
         let purged = purged.copied().unwrap_or_default();
         Ok(PurgeReport {
@@ -125,15 +125,15 @@ impl ClusterHandle {
         if self.version() < KEPT_WORK_SINCE {
             return Err(EraseError::Unsupported);
         }
-        let reconciler = &self.inner.reconciler;
-        let domains = reconciler.domains.load_full();
+        let local = &self.inner.local;
+        let domains = local.domains.load_full();
         let unknown = |error: UnknownService| EraseError::Unconfirmed(error.to_string());
         let (sharing, generation) = domains.find(service).map_err(unknown)?;
         let tag = domains.domain(service, None).map_err(unknown)?.tag;
         // This node goes first, only to count. Whatever it leaves goes with the committed deletion.
         let counting = tokio::time::timeout(
             self.clock().remaining(deadline) / 4,
-            reconciler.drop_computed(tag),
+            self.inner.purges.drop_computed(tag),
         );
         let dropped = counting.await.ok().and_then(Result::ok).unwrap_or_default();
         let pending = self.prompts().clear(tag, deadline).await?;
@@ -158,7 +158,7 @@ impl ClusterHandle {
             sharing: sharing.clone(),
             generation,
         };
-        let consensus = &self.inner.reconciler.consensus;
+        let consensus = &self.inner.local.consensus;
         let outcomes = consensus.propose(vec![command], deadline).await?;
         match outcomes.into_iter().next() {
             Some(Outcome::Applied(Done::Purge { generation, .. })) => Ok(generation),
@@ -173,11 +173,11 @@ impl ClusterHandle {
         generation: u64,
         deadline: Deadline,
     ) -> Result<(), PurgeError> {
-        let reconciler = &self.inner.reconciler;
-        let mut changes = reconciler.consensus.changes();
+        let local = &self.inner.local;
+        let mut changes = local.consensus.changes();
         loop {
             changes.mark_unchanged();
-            let view = reconciler.consensus.view();
+            let view = local.consensus.view();
             let keyring = view.services().keyring(sharing);
             let is_applied = keyring.is_none_or(|keyring| keyring.generation >= generation);
             let waiting: Vec<NodeId> = keyring.map_or_else(Vec::new, |keyring| {
@@ -187,7 +187,7 @@ impl ClusterHandle {
             if is_applied && waiting.is_empty() {
                 return Ok(());
             }
-            let left = reconciler.clock.remaining(deadline);
+            let left = local.clock.remaining(deadline);
             match tokio::time::timeout(left, changes.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(PurgeError::Stopped(RequestError::Stopped)),

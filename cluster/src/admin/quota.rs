@@ -18,7 +18,7 @@ use ultrakv_config::Strategy;
 
 use crate::domains::Domains;
 use crate::handle::ClusterHandle;
-use crate::membership::ReconcilerShared;
+use crate::local::LocalNode;
 
 /// The quota and usage of a service, or of its share group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -83,7 +83,7 @@ fn shares<'d>(
     shares
 }
 
-impl ReconcilerShared {
+impl LocalNode {
     /// Applies the current quotas to this node's shards.
     pub(crate) fn apply_quotas(&self, view: &View) {
         let domains = self.domains.load();
@@ -135,7 +135,7 @@ impl ClusterHandle {
     /// any node.
     #[must_use]
     pub fn quota_parts(&self) -> u64 {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         to_u64(view.quota_parts_at(self.node_id()))
     }
 
@@ -149,11 +149,11 @@ impl ClusterHandle {
         bytes: u64,
         deadline: Deadline,
     ) -> Result<KeptRoom, RequestError> {
-        let reconciler = &self.inner.reconciler;
-        let domains = reconciler.domains.load_full();
-        let shares = shares(&domains, &reconciler.quotas, &reconciler.consensus.view());
+        let local = &self.inner.local;
+        let domains = local.domains.load_full();
+        let shares = shares(&domains, &local.quotas, &local.consensus.view());
         let all = Vec::from_iter(shares.keys().filter_map(|it| domains.location(it)));
-        let all_bytes = bytes + reconciler.cache.kept_bytes(all.into(), deadline).await?;
+        let all_bytes = bytes + local.cache.kept_bytes(all.into(), deadline).await?;
         let budget = self.budget().entry_bytes_max;
         let free_bytes = budget.saturating_sub(all_bytes);
         // Writes fail once a sixteenth is free, or their domain has three times the free bytes.
@@ -168,10 +168,7 @@ impl ClusterHandle {
                 continue;
             }
             let location = Vec::from_iter(domains.location(sharing));
-            let kept_bytes = reconciler
-                .cache
-                .kept_bytes(location.into(), deadline)
-                .await?;
+            let kept_bytes = local.cache.kept_bytes(location.into(), deadline).await?;
             if is_own {
                 let quota = limits
                     .bytes_max
@@ -189,14 +186,14 @@ impl ClusterHandle {
     /// # Errors
     /// If a shard did not respond.
     pub async fn service_uses(&self, deadline: Deadline) -> Result<Vec<ServiceUse>, RequestError> {
-        let reconciler = &self.inner.reconciler;
-        let domains = reconciler.domains.load_full();
-        let view = reconciler.consensus.view();
-        let shares = shares(&domains, &reconciler.quotas, &view).into_iter();
+        let local = &self.inner.local;
+        let domains = local.domains.load_full();
+        let view = local.consensus.view();
+        let shares = shares(&domains, &local.quotas, &view).into_iter();
         let (locations, shares): (Vec<DomainLocation>, Vec<_>) = shares
             .filter_map(|(sharing, share)| Some((domains.location(sharing)?, share)))
             .unzip();
-        let uses = reconciler.cache.uses(&locations, deadline).await?;
+        let uses = local.cache.uses(&locations, deadline).await?;
         let reports = shares
             .into_iter()
             .zip(uses)

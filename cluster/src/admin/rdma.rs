@@ -12,14 +12,14 @@ impl ClusterHandle {
     /// The RDMA devices, and the last outcome on each link; `None` unless this is a member with `cluster.rdma`.
     #[must_use]
     pub fn rdma(&self) -> Option<RdmaReport> {
-        let transports = self.inner.reconciler.transports.as_ref()?;
+        let transports = self.inner.local.transports.as_ref()?;
         transports.bulk.rdma_report()
     }
 
     /// As [`Self::rdma`], after testing the links to some other members, and measuring those to one of them.
     #[boxed]
     pub async fn check_rdma(&self) -> Option<RdmaReport> {
-        let transports = self.inner.reconciler.transports.as_ref()?;
+        let transports = self.inner.local.transports.as_ref()?;
         let mut peers = self.peers();
         peers.truncate(PEERS_MAX);
         transports.bulk.check_rdma(&peers).await

@@ -112,7 +112,7 @@ impl ClusterHandle {
             report: Some(own),
             error: None,
         }];
-        if let Some(mesh) = &self.inner.reconciler.mesh {
+        if let Some(mesh) = &self.inner.mesh {
             let response = mesh.reports(deadline).await;
             let others = response
                 .into_iter()

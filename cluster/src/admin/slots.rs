@@ -57,6 +57,6 @@ impl ClusterHandle {
     /// Returns the holders of every slot, from this node's metadata. While slots move, the map can have thousands of ranges.
     #[must_use]
     pub fn slots(&self) -> SlotMap {
-        SlotMap::of(self.inner.reconciler.consensus.view().slots())
+        SlotMap::of(self.inner.local.consensus.view().slots())
     }
 }

@@ -224,11 +224,11 @@ impl ClusterHandle {
     #[must_use]
     pub fn status(&self) -> ClusterStatus {
         let inner = &self.inner;
-        let reconciler = &inner.reconciler;
-        let view = reconciler.consensus.view();
-        let raft = reconciler.consensus.status();
+        let local = &inner.local;
+        let view = local.consensus.view();
+        let raft = local.consensus.status();
         let counts = view.slots().counts();
-        let phase = reconciler.phase.borrow().clone();
+        let phase = self.inner.joining.phase.borrow().clone();
         let (phase, phase_reason) = match phase {
             Phase::Starting => ("starting", String::new()),
             Phase::Waiting => (
@@ -239,7 +239,7 @@ impl ClusterHandle {
             Phase::Member => ("member", self.foreign_cluster_warning()),
             Phase::Left => ("left", String::new()),
         };
-        let services = reconciler.domains.load();
+        let services = local.domains.load();
         let services = services
             .iter()
             .map(|(name, sharing, generation)| ServiceStatus {
@@ -248,7 +248,7 @@ impl ClusterHandle {
                 generation,
             });
         ClusterStatus {
-            node_id: reconciler.me,
+            node_id: local.me,
             boot_id: inner.node.boot_id(),
             node_name: inner.plan.node_name.clone(),
             version: inner.plan.version.clone(),
@@ -260,18 +260,18 @@ impl ClusterHandle {
             quorum: self.quorum(&raft),
             leader: raft.leader,
             term: raft.term,
-            slots_owned: counts.get(&reconciler.me).map_or(0, |counts| counts.owned),
+            slots_owned: counts.get(&local.me).map_or(0, |counts| counts.owned),
             slots_ownerless: view.slots().ownerless(),
             slots_unsettled: view.slots().unsettled(),
             tenure_held: inner.tenures.cell().is_held(),
             metadata_age_ms: inner.tenures.metadata_age_us().map(|age_us| age_us / 1_000),
-            peers: reconciler
+            peers: local
                 .transports
                 .as_ref()
                 .map_or_else(Vec::new, |transports| transports.quic.peers()),
             services: services.collect(),
             failover: Failover::of(raft.voters.len(), counts.values()),
-            persistence: match (reconciler.cache.disk(), &inner.plan.member) {
+            persistence: match (local.cache.disk(), &inner.plan.member) {
                 (Some(_), _) => Persistence::DISK,
                 (None, Some(_)) => Persistence::METADATA,
                 (None, None) => Persistence::NONE,
@@ -282,7 +282,7 @@ impl ClusterHandle {
 
     /// Returns a warning if this node has found a peer that belongs to a different cluster; otherwise an empty string.
     fn foreign_cluster_warning(&self) -> String {
-        let foreign_node = self.inner.reconciler.consensus.foreign_node();
+        let foreign_node = self.inner.local.consensus.foreign_node();
         foreign_node.map_or_else(String::new, |node| {
             format!(
                 "{node} belongs to another cluster, which this node was in before it lost its disk; list members of that \
@@ -292,7 +292,7 @@ impl ClusterHandle {
     }
 
     fn members(&self, raft: &RaftStatus) -> Vec<Member> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let role = |node: NodeId| {
             if raft.leader == Some(node) {
                 Role::Leader
@@ -318,9 +318,9 @@ impl ClusterHandle {
     }
 
     fn quorum(&self, raft: &RaftStatus) -> Quorum {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let held = raft.leader.is_some() && self.inner.tenures.metadata_fresh();
-        let peers = self.inner.reconciler.transports.iter();
+        let peers = self.inner.local.transports.iter();
         let peers = peers.flat_map(|transports| transports.quic.peers());
         let responsive =
             peers.filter(|peer| peer.heard_ms_ago.is_some_and(|ms| ms <= SILENCE_MS_MAX));
@@ -347,10 +347,10 @@ impl ClusterHandle {
 
     /// Returns whether this incarnation of the node is up in the metadata.
     pub(crate) fn is_up(&self) -> bool {
-        let reconciler = &self.inner.reconciler;
-        let view = reconciler.consensus.view();
-        let me = view.members().get(reconciler.me);
-        me.is_some_and(|me| me.boot == reconciler.boot && me.state == MemberState::Up)
+        let local = &self.inner.local;
+        let view = local.consensus.view();
+        let me = view.members().get(local.me);
+        me.is_some_and(|me| me.boot == local.boot && me.state == MemberState::Up)
     }
 
     /// Whether this run has been found up, with its memory restored and its slots copied. Until then, no other member should stop.
@@ -364,7 +364,7 @@ impl ClusterHandle {
     }
 
     fn has_its_data(&self) -> bool {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let counts = view
             .slots()
             .counts()
@@ -380,7 +380,7 @@ impl ClusterHandle {
         let awaits_plan = counts.target_owned == 0 && is_owed_slots();
         // A slot without an owner cannot be copied.
         let awaits_copies = counts.arriving > view.slots().ownerless();
-        !awaits_plan && !awaits_copies && !self.inner.reconciler.awaits_memory()
+        !awaits_plan && !awaits_copies && !self.inner.local.awaits_memory()
     }
 
     /// Runs the checks that decide whether this node can serve.
@@ -444,7 +444,7 @@ impl ClusterHandle {
                 detail: folder.describe(),
             });
         }
-        let log = self.inner.reconciler.host.log();
+        let log = self.inner.local.host.log();
         if log.is_some_and(|log| log.is_over_budget.load(Ordering::Relaxed)) {
             checks.push(Check {
                 name: "entries",

@@ -19,7 +19,7 @@ impl ClusterHandle {
     #[must_use]
     pub fn storage(&self, service: &str) -> Option<ServiceStorage> {
         let configured = *self.inner.plan.storages.get(service)?;
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let services = view.services();
         Some(match services.strategy(service).and_then(Strategy::named) {
             None => configured,
@@ -33,7 +33,7 @@ impl ClusterHandle {
         service: &str,
         salt: Option<&str>,
     ) -> Result<(Domain, Encoding), UnknownService> {
-        let mut domain = self.inner.reconciler.domains.load().domain(service, salt)?;
+        let mut domain = self.inner.local.domains.load().domain(service, salt)?;
         let Some(storage) = self.storage(service) else {
             return Ok((domain, Encoding::Raw));
         };
@@ -44,7 +44,7 @@ impl ClusterHandle {
     /// Returns the strategy that was set for a service at run time; `None` if each node's settings apply.
     #[must_use]
     pub fn strategy(&self, service: &str) -> Option<String> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         view.services().strategy(service).map(str::to_owned)
     }
 
@@ -72,7 +72,7 @@ impl ClusterHandle {
     /// Returns this node's most recently set cache budget.
     #[must_use]
     pub fn budget(&self) -> Budget {
-        self.inner.reconciler.cache.budget()
+        self.inner.local.cache.budget()
     }
 
     /// Changes this node's cache budget until it stops; see [`ultrakv_actors::CacheHandle::set_budget`].
@@ -85,17 +85,13 @@ impl ClusterHandle {
         budget: Budget,
         deadline: Deadline,
     ) -> Result<bool, BudgetError> {
-        self.inner
-            .reconciler
-            .cache
-            .set_budget(budget, deadline)
-            .await
+        self.inner.local.cache.set_budget(budget, deadline).await
     }
 
     /// Returns this node's eviction policy.
     #[must_use]
     pub fn policy(&self) -> PolicyKind {
-        self.inner.reconciler.cache.policy()
+        self.inner.local.cache.policy()
     }
 
     /// Changes this node's eviction policy until it stops; see [`ultrakv_actors::CacheHandle::set_policy`].
@@ -107,10 +103,6 @@ impl ClusterHandle {
         policy: PolicyKind,
         deadline: Deadline,
     ) -> Result<u64, RequestError> {
-        self.inner
-            .reconciler
-            .cache
-            .set_policy(policy, deadline)
-            .await
+        self.inner.local.cache.set_policy(policy, deadline).await
     }
 }

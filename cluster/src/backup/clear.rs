@@ -25,7 +25,7 @@ impl ClusterHandle {
             return Ok(());
         }
         // A follower may hold cached entries that the owner has evicted, and so does not list.
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let members = Vec::from_iter(view.members().full().map(|(node, _)| node));
         for tag in tags {
             let request = Request::DropCached(*tag);

@@ -7,13 +7,13 @@ use ultrakv_cache::{BlockKey, INTERNAL_PREFIX, UserId, UserMark};
 use ultrakv_cluster_protocol::metadata::{ErasedName, Keyring, View};
 
 use super::archive::{Item, Manifest};
-use crate::membership::ReconcilerShared;
+use crate::deletion::stores::Stores;
 
 /// How far the clock of the node that made the archive may have been ahead.
 const CLOCK_SKEW_MS: u64 = 5_000;
 
 pub(super) struct ErasedFilter<'a> {
-    node: &'a ReconcilerShared,
+    stores: &'a Stores,
     manifest: &'a Manifest,
     /// The view from which `names` were taken. A user may be erased during the restore.
     source: Arc<View>,
@@ -25,13 +25,13 @@ pub(super) struct ErasedFilter<'a> {
 }
 
 impl<'a> ErasedFilter<'a> {
-    pub(super) fn new(node: &'a ReconcilerShared, manifest: &'a Manifest) -> Self {
-        let source = node.consensus.view();
+    pub(super) fn new(stores: &'a Stores, manifest: &'a Manifest) -> Self {
+        let source = stores.local.consensus.view();
         let since_unix_ms = manifest.created_unix_ms.saturating_sub(CLOCK_SKEW_MS);
-        let listed = node.erased_users();
+        let listed = stores.erased_users();
         let mut names = BTreeSet::from_iter(listed.since(since_unix_ms));
         let mut is_complete = listed.is_complete_since(since_unix_ms);
-        let logged = node.withdrawn().users;
+        let logged = stores.withdrawn().users;
         for domain in &manifest.domains {
             // The service may have another secret than in the archive.
             let keyring = source.services().keyring(&domain.sharing);
@@ -44,7 +44,7 @@ impl<'a> ErasedFilter<'a> {
             }
         }
         Self {
-            node,
+            stores,
             manifest,
             source,
             names,
@@ -54,7 +54,7 @@ impl<'a> ErasedFilter<'a> {
     }
 
     fn is_current(&mut self) -> bool {
-        let view = self.node.consensus.view();
+        let view = self.stores.local.consensus.view();
         if view.revision() == self.source.revision() {
             return true;
         }

@@ -19,7 +19,7 @@ use super::{BackupError, REQUEST_TIMEOUT, RETRY_FOR};
 use crate::block::domain_of;
 use crate::entry::SlotCursor;
 use crate::handle::ClusterHandle;
-use crate::membership::ReconcilerShared;
+use crate::local::LocalNode;
 
 const LIST_BLOCKS_MAX: u32 = 1_024;
 
@@ -84,10 +84,7 @@ pub(super) fn failed(node: NodeId, error: impl Display) -> BackupError {
 }
 
 /// Serves a request of this node or another.
-pub(crate) async fn serve(
-    node: &ReconcilerShared,
-    request: &PeerMessage,
-) -> Result<PeerMessage, Refused> {
+pub(crate) async fn serve(node: &LocalNode, request: &PeerMessage) -> Result<PeerMessage, Refused> {
     let deadline = node.clock.deadline(REQUEST_TIMEOUT);
     let request: Request = rmp_serde::from_slice(&request.payload).map_err(refused)?;
     match request {
@@ -108,7 +105,7 @@ pub(crate) async fn serve(
 }
 
 async fn list(
-    node: &ReconcilerShared,
+    node: &LocalNode,
     shard: usize,
     from: u32,
     deadline: Deadline,
@@ -143,7 +140,7 @@ async fn list(
 }
 
 async fn read(
-    node: &ReconcilerShared,
+    node: &LocalNode,
     tag: DomainTag,
     blocks: Vec<([u8; 32], [u8; 32])>,
     deadline: Deadline,
@@ -192,16 +189,16 @@ impl ClusterHandle {
         node: NodeId,
         request: &Request,
     ) -> Result<PeerMessage, BackupError> {
-        let reconciler = &self.inner.reconciler;
+        let local = &self.inner.local;
         let request = pack(Kind::BlockRead, request).map_err(|error| failed(node, error))?;
         let until = self.clock().deadline(RETRY_FOR);
         loop {
-            let response = match &reconciler.transports {
-                Some(transports) if node != reconciler.me => {
+            let response = match &local.transports {
+                Some(transports) if node != local.me => {
                     let call = transports.call(node, request.clone(), self.request_deadline());
                     call.await.map_err(|error| failed(node, error))
                 }
-                _ => serve(reconciler, &request)
+                _ => serve(local, &request)
                     .await
                     .map_err(|error| failed(node, error)),
             };

@@ -247,8 +247,8 @@ impl ClusterHandle {
         let (names, bytes): (Vec<_>, Vec<u64>) = restored.cloned().unzip();
         let names = names.concat();
         let bytes = bytes.into_iter().sum::<u64>();
-        let reconciler = &self.inner.reconciler;
-        let domains = reconciler.domains.load_full();
+        let local = &self.inner.local;
+        let domains = local.domains.load_full();
         let mut others: BTreeSet<_> = domains.iter().map(|(_, sharing, _)| sharing).collect();
         for (sharing, _) in names.iter().filter_map(|name| domains.find(name).ok()) {
             others.remove(sharing);
@@ -257,12 +257,12 @@ impl ClusterHandle {
             .into_iter()
             .filter_map(|it| domains.location(it))
             .collect();
-        let others = reconciler
+        let others = local
             .cache
             .kept_bytes(locations, self.request_deadline())
             .await;
         let others = others.map_err(|error| BackupError::Unavailable(error.to_string()))?;
-        let view = reconciler.consensus.view();
+        let view = local.consensus.view();
         let counts = view.slots().counts().get(&self.node_id());
         let slots = counts.map_or(0, |counts| counts.owned + counts.following);
         let needed = bytes.saturating_mul(slots.into()) / u64::from(SLOT_COUNT);
@@ -315,14 +315,14 @@ impl ClusterHandle {
             return Err(BackupError::Mismatch(reason.to_owned()));
         }
         let view = self.backup_view().await?;
-        let revoked = self.inner.reconciler.withdrawn().tokens;
+        let revoked = self.inner.stores.withdrawn().tokens;
         let mut plan = Plan::new(&view, &manifest, service, has_blocks, &revoked)?;
         let domains = self.restore_metadata(&plan).await?;
         self.clear_entries(&plan.unpurged).await?;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         let mut lineage = Lineage::new(self, spool);
-        let mut erased = ErasedFilter::new(&self.inner.reconciler, &manifest);
+        let mut erased = ErasedFilter::new(&self.inner.stores, &manifest);
         loop {
             let item = reader.read().await.map_err(incomplete)?;
             let (index, expires_unix_ms) = match &item {
@@ -369,9 +369,9 @@ impl ClusterHandle {
 
     /// Commits the plan, and waits until every member has dropped the old data, whose keys may be those of the new.
     async fn restore_metadata(&self, plan: &Plan) -> Result<Vec<Option<Domain>>, BackupError> {
-        let reconciler = &self.inner.reconciler;
+        let local = &self.inner.local;
         for commands in plan.commands.chunks(PROPOSAL_COMMANDS_MAX) {
-            let outcomes = reconciler
+            let outcomes = local
                 .consensus
                 .propose(commands.to_vec(), self.request_deadline());
             let outcomes = outcomes.await.map_err(incomplete)?;
@@ -389,12 +389,12 @@ impl ClusterHandle {
             let confirmed =
                 self.wait_for_confirmation(sharing, *generation, self.request_deadline());
             confirmed.await.map_err(incomplete)?;
-            let view = reconciler.consensus.view();
+            let view = local.consensus.view();
             let tag = view
                 .services()
                 .keyring(sharing)
                 .map(|keyring| keyring.tag(*generation));
-            let domain = reconciler
+            let domain = local
                 .domains
                 .load()
                 .of(sharing)

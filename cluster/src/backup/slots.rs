@@ -52,7 +52,7 @@ impl UnreadSlots {
 
     /// The owner of the first slot that is left, and some of its slots.
     fn next(&self, cluster: &ClusterHandle) -> Option<(NodeId, Vec<SlotCursor>)> {
-        let view = cluster.inner.reconciler.consensus.view();
+        let view = cluster.inner.local.consensus.view();
         let owner = |slot: u16| Some(view.slots().get(slot)?.ownership.owner()?.node);
         let node = owner(*self.0.keys().next()?)?;
         let owned = self

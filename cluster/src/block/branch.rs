@@ -30,7 +30,7 @@ const LISTED_WITHIN: Duration = Duration::from_secs(3);
 
 /// The new blocks of a chain, which are stored on one node and on the nodes that hold their extra copies.
 pub(crate) struct Branch {
-    router: Arc<Inner>,
+    pub(super) router: Arc<Inner>,
     domain: Domain,
     /// The address of the branch's first block.
     first: Option<BlockAddress>,

@@ -1,4 +1,4 @@
-//! Chains of blocks on the cluster handle: where they are, and storing their new blocks by branch.
+//! Chains of blocks: where they are, and storing their new blocks by branch.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -15,7 +15,6 @@ use super::branch::Branch;
 use super::router::{BlockRouter, Inner};
 use super::serve::domain_of;
 use super::survey::{HOLDER_TIMEOUT, Survey};
-use crate::handle::ClusterHandle;
 
 /// The nodes that hold a chain's blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,12 +42,11 @@ pub struct ChainPart {
 
 /// Stores consecutive blocks of one chain, so that the chain stays whole. See [`ultrakv_cache::placement`].
 pub struct ChainWriter {
-    pub(super) cluster: ClusterHandle,
     pub(super) branch: Branch,
 }
 
 impl Inner {
-    pub(super) async fn locate_chain(
+    async fn locate_chain(
         &self,
         domain: &Domain,
         chain: &[BlockAddress],
@@ -109,7 +107,7 @@ impl Inner {
 }
 
 impl BlockRouter {
-    /// As [`ClusterHandle::locate_chain`], from the root.
+    /// As [`crate::ClusterHandle::locate_chain`], from the root.
     ///
     /// # Errors
     /// If this node's cache did not respond.
@@ -120,10 +118,22 @@ impl BlockRouter {
         affinity: Affinity,
         deadline: Deadline,
     ) -> Result<ChainLocation, RequestError> {
-        let found = self
-            .inner
-            .locate_chain(domain, chain, 0, affinity, deadline);
-        found.await
+        self.locate_chain_from(domain, chain, 0, affinity, deadline)
+            .await
+    }
+
+    /// See [`crate::ClusterHandle::locate_chain`].
+    pub(crate) async fn locate_chain_from(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        start: usize,
+        affinity: Affinity,
+        deadline: Deadline,
+    ) -> Result<ChainLocation, RequestError> {
+        self.inner
+            .locate_chain(domain, chain, start, affinity, deadline)
+            .await
     }
 
     /// Stores `puts`, the last blocks of a chain, as a [`ChainWriter`] does but without encoding them.
@@ -154,48 +164,24 @@ impl BlockRouter {
         }
         Ok(outcomes)
     }
-}
 
-impl ClusterHandle {
-    /// Locates the blocks of a chain from depth `start` on, and chooses a node for the missing ones. It sees every completed store,
-    /// and does not count as an access. `affinity` is that of this node to the client.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond.
-    pub async fn locate_chain(
-        &self,
-        domain: &Domain,
-        (chain, start): (&[BlockAddress], usize),
-        affinity: Affinity,
-        deadline: Deadline,
-    ) -> Result<ChainLocation, RequestError> {
-        let router = &self.inner.blocks.inner;
-        router
-            .locate_chain(domain, chain, start, affinity, deadline)
-            .await
-    }
-
-    /// Has placement prefer this node for the blocks of a chain from `first` on.
-    #[doc(hidden)]
-    pub async fn expect_branch_here(&self, domain: &Domain, first: BlockAddress) {
-        let router = &self.inner.blocks.inner;
+    /// See [`crate::ClusterHandle::expect_branch_here`].
+    pub(crate) async fn expect_branch_here(&self, domain: &Domain, first: BlockAddress) {
+        let router = &self.inner;
         if !router.is_alone() {
             Branch::announce_here(router, domain, first).await;
         }
     }
 
-    /// Returns the nodes that hold a local block or its local ancestors, this node first. Meant for operators: it probes every node
-    /// that lists one of them.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond.
-    pub async fn chain_parts(
+    /// See [`crate::ClusterHandle::chain_parts`].
+    pub(crate) async fn chain_parts(
         &self,
         key: BlockKey,
+        name_of: impl Fn(NodeId) -> String,
         deadline: Deadline,
     ) -> Result<Vec<ChainPart>, RequestError> {
-        let router = &self.inner.blocks.inner;
-        let me = self.node_id();
+        let router = &self.inner;
+        let me = router.parts.me;
         let mut chain = Vec::new();
         let mut seen = BTreeSet::new();
         let mut next = Some(key);
@@ -228,17 +214,12 @@ impl ClusterHandle {
                 .count()
         };
         let counts = nodes.into_iter().map(|node| (node, count(node)));
-        let view = self.inner.reconciler.consensus.view();
         let held = counts
             .filter(|(_, blocks)| *blocks > 0)
             .chain([(me, chain.len())]);
         let held = held.map(|(node, blocks)| ChainPart {
             node,
-            name: view
-                .members()
-                .get(node)
-                .map(|member| member.name.clone())
-                .unwrap_or_default(),
+            name: name_of(node),
             blocks,
         });
         let mut held: Vec<ChainPart> = held.collect();
@@ -246,19 +227,15 @@ impl ClusterHandle {
         Ok(held)
     }
 
-    /// Prepares to store the blocks of a chain from depth `first` on, which have about `block_bytes` each. `chain` reaches at least
-    /// to that block, and `affinity` is that of this node to the writer.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond.
-    pub async fn write_chain(
+    /// See [`crate::ClusterHandle::write_chain`].
+    pub(crate) async fn write_chain(
         &self,
         domain: &Domain,
         (chain, first): (&[BlockAddress], usize),
         (block_bytes, affinity): (u64, Affinity),
         deadline: Deadline,
     ) -> Result<ChainWriter, RequestError> {
-        let router = &self.inner.blocks.inner;
+        let router = &self.inner;
         let branch = Branch::open(
             router,
             domain,
@@ -270,7 +247,6 @@ impl ClusterHandle {
         );
         Ok(ChainWriter {
             branch: branch.await?,
-            cluster: self.clone(),
         })
     }
 }
@@ -297,7 +273,7 @@ impl ChainWriter {
     /// blocks that need a codec or go to another node: collect their payloads and call [`Self::put`].
     ///
     /// # Errors
-    /// As [`ClusterHandle::put`].
+    /// As [`crate::ClusterHandle::put`].
     pub async fn reserve(
         &self,
         run: &[BlockPut],
@@ -315,7 +291,7 @@ impl ChainWriter {
     /// Commits the blocks of `run` with their filled pages, and makes their further copies.
     ///
     /// # Errors
-    /// As [`ClusterHandle::put`].
+    /// As [`crate::ClusterHandle::put`].
     pub async fn commit(
         &mut self,
         run: &[BlockPut],
@@ -336,7 +312,7 @@ impl ChainWriter {
     /// Encodes and stores sealed blocks, which must fit one frame between nodes.
     ///
     /// # Errors
-    /// As [`ClusterHandle::put`], for the first block.
+    /// As [`crate::ClusterHandle::put`], for the first block.
     pub async fn put(
         &mut self,
         run: &[BlockPut],
@@ -344,7 +320,7 @@ impl ChainWriter {
     ) -> Result<Vec<Stored>, PutError> {
         let mut encoded = Vec::with_capacity(run.len());
         for put in run {
-            let coder = &self.cluster.inner.coder;
+            let coder = self.branch.router.parts.cache.coder();
             encoded.push(
                 coder
                     .encode(self.branch.domain(), put.clone(), deadline)
@@ -382,7 +358,7 @@ impl ChainWriter {
             .into_iter()
             .flatten()
             .filter(|stored| **stored != Stored::Known);
-        new.for_each(|_| self.cluster.count_write());
+        new.for_each(|_| self.branch.router.traffic.count_write());
         outcomes
     }
 }

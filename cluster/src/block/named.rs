@@ -13,9 +13,8 @@ use super::branch::Branch;
 use super::chains::ChainWriter;
 use super::message::{AncestorsResponse, BlockAction, NAMES_MAX, unpack_addresses};
 use super::options::Ack;
-use super::router::Inner;
+use super::router::{BlockRouter, Inner};
 use super::survey::HOLDER_TIMEOUT;
-use crate::handle::ClusterHandle;
 
 /// The most ancestors that are collected. A branch behind more gets a copy of only these.
 const ANCESTORS_MAX: usize = 8 * NAMES_MAX;
@@ -43,20 +42,16 @@ impl NamedChain {
     }
 }
 
-impl ClusterHandle {
-    /// Prepares to store a named block and its successors with the chain of its parent, or where it is already. Returns `None` if the
-    /// block belongs on its slot's targets.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond.
+impl BlockRouter {
+    /// See [`crate::ClusterHandle::write_named`].
     #[boxed]
-    pub async fn write_named(
+    pub(crate) async fn write_named(
         &self,
         domain: &Domain,
         put: &BlockPut,
         deadline: Deadline,
     ) -> Result<Option<NamedChain>, RequestError> {
-        let router = &self.inner.blocks.inner;
+        let router = &self.inner;
         if !router.parts.reports.listed.is_sparse() {
             return Ok(None);
         }
@@ -92,8 +87,7 @@ impl ClusterHandle {
             (Branch::at(router, domain, holders), 0)
         };
         branch.is_named = true;
-        let cluster = self.clone();
-        let writer = ChainWriter { cluster, branch };
+        let writer = ChainWriter { branch };
         Ok(Some(NamedChain { writer, depth }))
     }
 }

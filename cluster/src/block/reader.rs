@@ -17,7 +17,7 @@ use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockAddress, Codec};
 
 pub(super) use self::window::{CountedBy, Selection, Window};
-use crate::handle::ClusterHandle;
+use super::router::BlockRouter;
 
 const WINDOW_BLOCKS_MAX: usize = 1_024;
 /// How many windows of blocks that are not in memory are on their way at once.
@@ -149,7 +149,7 @@ type WindowResult = Result<Vec<Option<ReadBlock>>, RequestError>;
 
 /// A read in progress.
 pub struct BlockReader<'a> {
-    cluster: &'a ClusterHandle,
+    router: &'a BlockRouter,
     request: ReadRequest<'a>,
     counted_by: CountedBy,
     /// The items of each window that has not been started.
@@ -187,7 +187,7 @@ impl BlockReader<'_> {
 
     fn start(&mut self, range: Range<usize>) {
         let Self {
-            cluster,
+            router,
             request,
             counted_by,
             ..
@@ -201,7 +201,7 @@ impl BlockReader<'_> {
                 counted_by,
                 deadline: request.deadline,
             };
-            cluster.read_decoded(&window, request.destination).await
+            router.read_decoded(&window, request.destination).await
         }));
     }
 
@@ -212,21 +212,19 @@ impl BlockReader<'_> {
                 .absent
                 .partition_point(|(index, _)| *index < next.start);
             let later = self.absent.iter().skip(started).map(|(_, address)| address);
-            self.cluster.cache().read_ahead(self.request.domain, later);
+            let cache = &self.router.inner.parts.cache;
+            cache.read_ahead(self.request.domain, later);
         }
     }
 }
 
-impl ClusterHandle {
-    /// Counts a read's use, and returns its reader.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond.
-    pub async fn read<'a>(
+impl BlockRouter {
+    /// See [`crate::ClusterHandle::read`].
+    pub(crate) async fn read<'a>(
         &'a self,
         request: ReadRequest<'a>,
     ) -> Result<BlockReader<'a>, RequestError> {
-        let router = &self.inner.blocks.inner;
+        let router = &self.inner;
         let windows = request.windows();
         let addresses = addresses_of(request.items);
         let is_for_gpu = matches!(request.destination, Destination::Gpu(_));
@@ -241,16 +239,17 @@ impl ClusterHandle {
             CountUse::AlreadyCounted => {}
         }
         let mut absent = Vec::new();
-        if windows.len() > 1 && self.cache().disk().is_some() {
-            let is_resident = self
-                .cache()
+        if windows.len() > 1 && router.parts.cache.disk().is_some() {
+            let is_resident = router
+                .parts
+                .cache
                 .are_resident(&addresses, request.deadline)
                 .await?;
             let items = addresses.into_iter().enumerate().zip(is_resident);
             absent.extend(items.filter_map(|(item, is_resident)| (!is_resident).then_some(item)));
         }
         Ok(BlockReader {
-            cluster: self,
+            router: self,
             request,
             counted_by,
             unread: windows,
@@ -265,7 +264,7 @@ impl ClusterHandle {
         window: &Window<'_>,
         destination: Destination,
     ) -> WindowResult {
-        let blocks = self.inner.blocks.inner.read_window(window).await?;
+        let blocks = self.inner.read_window(window).await?;
         let is_usable = |block: &ReadBlock| {
             let header = &block.lease.header;
             let is_readable = match destination {
@@ -279,7 +278,8 @@ impl ClusterHandle {
             true => blocks,
             false => self.decode(window, blocks, is_usable).await,
         };
-        self.count_reads(window.addresses.len(), blocks.iter().flatten().count());
+        self.traffic()
+            .count_reads(window.addresses.len(), blocks.iter().flatten().count());
         Ok(blocks)
     }
 
@@ -296,7 +296,7 @@ impl ClusterHandle {
             are_fetched.push(taken.as_ref().is_some_and(|block| block.is_fetched));
             encoded.push(taken.map(|block| block.lease.into()));
         }
-        let coder = &self.inner.coder;
+        let coder = self.inner.parts.cache.coder();
         let decoded = coder
             .decode(window.domain, window.addresses, encoded, window.deadline)
             .await;

@@ -29,6 +29,7 @@ use super::recent::{RecentWrites, SeenOnce};
 use super::reporting::DirectoryReporting;
 use super::serve::BlockService;
 use super::slow::SlowPeers;
+use super::traffic::TrafficCounters;
 use super::write::Writer;
 use crate::throttle::Throttle;
 
@@ -96,6 +97,7 @@ impl BlockParts {
             searches: Mutex::default(),
             use_reports: Arc::new(Semaphore::new(USE_REPORTS_MAX)),
             copiers: Arc::new(Semaphore::new(COPIERS_MAX)),
+            traffic: TrafficCounters::default(),
         });
         BlockRouter { inner }
     }
@@ -162,9 +164,14 @@ pub(super) struct Inner {
     pub(super) searches: Mutex<RecentWrites<Search>>,
     pub(super) use_reports: Arc<Semaphore>,
     pub(super) copiers: Arc<Semaphore>,
+    pub(super) traffic: TrafficCounters,
 }
 
 impl BlockRouter {
+    pub(crate) fn traffic(&self) -> &TrafficCounters {
+        &self.inner.traffic
+    }
+
     /// Returns how many leading blocks of a chain are cached on any node. The result is a hint.
     ///
     /// # Errors

@@ -31,10 +31,10 @@ use super::message::{
 };
 use super::named::ancestors_here;
 use super::options::BlockOptions;
+use super::remove::remove_here;
 use super::router::BlockParts;
 use super::telemetry;
 use super::write::count_offered;
-use crate::deletion::blocks::remove_here;
 
 /// The limit on peers whose requests are tracked at once. Idle peers are dropped first.
 const PEERS_MAX: usize = 256;
@@ -383,7 +383,7 @@ pub(super) async fn act_here(
 }
 
 /// Whether this node has each block in the domain, and those that it has. Removal and pinning do not check domains themselves.
-pub(crate) async fn find_here(
+pub(super) async fn find_here(
     cache: &CacheHandle,
     domain: &Domain,
     addresses: &[ultrakv_cache::BlockAddress],

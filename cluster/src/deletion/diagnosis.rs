@@ -9,7 +9,7 @@ impl ClusterHandle {
     /// The settings that must be equal on all members and are not. Each has its values, with the names of the members that have them.
     #[must_use]
     pub fn differing_settings(&self) -> BTreeMap<String, BTreeMap<String, Vec<String>>> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let mut settings = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
         for (node, member) in view.members().present() {
             let published = view.stores_of(node).map(|stores| &stores.settings);
@@ -26,7 +26,7 @@ impl ClusterHandle {
     /// The services whose records did not fit in the log, each with the number of nodes that will drop its blocks.
     #[must_use]
     pub fn overflowed_services(&self) -> BTreeMap<String, usize> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let readers = view.deletion_readers().into_iter();
         let lost = Vec::from_iter(readers.map(|node| view.overflowed_domains(node)));
         let mut services = BTreeMap::new();

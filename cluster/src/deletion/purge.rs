@@ -6,14 +6,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use ultrakv_actors::{DomainTag, RequestError};
 use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::metadata::{Command, PurgeConfirm, View};
 
 use super::STEP_TIMEOUT;
+use super::stores::Stores;
 use crate::domains::EndedDomain;
-use crate::membership::ReconcilerShared;
+use crate::local::LocalNode;
 
 /// The timeout for freeing one domain. The remainder is retried.
 const FREE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,31 +29,50 @@ pub(crate) struct Purged {
     pub(crate) entries: u64,
 }
 
-/// Ended domains that are still to be freed. They survive restarts of the reconciler.
+/// The purges on this node. They survive restarts of the reconciler.
+pub(crate) struct Purges {
+    local: Arc<LocalNode>,
+    stores: Arc<Stores>,
+    /// What they dropped here, by domain and the generation that followed.
+    pub(crate) purged: Mutex<BTreeMap<(String, u64), Purged>>,
+    leftovers: Mutex<Leftovers>,
+}
+
+/// Ended domains that are still to be freed.
 #[derive(Default)]
-pub(crate) struct Leftovers {
+struct Leftovers {
     waiting: Vec<EndedDomain>,
     /// The task that frees the ended domains; at most one runs at a time.
     task: Option<JoinHandle<()>>,
 }
 
 impl Leftovers {
-    /// Whether nothing is left to be freed.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.is_idle()
-    }
-
     fn is_idle(&self) -> bool {
         self.task.as_ref().is_none_or(JoinHandle::is_finished)
     }
 }
 
-impl ReconcilerShared {
+impl Purges {
+    pub(crate) fn new(stores: &Arc<Stores>) -> Self {
+        Self {
+            local: Arc::clone(&stores.local),
+            stores: Arc::clone(stores),
+            purged: Mutex::default(),
+            leftovers: Mutex::default(),
+        }
+    }
+
+    /// Whether nothing is left to be freed.
+    pub(crate) fn are_finished(&self) -> bool {
+        let leftovers = self.leftovers.lock();
+        leftovers.waiting.is_empty() && leftovers.is_idle()
+    }
+
     /// Applies the metadata's domains, and frees the ended ones in the background, so that a stuck shard does not delay slot handovers.
     pub(crate) fn follow_domains(self: &Arc<Self>, view: &View, is_leaving: bool) {
-        let before = self.domains.load_full();
-        let (now, ended) = before.follow(view.shared_services(), || self.cache.open_arena());
-        if let Some(disk) = self.cache.disk() {
+        let before = self.local.domains.load_full();
+        let (now, ended) = before.follow(view.shared_services(), || self.local.cache.open_arena());
+        if let Some(disk) = self.local.cache.disk() {
             disk.set_domains(if is_leaving {
                 BTreeMap::new()
             } else {
@@ -59,52 +80,52 @@ impl ReconcilerShared {
             });
         }
         // Publish first, so that from here on this node's client APIs no longer address an old generation.
-        self.domains.store(Arc::new(now));
+        self.local.domains.store(Arc::new(now));
         let mut leftovers = self.leftovers.lock();
         leftovers.waiting.extend(ended);
         if leftovers.is_idle() && !leftovers.waiting.is_empty() {
-            leftovers.task = Some(tokio::spawn(free_all(Arc::clone(self))));
+            leftovers.task = Some(tokio::spawn(Arc::clone(self).free_all()));
         }
     }
-}
 
-/// Frees the pending domains. Those that time out wait for a later pass.
-async fn free_all(shared: Arc<ReconcilerShared>) {
-    let mut left = Vec::new();
-    while left.is_empty() {
-        let waiting = {
-            let mut leftovers = shared.leftovers.lock();
-            if leftovers.waiting.is_empty() {
-                // Clear this under the lock, so that domains added from here on start a new task.
-                leftovers.task = None;
-                return;
-            }
-            std::mem::take(&mut leftovers.waiting)
-        };
-        for ended in waiting {
-            match shared.free(&ended).await {
-                Some(purged) => shared.confirm(&ended, purged).await,
-                None => left.push(ended),
+    /// Frees the pending domains. Those that time out wait for a later pass.
+    async fn free_all(self: Arc<Self>) {
+        let mut left = Vec::new();
+        while left.is_empty() {
+            let waiting = {
+                let mut leftovers = self.leftovers.lock();
+                if leftovers.waiting.is_empty() {
+                    // Clear this under the lock, so that domains added from here on start a new task.
+                    leftovers.task = None;
+                    return;
+                }
+                std::mem::take(&mut leftovers.waiting)
+            };
+            for ended in waiting {
+                match self.free(&ended).await {
+                    Some(purged) => self.confirm(&ended, purged).await,
+                    None => left.push(ended),
+                }
             }
         }
+        let mut leftovers = self.leftovers.lock();
+        leftovers.waiting.append(&mut left);
+        leftovers.task = None;
     }
-    let mut leftovers = shared.leftovers.lock();
-    leftovers.waiting.append(&mut left);
-    leftovers.task = None;
-}
 
-impl ReconcilerShared {
     /// Drops the blocks and cached entries of a domain that goes on.
     pub(crate) async fn drop_computed(&self, tag: DomainTag) -> Result<Purged, RequestError> {
-        let Some(arena) = self.domains.load().arena(tag) else {
+        let Some(arena) = self.local.domains.load().arena(tag) else {
             return Ok(Purged::default());
         };
         let entries = self
+            .local
             .host
-            .drop_cached(tag, self.clock.deadline(STEP_TIMEOUT))
+            .drop_cached(tag, self.local.clock.deadline(STEP_TIMEOUT))
             .await?;
-        let blocks = self.cache.forget_arena(arena).await?;
-        self.cache
+        let blocks = self.local.cache.forget_arena(arena).await?;
+        self.local
+            .cache
             .release_retained(|_, _, domain, _| domain == tag)
             .await;
         Ok(Purged {
@@ -115,11 +136,12 @@ impl ReconcilerShared {
 
     /// Frees an ended domain; `None` if it did not finish in time.
     async fn free(&self, ended: &EndedDomain) -> Option<Purged> {
-        let deadline = self.clock.deadline(FREE_TIMEOUT);
-        let freed = self.cache.purge(ended.held.arena, deadline).await;
-        let entries = self.host.retire(ended.held.tag, deadline).await;
-        let is_saved = self.save_disk_state(deadline).await;
-        self.cache
+        let deadline = self.local.clock.deadline(FREE_TIMEOUT);
+        let freed = self.local.cache.purge(ended.held.arena, deadline).await;
+        let entries = self.local.host.retire(ended.held.tag, deadline).await;
+        let is_saved = self.stores.save_disk_state(deadline).await;
+        self.local
+            .cache
             .release_retained(|_, _, domain, _| domain == ended.held.tag)
             .await;
         match (freed, entries) {
@@ -153,21 +175,22 @@ impl ReconcilerShared {
             }
             reports.insert((ended.sharing.label(), generation), purged);
         }
-        let view = self.consensus.view();
+        let view = self.local.consensus.view();
         let waits = view
             .services()
             .keyring(&ended.sharing)
             .is_some_and(|keyring| {
                 let mut waiting = keyring.waiting_for(generation);
-                waiting.any(|incarnation| incarnation == self.incarnation())
+                waiting.any(|incarnation| incarnation == self.local.incarnation())
             });
         if waits {
-            self.propose(vec![Command::PurgeConfirm(PurgeConfirm {
-                sharing: ended.sharing.clone(),
-                generation,
-                life: self.incarnation(),
-            })])
-            .await;
+            self.local
+                .propose(vec![Command::PurgeConfirm(PurgeConfirm {
+                    sharing: ended.sharing.clone(),
+                    generation,
+                    life: self.local.incarnation(),
+                })])
+                .await;
         }
     }
 }

@@ -20,8 +20,7 @@ use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, 
 use ultrakv_wire::NodeId;
 
 use super::STEP_TIMEOUT;
-use super::stores::save_cursor;
-use crate::membership::ReconcilerShared;
+use super::stores::{Stores, save_cursor};
 use crate::membership::worker::worker;
 use crate::prompt::Erased;
 
@@ -102,42 +101,36 @@ impl Records {
 }
 
 /// The actor that restores this node's stores, and then applies the log.
-pub(crate) fn child(node: &Arc<ReconcilerShared>) -> ChildSpec {
-    let node = Arc::clone(node);
+pub(crate) fn child(stores: &Arc<Stores>) -> ChildSpec {
+    let stores = Arc::clone(stores);
     worker("deletions", "DeletionActor", move || {
-        run(Arc::clone(&node)).map(|never| match never {})
+        run(Arc::clone(&stores)).map(|never| match never {})
     })
 }
 
-async fn run(node: Arc<ReconcilerShared>) -> Infallible {
-    node.await_registration().await;
+async fn run(stores: Arc<Stores>) -> Infallible {
+    stores.await_registration().await;
     // The memory comes first, because a disk can take minutes.
-    once(&node.replay.memory, Arc::clone(&node).start_memory()).await;
+    once(&stores.replay.memory, Arc::clone(&stores).start_memory()).await;
     let files = async {
-        once(&node.replay.disk, Arc::clone(&node).start_disk()).await;
-        node.keep_confirming().await
+        once(&stores.replay.disk, Arc::clone(&stores).start_disk()).await;
+        stores.keep_confirming().await
     };
     tokio::select! {
-        never = node.keep_forgetting() => never,
+        never = stores.keep_forgetting() => never,
         never = files => never,
     }
 }
 
-impl ReconcilerShared {
-    pub(crate) fn awaits_memory(&self) -> bool {
-        self.cache
-            .memory_folder()
-            .is_some_and(|it| !it.is_restored())
-    }
-
+impl Stores {
     /// Returns the first view that meets a condition, once the reconciler has opened its domains.
     async fn view_where(&self, condition: impl Fn(&View) -> bool) -> Arc<View> {
-        let mut published = self.cluster_view.published_index.subscribe();
-        let mut view = self.consensus.view();
+        let mut published = self.published_index.subscribe();
+        let mut view = self.local.consensus.view();
         // The sender lives as long as `self`.
         while !condition(&view) {
             let _open = published.changed().await;
-            view = self.consensus.view();
+            view = self.local.consensus.view();
         }
         let is_open = |index: &u64| *index >= view.applied_index();
         let _open = published.wait_for(is_open).await.map(drop);
@@ -147,15 +140,15 @@ impl ReconcilerShared {
     /// Waits for a view that has this incarnation, and so everything that was committed before it started.
     async fn await_registration(&self) {
         self.view_where(|view| {
-            let me = view.members().get(self.me);
-            let Some(me) = me.filter(|me| me.boot == self.boot) else {
+            let me = view.members().get(self.local.me);
+            let Some(me) = me.filter(|me| me.boot == self.local.boot) else {
                 return false;
             };
-            let mut services = self.services.keys();
+            let mut services = self.local.services.keys();
             // Once the node is up, deletions are sent to it and wait for the restore. Before, they are logged.
             let is_too_early = matches!(me.state, MemberState::Joining | MemberState::Down);
             services.all(|name| view.services().find(name).is_some())
-                && !(is_too_early && self.awaits_memory())
+                && !(is_too_early && self.local.awaits_memory())
         })
         .await;
     }
@@ -169,7 +162,7 @@ impl ReconcilerShared {
         until: u64,
     ) -> Result<Records, RequestError> {
         let view = Arc::clone(view);
-        let me = self.me;
+        let me = self.local.me;
         let listed = match store {
             Store::Any if !view.has_deletion_log() => {
                 self.replay.forgotten_items.load(Ordering::SeqCst)
@@ -188,16 +181,16 @@ impl ReconcilerShared {
 
     /// Restores the memory folder, or else brings the memory up to date with what the node has missed.
     async fn start_memory(self: Arc<Self>) {
-        let view = self.consensus.view();
-        let applied = view.deletions_applied(self.me);
-        if !self.awaits_memory() {
+        let view = self.local.consensus.view();
+        let applied = view.deletions_applied(self.local.me);
+        if !self.local.awaits_memory() {
             self.replay.forgotten.send_replace(applied);
             while self.forget_due().await.is_err() {
                 sleep(RETRY_AFTER).await;
             }
             return;
         }
-        let until = view.deletions_due(self.me);
+        let until = view.deletions_due(self.local.me);
         let after = self.replay_after(&view, self.memory.cursor());
         let records = self
             .records(&view, Store::Any, after.unwrap_or(applied), until)
@@ -207,19 +200,19 @@ impl ReconcilerShared {
             .filter(|it| after.is_some() && !it.backlog.is_unknown);
         // Before the restore ends, because a stop may follow at once.
         self.replay
-            .advance(&view, self.me, until.max(after.unwrap_or(0)));
+            .advance(&view, self.local.me, until.max(after.unwrap_or(0)));
         let Some(records) = records else {
             return self.discard_memory().await;
         };
         self.erased
-            .remember(&records.backlog.erasures, self.clock.unix().0);
+            .remember(&records.backlog.erasures, self.local.clock.unix().0);
         self.restore_memory(&records.deletions).await;
         self.note_overflow(LostStore::Memory, &view, &records.backlog.overflowed);
-        self.cache.release_deleted(records.deletions).await;
+        self.local.cache.release_deleted(records.deletions).await;
     }
 
     async fn start_disk(self: Arc<Self>) {
-        let Some(disk) = self.cache.disk() else {
+        let Some(disk) = self.local.cache.disk() else {
             return;
         };
         while !disk.read_indexes().await {
@@ -227,7 +220,7 @@ impl ReconcilerShared {
         }
         // Before the view is taken, so that each record is either in the view or reaches the disk as a new one.
         self.replay.has_disk_indexes.store(true, Ordering::SeqCst);
-        let view = self.consensus.view();
+        let view = self.local.consensus.view();
         while self.load_disk(disk, &view).await.is_err() {
             sleep(RETRY_AFTER).await;
         }
@@ -235,7 +228,7 @@ impl ReconcilerShared {
 
     /// Makes the disk tier's blocks visible, except for those that were deleted after its cursor.
     async fn load_disk(&self, disk: &Disk, view: &Arc<View>) -> Result<(), RequestError> {
-        let until = view.deletions_due(self.me);
+        let until = view.deletions_due(self.local.me);
         let after = self.replay_after(view, self.disk.cursor);
         let records = self
             .records(view, Store::DiskFiles, after.unwrap_or(until), until)
@@ -251,9 +244,9 @@ impl ReconcilerShared {
         if is_kept {
             self.note_overflow(LostStore::Disk, view, &records.backlog.overflowed);
         } else if let Some(reason) = self.disk.loss() {
-            self.cache.note_lost_cache(LostStore::Disk, reason);
+            self.local.cache.note_lost_cache(LostStore::Disk, reason);
         }
-        self.cache.release_deleted(records.deletions).await;
+        self.local.cache.release_deleted(records.deletions).await;
         self.disk.end_skipped().await;
         self.save_disk_state(Deadline::NEVER).await;
         // An empty disk has nothing left to replay. A kept one has not erased its rows yet.
@@ -267,7 +260,7 @@ impl ReconcilerShared {
 
     async fn keep_forgetting(&self) -> Infallible {
         loop {
-            self.view_where(|view| view.deletions_due(self.me) > self.replay.forgotten())
+            self.view_where(|view| view.deletions_due(self.local.me) > self.replay.forgotten())
                 .await;
             if self.forget_due().await.is_err() {
                 sleep(RETRY_AFTER).await;
@@ -280,38 +273,40 @@ impl ReconcilerShared {
         let view = self.view_where(|_| true).await;
         let with_disk = self.replay.has_disk_indexes.load(Ordering::SeqCst);
         let after = self.replay.forgotten();
-        let until = view.deletions_due(self.me).max(after);
+        let until = view.deletions_due(self.local.me).max(after);
         let Records { backlog, deletions } = self.records(&view, Store::Any, after, until).await?;
         if backlog.is_unknown {
-            self.cache.note_missed_deletions();
+            self.local.cache.note_missed_deletions();
         }
-        self.erased.remember(&backlog.erasures, self.clock.unix().0);
+        self.erased
+            .remember(&backlog.erasures, self.local.clock.unix().0);
         for domain in backlog.cleared.union(&backlog.overflowed) {
-            let deadline = self.clock.deadline(STEP_TIMEOUT);
-            self.host.drop_cached(*domain, deadline).await?;
+            let deadline = self.local.clock.deadline(STEP_TIMEOUT);
+            self.local.host.drop_cached(*domain, deadline).await?;
         }
         if !deletions.is_empty() {
-            let domains = self.domains.load_full();
+            let domains = self.local.domains.load_full();
             let forget = self
+                .local
                 .cache
                 .forget_deleted(deletions, domains.arenas(), with_disk);
             let found = forget.await?;
             self.erased.count_found(&view, &backlog.erasures, &found);
         }
-        self.replay.advance(&view, self.me, until);
+        self.replay.advance(&view, self.local.me, until);
         Ok(())
     }
 
     async fn keep_confirming(&self) -> Infallible {
         let mut forgotten = self.replay.forgotten.subscribe();
-        let mut changes = self.consensus.changes();
+        let mut changes = self.local.consensus.changes();
         // What the files have, while the cluster has not heard of it.
         let mut finished = 0;
         loop {
-            let view = self.consensus.view();
-            let applied = view.deletions_applied(self.me);
+            let view = self.local.consensus.view();
+            let applied = view.deletions_applied(self.local.me);
             let until = *forgotten.borrow_and_update();
-            if until.min(view.deletions_due(self.me)) <= applied {
+            if until.min(view.deletions_due(self.local.me)) <= applied {
                 // The sender lives as long as `self`.
                 let _open = forgotten.changed().await;
                 continue;
@@ -327,15 +322,16 @@ impl ReconcilerShared {
             }
             finished = until;
             self.replay.forgotten_items.store(0, Ordering::SeqCst);
-            let mut commands = Vec::from_iter(self.publish_stores(&self.consensus.view()));
+            let mut commands = Vec::from_iter(self.publish_stores(&self.local.consensus.view()));
             commands.push(Command::DeletionsApplied {
-                node: self.me,
+                node: self.local.me,
                 index: until,
             });
-            self.propose(commands).await;
+            self.local.propose(commands).await;
             let is_confirmed = |_: &u64| {
-                let view = self.consensus.view();
-                until.min(view.deletions_due(self.me)) <= view.deletions_applied(self.me)
+                let view = self.local.consensus.view();
+                until.min(view.deletions_due(self.local.me))
+                    <= view.deletions_applied(self.local.me)
                     || self.replay.forgotten() > until
             };
             let _unconfirmed = timeout(RETRY_AFTER, changes.wait_for(is_confirmed))
@@ -347,7 +343,7 @@ impl ReconcilerShared {
     /// Removes the forgotten blocks of some records from the files, and the bytes of their users from everywhere.
     async fn finish(&self, view: &Arc<View>, after: u64, until: u64) -> Result<(), RequestError> {
         // With the later records, because one of those may have replaced the erasure of a user whose blocks are forgotten.
-        let due = view.deletions_due(self.me).max(until);
+        let due = view.deletions_due(self.local.me).max(until);
         let records = self.records(view, Store::DiskFiles, after, due).await?;
         // Side by side, so that the entry log reports a main folder on which both hang.
         let (erased, is_compacted) = tokio::join!(
@@ -358,22 +354,22 @@ impl ReconcilerShared {
         if !is_compacted {
             return Err(RequestError::Stopped);
         }
-        if let Some((disk, cursor)) = self.cache.disk().zip(self.cursor(view, until)) {
+        if let Some((disk, cursor)) = self.local.cache.disk().zip(self.cursor(view, until)) {
             save_cursor(disk, Some(cursor)).await;
         }
         Ok(())
     }
 
     async fn erase_in_files(&self, records: &Records) -> Result<(), RequestError> {
-        if let Some(disk) = self.cache.disk() {
+        if let Some(disk) = self.local.cache.disk() {
             disk.erase_forgotten(&records.deletions).await?;
         }
         if !records.has_users() {
             return Ok(());
         }
-        self.cache.scrub_deleted(&records.deletions).await?;
+        self.local.cache.scrub_deleted(&records.deletions).await?;
         // Members have the erased users in Raft.
-        if !self.is_member() && !self.save_disk_state(Deadline::NEVER).await {
+        if !self.local.is_member() && !self.save_disk_state(Deadline::NEVER).await {
             return Err(RequestError::Stopped);
         }
         Ok(())
@@ -382,9 +378,9 @@ impl ReconcilerShared {
     /// Removes the erased users' values from the entry log, and returns whether that succeeded.
     async fn compact_entries(&self, records: &Records) -> bool {
         if records.has_unknown_users() {
-            return self.host.compact_log().await;
+            return self.local.host.compact_log().await;
         }
         let namespaces = &records.backlog.namespaces;
-        namespaces.is_empty() || self.host.compact_log_of(namespaces).await
+        namespaces.is_empty() || self.local.host.compact_log_of(namespaces).await
     }
 }

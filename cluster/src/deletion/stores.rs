@@ -1,16 +1,37 @@
-//! What this node publishes about its durable stores, and the cursors that those save.
+//! This node's durable stores: their state, what the node publishes about them, and the cursors that they save.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use tokio::sync::watch;
 use ultrakv_actors::{Disk, DomainTag, LossReason, LostStore};
 use ultrakv_cluster_protocol::metadata::internal::{Cursor, DiskState, MemberStores};
 use ultrakv_cluster_protocol::metadata::{Command, View};
 
-use crate::membership::ReconcilerShared;
+use super::replay::Replay;
+use crate::local::LocalNode;
+use crate::membership::{FoundDisk, FoundMemory};
+use crate::prompt::Erased;
 use crate::start::plan::MemberPlan;
 
+/// The disk tier and the memory folder, and how far they have followed the log of deletions.
+pub(crate) struct Stores {
+    pub(crate) local: Arc<LocalNode>,
+    /// What this node saved in them before it last stopped.
+    pub(crate) disk: FoundDisk,
+    pub(crate) memory: FoundMemory,
+    /// Held while the disk tier's state file is saved, so that saves stay in order.
+    pub(crate) saving: tokio::sync::Mutex<()>,
+    pub(crate) replay: Replay,
+    pub(crate) erased: Arc<Erased>,
+    /// The log index up to which the reconciler has applied the metadata, and so opened its domains.
+    pub(crate) published_index: watch::Sender<u64>,
+    /// The values of the settings that must be equal on all members.
+    shared_settings: BTreeMap<String, String>,
+}
+
 /// The values of the settings that must be equal on all members.
-pub(crate) fn shared_settings(member: &MemberPlan) -> BTreeMap<String, String> {
+fn shared_settings(member: &MemberPlan) -> BTreeMap<String, String> {
     let timing = &member.timing;
     let settings = [
         ("cluster.copies", member.rebalancer.copies.to_string()),
@@ -41,15 +62,34 @@ pub(super) async fn save_cursor(disk: &Disk, cursor: Option<Cursor>) {
         .await;
 }
 
-impl ReconcilerShared {
+impl Stores {
+    pub(crate) fn new(
+        local: &Arc<LocalNode>,
+        member: Option<&MemberPlan>,
+        disk: FoundDisk,
+        memory: FoundMemory,
+        published_index: watch::Sender<u64>,
+    ) -> Self {
+        Self {
+            local: Arc::clone(local),
+            disk,
+            memory,
+            saving: tokio::sync::Mutex::default(),
+            replay: Replay::default(),
+            erased: Arc::default(),
+            published_index,
+            shared_settings: member.map(shared_settings).unwrap_or_default(),
+        }
+    }
+
     /// The command that updates the metadata's record of this node's stores, if that is out of date.
     pub(crate) fn publish_stores(&self, view: &View) -> Option<Command> {
         let stores = MemberStores {
-            disk: self.cache.disk().map(|disk| self.state_of(disk)),
-            has_memory_folder: self.cache.memory_folder().is_some(),
+            disk: self.local.cache.disk().map(|disk| self.state_of(disk)),
+            has_memory_folder: self.local.cache.memory_folder().is_some(),
             settings: self.shared_settings.clone(),
         };
-        view.publish_stores(self.incarnation(), stores)
+        view.publish_stores(self.local.incarnation(), stores)
     }
 
     /// Notes the loss of these domains' blocks, unless it is noted already.
@@ -72,7 +112,7 @@ impl ReconcilerShared {
 
     /// Notes what single folders of the disk tier lose for deletions that they have missed.
     pub(crate) fn note_folder_losses(&self, view: &View) {
-        let Some(disk) = self.cache.disk() else {
+        let Some(disk) = self.local.cache.disk() else {
             return;
         };
         let (domains, emptied) = disk.folder_losses();
@@ -84,18 +124,18 @@ impl ReconcilerShared {
     }
 
     fn note_once(&self, store: LostStore, reason: LossReason) {
-        let losses = self.cache.lost_caches();
+        let losses = self.local.cache.lost_caches();
         if !losses
             .iter()
             .any(|it| it.store == store && it.reason == reason)
         {
-            self.cache.note_lost_cache(store, reason);
+            self.local.cache.note_lost_cache(store, reason);
         }
     }
 
     fn state_of(&self, disk: &Disk) -> DiskState {
         // A standalone node's log ends with its process, so an erasure must wait for its disk.
-        if !disk.is_loaded() && self.is_member() {
+        if !disk.is_loaded() && self.local.is_member() {
             DiskState::Loading
         } else if disk.is_loaded() && disk.has_folder_behind() {
             DiskState::Partial
@@ -107,17 +147,17 @@ impl ReconcilerShared {
     /// The cursor for a store that has applied the log up to a position. A standalone node's stores have none: it acknowledges no deletion
     /// that they lack.
     pub(crate) fn cursor(&self, view: &View, position: u64) -> Option<Cursor> {
-        if !self.is_member() {
+        if !self.local.is_member() {
             return None;
         }
-        view.cursor(self.me, position)
+        view.cursor(self.local.me, position)
     }
 
     /// The position after which a store must replay; `None` if its cursor names an unknown log.
     pub(super) fn replay_after(&self, view: &View, saved: Option<Cursor>) -> Option<u64> {
-        if !self.is_member() {
-            return Some(view.deletions_applied(self.me));
+        if !self.local.is_member() {
+            return Some(view.deletions_applied(self.local.me));
         }
-        view.replay_after(self.me, saved)
+        view.replay_after(self.local.me, saved)
     }
 }

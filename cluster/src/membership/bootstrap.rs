@@ -13,7 +13,7 @@ use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_cluster_raft::JoinStatus;
 use ultrakv_wire::NodeId;
 
-use super::ReconcilerShared;
+use super::Joining;
 use super::join::ATTEMPT_TIMEOUT;
 use crate::network::addresses::resolve;
 
@@ -77,28 +77,28 @@ fn verdict(named: usize, statuses: &BTreeMap<NodeId, JoinStatus>) -> Verdict {
     ))
 }
 
-impl ReconcilerShared {
+impl Joining {
     /// Whether the first slot plan should wait. A plan made earlier gives the founder every slot, and most of them then have
     /// to be handed over.
     pub(crate) fn awaits_initial_members(&self) -> bool {
         let Some(initial) = self.initial_members.get() else {
             return false;
         };
-        let view = self.consensus.view();
+        let view = self.local.consensus.view();
         let is_up = |node: &NodeId| {
             let member = view.members().get(*node);
             member.is_some_and(|member| member.state == MemberState::Up)
         };
         view.slots().plan() == 0
-            && !self.clock.remaining(initial.until).is_zero()
-            && !(is_up(&self.me) && initial.nodes.iter().all(is_up))
+            && !self.local.clock.remaining(initial.until).is_zero()
+            && !(is_up(&self.local.me) && initial.nodes.iter().all(is_up))
     }
 
     /// Founds a cluster, unless one of the seeds is in one, which means that this node was a member before it lost its store.
     pub(super) async fn found_or_join(&self, seeds: &[String]) -> Result<(), String> {
         // Announce before querying any seed, so that of two nodes configured to found a cluster, at least one sees the other.
-        self.consensus.announce_founding();
-        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        self.local.consensus.announce_founding();
+        let deadline = self.local.clock.deadline(ATTEMPT_TIMEOUT);
         let mine = resolve(&self.join_info.addresses.control).await;
         let queried = seeds
             .iter()
@@ -116,7 +116,7 @@ impl ReconcilerShared {
             Verdict::Found => {
                 self.initial_members.get_or_init(|| InitialMembers {
                     nodes: statuses.into_keys().collect(),
-                    until: self.clock.deadline(INITIAL_MEMBERS_TIMEOUT),
+                    until: self.local.clock.deadline(INITIAL_MEMBERS_TIMEOUT),
                 });
                 self.found().await
             }
@@ -156,12 +156,12 @@ impl ReconcilerShared {
         address: SocketAddr,
         deadline: Deadline,
     ) -> Result<(NodeId, JoinStatus), String> {
-        let transports = self.transports.as_ref();
+        let transports = self.local.transports.as_ref();
         let transports =
             transports.ok_or("this node has no certificates to contact other nodes with")?;
         let node = transports.quic.introduce(address, deadline).await;
         let node = node.map_err(|error| error.to_string())?;
-        let status = self.consensus.join_status(node, deadline).await;
+        let status = self.local.consensus.join_status(node, deadline).await;
         let status = status.map_err(|error| error.to_string())?;
         Ok((node, status))
     }

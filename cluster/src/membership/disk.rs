@@ -16,8 +16,8 @@ use ultrakv_cluster_protocol::metadata::internal::{Cursor, RevokedTokens, UserEr
 use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};
 
-use super::{FoundMemory, ReconcilerShared};
-use crate::deletion::stores::saved_cursor;
+use super::FoundMemory;
+use crate::deletion::stores::{Stores, saved_cursor};
 
 /// How long a reconciliation pass waits for the domains' secrets to be saved.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -189,7 +189,7 @@ impl FoundDisk {
     }
 }
 
-impl ReconcilerShared {
+impl Stores {
     /// The secret, generation and restored keys that a domain had in the last run of a node without a cluster.
     pub(super) fn saved_domain(
         &self,
@@ -200,7 +200,7 @@ impl ReconcilerShared {
             .saved
             .domains
             .iter()
-            .filter(|_| self.transports.is_none());
+            .filter(|_| self.local.transports.is_none());
         let (_, secret, generation) = domains.find(|(saved, ..)| saved == sharing)?;
         let mut restored = self.disk.saved.restored.iter();
         let restored = restored.find(|(saved, _)| saved == sharing);
@@ -210,13 +210,13 @@ impl ReconcilerShared {
     /// The erased users, with those of a standalone node's earlier runs.
     pub(crate) fn erased_users(&self) -> ErasedUsers {
         let mut erased = self.disk.erased.clone();
-        erased.merge(self.consensus.view().erased_users());
+        erased.merge(self.local.consensus.view().erased_users());
         erased
     }
 
     /// What no restore may bring back, with that of a standalone node's earlier runs.
     pub(crate) fn withdrawn(&self) -> Withdrawn {
-        let view = self.consensus.view();
+        let view = self.local.consensus.view();
         let mut withdrawn = self.disk.withdrawn.clone();
         if let Some((users, tokens)) = view.user_erasures().zip(view.revoked_tokens()) {
             withdrawn.users.append(users);
@@ -227,12 +227,16 @@ impl ReconcilerShared {
 
     /// The current contents of the state file.
     pub(super) fn disk_state(&self) -> Vec<u8> {
-        let view = self.consensus.view();
+        let view = self.local.consensus.view();
         let mut state = DiskState {
             token: self.disk.token.clone(),
             ..DiskState::default()
         };
-        for (_, sharing, keyring) in view.services().iter().filter(|_| self.transports.is_none()) {
+        for (_, sharing, keyring) in view
+            .services()
+            .iter()
+            .filter(|_| self.local.transports.is_none())
+        {
             state
                 .domains
                 .push((sharing.clone(), keyring.secret(), keyring.generation));
@@ -241,14 +245,14 @@ impl ReconcilerShared {
                 .extend(keyring.restored().map(|keys| (sharing.clone(), keys)));
         }
         let mut state = rmp_serde::to_vec(&state).unwrap_or_default();
-        if !self.is_member() {
+        if !self.local.is_member() {
             self.append_standalone_state(&mut state);
         }
         state
     }
 
     fn append_standalone_state(&self, state: &mut Vec<u8>) {
-        let groups: ShareGroups = (self.services.iter())
+        let groups: ShareGroups = (self.local.services.iter())
             .filter_map(|(service, group)| Some((service.clone(), group.clone()?)))
             .collect();
         let erased = self.erased_users();
@@ -266,14 +270,14 @@ impl ReconcilerShared {
             state.extend(rmp_serde::to_vec(&withdrawn).unwrap_or_default());
         }
         // A reader that expects one of the values above takes this for its absence.
-        if let Some(folder) = self.cache.memory_folder() {
+        if let Some(folder) = self.local.cache.memory_folder() {
             state.extend(mark_of(folder));
         }
     }
 
     /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
     pub(crate) async fn save_disk_state(&self, deadline: Deadline) -> bool {
-        let Some(disk) = self.cache.disk() else {
+        let Some(disk) = self.local.cache.disk() else {
             return true;
         };
         let _in_order = self.saving.lock().await;
@@ -281,7 +285,7 @@ impl ReconcilerShared {
         let disk = disk.clone();
         let read_back = move || is_safe && disk.saved_state().is_some();
         let read_back = tokio::task::spawn_blocking(read_back);
-        let read_back = tokio::time::timeout(self.clock.remaining(deadline), read_back).await;
+        let read_back = tokio::time::timeout(self.local.clock.remaining(deadline), read_back).await;
         *self.disk.is_saved.lock() = Some(matches!(read_back, Ok(Ok(true))));
         is_safe
     }
@@ -290,8 +294,12 @@ impl ReconcilerShared {
     pub(super) async fn save_secrets(&self, view: &View) -> bool {
         let services = view.services();
         // Saving earlier would drop the secrets of those that are missing.
-        let are_all_set = self.services.keys().all(|it| services.find(it).is_some());
-        if self.transports.is_some() || !are_all_set {
+        let are_all_set = self
+            .local
+            .services
+            .keys()
+            .all(|it| services.find(it).is_some());
+        if self.local.transports.is_some() || !are_all_set {
             return true;
         }
         let is_saved = || {
@@ -300,7 +308,7 @@ impl ReconcilerShared {
             is_saved.unwrap_or_else(|| sharings.all(|it| self.saved_domain(it).is_some()))
         };
         if !is_saved() {
-            let deadline = self.clock.deadline(SECRETS_TIMEOUT);
+            let deadline = self.local.clock.deadline(SECRETS_TIMEOUT);
             self.save_disk_state(deadline).await;
         }
         is_saved()
@@ -312,7 +320,7 @@ impl ReconcilerShared {
             return;
         };
         let mut known = self.disk.revoked.lock();
-        if self.is_member() || *known == *revoked {
+        if self.local.is_member() || *known == *revoked {
             return;
         }
         known.clone_from(revoked);

@@ -2,31 +2,32 @@
 
 use ultrakv_cluster_protocol::metadata::{Command, EntryLogState, View};
 
-use super::ReconcilerShared;
+use crate::deletion::stores::Stores;
 
-impl ReconcilerShared {
+impl Stores {
     /// Returns the commands that update the metadata's record of this node's entry log. They must be committed before this incarnation
     /// registers anything else.
     pub(super) async fn entry_log_commands(&self, view: &View) -> Vec<Command> {
-        let log = self.host.log();
+        let log = self.local.host.log();
         let is_reachable = log.is_none() || self.save_secrets(view).await;
         // Where the others cannot take over, waiting for a slow disk is better than refusing writes.
         let should_leave =
-            log.is_some_and(|log| log.is_lagging()) && view.may_give_up_entries(self.me);
+            log.is_some_and(|log| log.is_lagging()) && view.may_give_up_entries(self.local.me);
         let state = log.map(|log| log.status()).map(|state| EntryLogState {
             is_failing: state.is_failing || !is_reachable || should_leave,
             ..state
         });
-        let incarnation = self.incarnation();
+        let incarnation = self.local.incarnation();
         let set = Command::entry_log_set(incarnation, state);
         let mut commands = Vec::new();
-        if set.since() <= view.version() && view.entry_log(self.me) != state {
+        if set.since() <= view.version() && view.entry_log(self.local.me) != state {
             commands.push(set);
         }
         let first = view.slots().get(0);
-        let is_new = self.transports.is_none() && first.is_some_and(|it| it.ownership.epoch.0 == 0);
+        let is_new =
+            self.local.transports.is_none() && first.is_some_and(|it| it.ownership.epoch.0 == 0);
         if let Some(log) = log.filter(|_| is_new) {
-            let node = self.me;
+            let node = self.local.me;
             let epoch = log.reserved();
             commands.push(Command::SlotsResume { node, epoch });
         }

@@ -2,17 +2,20 @@
 //!
 //! A node never founds a cluster twice, and never joins one that it was not told to join.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 use ultrakv_cluster_protocol::metadata::{
-    COMMANDS_VERSION, ClusterId, Command, FieldName, Found, JobKind, MemberState, Outcome, Refusal,
-    Secret, ServiceSet, Sharing, View,
+    COMMANDS_VERSION, ClusterId, FieldName, Found, MemberJoin, MemberState, Outcome, Refusal, View,
 };
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
-use super::ReconcilerShared;
+use super::bootstrap::InitialMembers;
+use crate::local::LocalNode;
 use crate::network::addresses::resolve;
 
 /// The timeout of one attempt to enter the cluster.
@@ -52,11 +55,43 @@ pub(crate) enum Phase {
     Left,
 }
 
-impl ReconcilerShared {
+/// This incarnation's way into its cluster, and its wish to step aside. It survives restarts of the reconciler.
+pub(crate) struct Joining {
+    pub(super) local: Arc<LocalNode>,
+    /// This node's description, as it is sent when joining.
+    pub(super) join_info: MemberJoin,
+    pub(crate) origin: Mutex<Origin>,
+    /// Set when this node founds a cluster whose other members are already running.
+    pub(super) initial_members: OnceLock<InitialMembers>,
+    /// The directory's limit in a cluster that this node founds.
+    directory_bytes_max: u64,
+    pub(crate) phase: watch::Sender<Phase>,
+    /// Whether this node is about to stop, so that this incarnation must not be marked up again.
+    pub(crate) stepping_aside: watch::Sender<bool>,
+}
+
+impl Joining {
+    pub(crate) fn new(
+        local: &Arc<LocalNode>,
+        join_info: MemberJoin,
+        origin: Origin,
+        directory_bytes_max: u64,
+    ) -> Self {
+        Self {
+            local: Arc::clone(local),
+            join_info,
+            origin: Mutex::new(origin),
+            initial_members: OnceLock::new(),
+            directory_bytes_max,
+            phase: watch::Sender::new(Phase::Starting),
+            stepping_aside: watch::Sender::new(false),
+        }
+    }
+
     /// Makes one attempt to enter the cluster, unless this incarnation is already registered.
     pub(super) async fn enter(&self, view: &View) {
-        let me = view.members().get(self.me);
-        if let Some(me) = me.filter(|record| record.boot == self.boot) {
+        let me = view.members().get(self.local.me);
+        if let Some(me) = me.filter(|record| record.boot == self.local.boot) {
             let phase = if me.state == MemberState::Left {
                 Phase::Left
             } else {
@@ -69,7 +104,7 @@ impl ReconcilerShared {
             return;
         }
         let origin = self.origin.lock().clone();
-        let tried = if self.consensus.is_pristine() {
+        let tried = if self.local.consensus.is_pristine() {
             match origin {
                 Origin::Found => self.found().await,
                 Origin::FoundOrJoin(seeds) => self.found_or_join(&seeds).await,
@@ -98,21 +133,8 @@ impl ReconcilerShared {
         let mut phase = self.phase.subscribe();
         // The sender lives as long as `self`.
         let _ = phase
-            .wait_for(|phase| *phase == Phase::Left && !self.was_drained())
+            .wait_for(|phase| *phase == Phase::Left && !self.local.was_drained())
             .await;
-    }
-
-    pub(super) fn was_drained(&self) -> bool {
-        let view = self.consensus.view();
-        let started_unix_ms = view
-            .members()
-            .get(self.me)
-            .map_or(0, |me| me.started_unix_ms);
-        let mut jobs = view
-            .jobs()
-            .iter()
-            .filter(|job| job.created_unix_ms >= started_unix_ms);
-        jobs.any(|job| matches!(job.kind, JobKind::Drain { node, .. } if node == self.me))
     }
 
     fn set_phase(&self, phase: Phase) {
@@ -124,15 +146,20 @@ impl ReconcilerShared {
     }
 
     pub(super) async fn found(&self) -> Result<(), String> {
-        let draw = self.entropy.draw().map_err(|error| error.to_string())?;
+        let draw = self
+            .local
+            .entropy
+            .draw()
+            .map_err(|error| error.to_string())?;
         let found = Found {
             cluster: ClusterId(u128::from_le_bytes(draw)),
             version: COMMANDS_VERSION,
             directory_bytes_max: self.directory_bytes_max,
             at_unix_ms: self.join_info.at_unix_ms,
         };
-        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        let deadline = self.local.clock.deadline(ATTEMPT_TIMEOUT);
         let founded = self
+            .local
             .consensus
             .found(found, self.join_info.clone(), deadline)
             .await;
@@ -151,10 +178,11 @@ impl ReconcilerShared {
     /// Returns the nodes that respond at these addresses, or why none does.
     pub(super) async fn dial_seeds(&self, seeds: &[String]) -> Result<Vec<NodeId>, String> {
         let transports = self
+            .local
             .transports
             .as_ref()
             .ok_or("this node has no certificates to join a cluster with")?;
-        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        let deadline = self.local.clock.deadline(ATTEMPT_TIMEOUT);
         // Dial all seeds concurrently, so that unresponsive ones do not use up the time for one that responds.
         let dialled = seeds.iter().map(|seed| async move {
             let addresses = resolve(seed).await.into_iter();
@@ -183,10 +211,12 @@ impl ReconcilerShared {
     /// Rejoins through the members in the existing store, and falls back to the seeds in case all of them have moved.
     async fn rejoin(&self, view: &View, origin: &Origin) -> Result<(), String> {
         let members = view.members().full().map(|(node, _)| node);
-        let via: Vec<NodeId> = members.filter(|node| *node != self.me).collect();
+        let via: Vec<NodeId> = members.filter(|node| *node != self.local.me).collect();
         let rejoined = self.request_admission(&via).await;
         match (rejoined, origin) {
-            (Err(_), Origin::Join(seeds)) if self.transports.is_some() => self.join(seeds).await,
+            (Err(_), Origin::Join(seeds)) if self.local.transports.is_some() => {
+                self.join(seeds).await
+            }
             // Resume a founding that a crash interrupted between the first vote and the `Found` command.
             (Err(_), Origin::Found) if view.cluster().is_none() => self.found().await,
             (Err(_), Origin::FoundOrJoin(seeds)) => match self.join(seeds).await {
@@ -198,8 +228,9 @@ impl ReconcilerShared {
     }
 
     pub(super) async fn request_admission(&self, via: &[NodeId]) -> Result<(), String> {
-        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        let deadline = self.local.clock.deadline(ATTEMPT_TIMEOUT);
         let joined = self
+            .local
             .consensus
             .join(via, self.join_info.clone(), deadline)
             .await;
@@ -211,7 +242,11 @@ impl ReconcilerShared {
         let joined = joined.map_err(|error| format!("{error} ({})", error.hint()))?;
         match joined.outcome {
             Outcome::Applied(_) => {
-                let applied = self.consensus.wait_applied(joined.index, deadline).await;
+                let applied = self
+                    .local
+                    .consensus
+                    .wait_applied(joined.index, deadline)
+                    .await;
                 applied.map_err(|error| error.to_string())
             }
             Outcome::Refused(Refusal::Field {
@@ -227,35 +262,5 @@ impl ReconcilerShared {
                 Err("another incarnation of this node registered first".to_owned())
             }
         }
-    }
-
-    /// Returns the commands that register the configured services that the cluster does not have yet.
-    pub(super) fn missing_services(&self, view: &View) -> Vec<Command> {
-        let missing = self
-            .services
-            .iter()
-            .filter(|(service, _)| view.services().find(service).is_none());
-        let set = missing.filter_map(|(service, group)| {
-            let sharing = match group {
-                Some(group) => Sharing::Group(group.clone()),
-                None => Sharing::Alone(service.clone()),
-            };
-            let saved = self.saved_domain(&sharing);
-            let set = |secret| ServiceSet {
-                service: service.clone(),
-                sharing,
-                secret,
-            };
-            Some(match saved {
-                Some((secret, generation, restored)) => Command::ServiceRestore {
-                    set: set(secret),
-                    generation,
-                    restored,
-                },
-                // This new secret is used only if the command is the first to register its domain.
-                None => Command::ServiceSet(set(Secret::generate(self.entropy.draw().ok()?))),
-            })
-        });
-        set.collect()
     }
 }

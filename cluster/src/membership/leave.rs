@@ -8,7 +8,8 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use ultrakv_cluster_protocol::metadata::{DRAIN_ERASED, JobId, JobState, MemberState, View};
 
-use super::{Reconciler, ReconcilerShared};
+use super::Reconciler;
+use crate::local::LocalNode;
 
 /// A disk that fails must not keep its node from leaving.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,18 +27,17 @@ impl Reconciler {
     /// The last step of a drain after which the node leaves. Returns the job's final reason once the step is over.
     pub(super) fn erase_for_drain(&mut self, job: JobId) -> Option<&'static str> {
         self.leaving.drain.take_if(|(earlier, _)| *earlier != job);
-        if self.leaving.drain.is_none() && !self.shared.cache.retained_paths(1).is_empty() {
+        if self.leaving.drain.is_none() && !self.parts.local.cache.retained_paths(1).is_empty() {
             return None;
         }
-        if let Some(disk) = self.shared.cache.disk() {
+        if let Some(disk) = self.parts.local.cache.disk() {
             disk.set_domains(BTreeMap::new());
         }
         let (_, erasing) = self.leaving.drain.get_or_insert_with(|| {
-            let shared = Arc::clone(&self.shared);
+            let local = Arc::clone(&self.parts.local);
             let within =
-                TIMEOUT + Duration::from_secs(shared.cache.bytes_max() / ERASED_BYTES_PER_SECOND);
-            let erase =
-                async move { shared.erase_blocks().await && shared.host.compact_log().await };
+                TIMEOUT + Duration::from_secs(local.cache.bytes_max() / ERASED_BYTES_PER_SECOND);
+            let erase = async move { local.erase_blocks().await && local.host.compact_log().await };
             let task = tokio::spawn(tokio::time::timeout(within, erase));
             (
                 job,
@@ -54,30 +54,30 @@ impl Reconciler {
     pub(super) fn is_leaving(&self, view: &View) -> bool {
         let is_draining = view
             .members()
-            .get(self.shared.me)
+            .get(self.parts.local.me)
             .is_some_and(|me| me.state == MemberState::Draining);
         let erasing = self.leaving.drain.as_ref().map(|(job, _)| *job);
         let is_erasing = view.jobs().iter().any(|job| {
             Some(job.id) == erasing && matches!(job.state, JobState::Running | JobState::Done)
         });
-        is_draining && is_erasing || self.shared.has_left(view)
+        is_draining && is_erasing || self.parts.local.has_left(view)
     }
 
     /// Erases the blocks that the node still has when it learns that it has left.
     pub(super) fn erase_after_leaving(&mut self, view: &View) {
-        if self.leaving.has_left || !self.shared.has_left(view) {
+        if self.leaving.has_left || !self.parts.local.has_left(view) {
             return;
         }
         self.leaving.has_left = true;
-        if let Some(folder) = self.shared.cache.memory_folder() {
+        if let Some(folder) = self.parts.local.cache.memory_folder() {
             folder.release();
         }
-        let shared = Arc::clone(&self.shared);
-        tokio::spawn(async move { shared.erase_blocks().await });
+        let local = Arc::clone(&self.parts.local);
+        tokio::spawn(async move { local.erase_blocks().await });
     }
 }
 
-impl ReconcilerShared {
+impl LocalNode {
     /// Whether the node has left after a drain. One that was forgotten keeps its blocks, and joins again.
     fn has_left(&self, view: &View) -> bool {
         let me = view.members().get(self.me);

@@ -16,9 +16,9 @@ use ultrakv_actors::{
 use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::metadata::internal::Cursor;
 
-use super::ReconcilerShared;
 use super::disk::{has_same_secrets, mark_of};
 use crate::deletion::STEP_TIMEOUT;
+use crate::deletion::stores::Stores;
 
 /// A file in the data folder with ids of runs: the last that used the memory folder, and later ones that left it sealed.
 const TOKEN_FILE: &str = "memory-token";
@@ -136,16 +136,16 @@ fn write_token(path: &Path, runs: &str) {
     }
 }
 
-impl ReconcilerShared {
+impl Stores {
     /// Restores the memory folder's blocks, except for those of these deletions.
     pub(crate) async fn restore_memory(&self, deletions: &[Deletion]) {
         if self.memory.saved.is_none() {
             return self.discard_memory().await;
         }
         self.renew_token().await;
-        let mut arenas = self.domains.load().arenas().clone();
+        let mut arenas = self.local.domains.load().arenas().clone();
         arenas.retain(|domain, _| !deletions.contains(&Deletion::Domain(*domain)));
-        self.cache.restore_memory(&arenas, deletions).await;
+        self.local.cache.restore_memory(&arenas, deletions).await;
     }
 
     /// Starts without the memory folder's blocks, any of which may have been deleted.
@@ -156,14 +156,14 @@ impl ReconcilerShared {
             reason = LossReason::UnknownLog;
         }
         let text = reason.to_string();
-        self.cache.note_lost_cache(LostStore::Memory, reason);
-        self.cache.discard_memory(&text).await;
+        self.local.cache.note_lost_cache(LostStore::Memory, reason);
+        self.local.cache.discard_memory(&text).await;
     }
 
     /// Records that this run has used the folder.
     async fn renew_token(&self) {
         if let Some(path) = self.memory.token_path.clone() {
-            let run = self.boot.to_string();
+            let run = self.local.boot.to_string();
             let write = tokio::task::spawn_blocking(move || write_token(&path, &run));
             let _slow = tokio::time::timeout(STEP_TIMEOUT, write).await;
         }
@@ -171,18 +171,23 @@ impl ReconcilerShared {
 
     /// The state for the next start; `None` if there is no folder, or it is still sealed.
     pub(super) async fn memory_state(&self) -> Option<Vec<u8>> {
-        self.cache
+        self.local
+            .cache
             .memory_folder()
             .filter(|it| it.saved_state().is_none())?;
         // A restore that has begun waits for nothing but the shard.
-        self.cache.memory_restored(Deadline::NEVER).await.ok()?;
+        self.local
+            .cache
+            .memory_restored(Deadline::NEVER)
+            .await
+            .ok()?;
         let state = MemoryState {
-            run: self.boot.to_string(),
-            is_member: self.transports.is_some(),
+            run: self.local.boot.to_string(),
+            is_member: self.local.transports.is_some(),
             has_data: self.memory.token_path.is_some(),
             is_disk_marked: self.disk.is_saved(),
             disk_state: self.disk_state(),
-            cursor: self.cursor(&self.consensus.view(), self.replay.forgotten()),
+            cursor: self.cursor(&self.local.consensus.view(), self.replay.forgotten()),
         };
         rmp_serde::to_vec(&state).ok()
     }

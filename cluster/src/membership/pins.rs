@@ -11,7 +11,8 @@ use tokio::task::JoinHandle;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin};
 use ultrakv_cluster_protocol::metadata::{Access, PinKey, Sharing, View};
 
-use super::{Reconciler, ReconcilerShared};
+use super::Reconciler;
+use crate::local::LocalNode;
 
 /// The interval at which pins are applied again, for blocks that arrived after they were pinned.
 const REAPPLY_INTERVAL_MS: u64 = 5_000;
@@ -42,7 +43,7 @@ impl Reconciler {
         if keeper.task.as_ref().is_some_and(|task| !task.is_finished()) {
             return; // The next pass tries again.
         }
-        let now_ms = self.shared.clock.now().0;
+        let now_ms = self.parts.local.clock.now().0;
         let access = Arc::<Access>::clone(view.shared_access());
         let former = keeper.applied.lock().clone();
         let is_fresh = former.as_ref().is_some_and(|(applied, at_ms)| {
@@ -55,14 +56,14 @@ impl Reconciler {
             let pins = applied.pins().map(|(pin, _)| pin);
             pinned(pins.filter(|pin| access.pin(pin).is_none()))
         });
-        let shared = Arc::clone(&self.shared);
+        let local = Arc::clone(&self.parts.local);
         let applied = Arc::clone(&keeper.applied);
         // Bounded by the number of pins and the time for each batch.
         keeper.task = Some(tokio::spawn(async move {
             // Release removed pins first. If more were pinned before that succeeded, the record of what is pinned would be lost.
-            if shared.set_pins(ended, Pin::None).await {
+            if local.set_pins(ended, Pin::None).await {
                 let pins = pinned(access.pins().map(|(pin, _)| pin));
-                shared.set_pins(pins, Pin::Hard).await;
+                local.set_pins(pins, Pin::Hard).await;
                 *applied.lock() = Some((access, now_ms));
             }
         }));
@@ -84,7 +85,7 @@ fn pinned<'a>(pins: impl Iterator<Item = &'a PinKey>) -> Pinned {
     pinned
 }
 
-impl ReconcilerShared {
+impl LocalNode {
     /// Sets the pin of these blocks, and returns whether every shard responded. A block that is absent, or exceeds the capacity for
     /// pins, is tried again later.
     async fn set_pins(&self, pins: Pinned, pin: Pin) -> bool {

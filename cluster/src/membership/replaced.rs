@@ -8,7 +8,7 @@ use std::{fs, io};
 use futures::future::join_all;
 
 use super::join::ATTEMPT_TIMEOUT;
-use super::{Origin, ReconcilerShared};
+use super::{Joining, Origin};
 use crate::handle::ClusterHandle;
 use crate::start::consensus_folder;
 
@@ -26,8 +26,7 @@ impl ClusterHandle {
         else {
             return std::future::pending().await;
         };
-        while self.inner.tenures.cell().is_held()
-            || !self.inner.reconciler.is_cluster_replaced().await
+        while self.inner.tenures.cell().is_held() || !self.inner.joining.is_cluster_replaced().await
         {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -38,12 +37,12 @@ impl ClusterHandle {
     }
 }
 
-impl ReconcilerShared {
+impl Joining {
     /// Whether some seed is in another cluster than this block member, and none is in the same.
     async fn is_cluster_replaced(&self) -> bool {
-        let view = self.consensus.view();
+        let view = self.local.consensus.view();
         // The store of a full member has a vote, whatever the settings say now.
-        let was_full = view.members().full().any(|(node, _)| node == self.me);
+        let was_full = view.members().full().any(|(node, _)| node == self.local.me);
         let Some(own) = view.cluster().filter(|_| !was_full) else {
             return false;
         };
@@ -51,11 +50,11 @@ impl ReconcilerShared {
             return false;
         };
         let seeds = self.dial_seeds(&seeds).await.unwrap_or_default();
-        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        let deadline = self.local.clock.deadline(ATTEMPT_TIMEOUT);
         let clusters = join_all(
             seeds
                 .into_iter()
-                .map(|seed| self.consensus.cluster_of(seed, deadline)),
+                .map(|seed| self.local.consensus.cluster_of(seed, deadline)),
         )
         .await;
         clusters.iter().any(Option::is_some) && !clusters.contains(&Some(own))

@@ -5,18 +5,18 @@ use std::time::Duration;
 use tokio::time::timeout;
 use ultrakv_actors::{Deadline, Node};
 
-use super::ReconcilerShared;
+use crate::deletion::stores::Stores;
 
-impl ReconcilerShared {
+impl Stores {
     /// As [`crate::ClusterHandle::seal_memory`].
     pub(crate) async fn seal_memory(&self, deadline: Deadline) -> bool {
         let seal = async {
-            let left = self.clock.remaining(deadline);
+            let left = self.local.clock.remaining(deadline);
             let Some(state) = timeout(left, self.memory_state()).await? else {
                 return Ok(());
             };
-            let domains = self.domains.load().tags();
-            self.cache.save_memory(domains, state, deadline).await
+            let domains = self.local.domains.load().tags();
+            self.local.cache.save_memory(domains, state, deadline).await
         };
         let sealed = seal.await;
         if let Err(error) = &sealed {
@@ -27,7 +27,7 @@ impl ReconcilerShared {
 
     /// As [`crate::ClusterHandle::stop_node`].
     pub(crate) async fn stop_node(&self, node: &Node, within: Duration) -> bool {
-        let deadline = self.clock.deadline(within);
+        let deadline = self.local.clock.deadline(within);
         // A restore may have begun since the first attempt.
         let is_sealed = self.seal_memory(deadline).await;
         let is_clean = node.stop(deadline).await;

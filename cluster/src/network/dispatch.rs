@@ -28,7 +28,7 @@ use super::subject::Subject;
 use crate::backup;
 use crate::block::BlockService;
 use crate::entry::{EntryHost, EntryRouter};
-use crate::membership::ReconcilerShared;
+use crate::local::LocalNode;
 use crate::prompt::Prompts;
 use crate::rate::Rates;
 
@@ -137,7 +137,7 @@ pub(crate) struct Handlers {
     pub(crate) blocks: OnceLock<BlockService>,
     pub(crate) mesh: OnceLock<Mesh>,
     pub(crate) rates: OnceLock<Rates>,
-    pub(crate) backup: OnceLock<Weak<ReconcilerShared>>,
+    pub(crate) backup: OnceLock<Weak<LocalNode>>,
     pub(crate) prompts: OnceLock<Weak<Prompts>>,
     pub(crate) router: OnceLock<Weak<RouterHandler>>,
 }

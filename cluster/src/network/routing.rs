@@ -30,7 +30,7 @@ impl ClusterHandle {
     /// The other members.
     #[must_use]
     pub fn peers(&self) -> Vec<NodeId> {
-        let view = self.inner.reconciler.consensus.view();
+        let view = self.inner.local.consensus.view();
         let members = view.members().present().map(|(node, _)| node);
         members.filter(|node| *node != self.node_id()).collect()
     }
@@ -47,7 +47,7 @@ impl ClusterHandle {
         request: Bytes,
         deadline: Deadline,
     ) -> Option<Bytes> {
-        let transports = self.inner.reconciler.transports.as_ref()?;
+        let transports = self.inner.local.transports.as_ref()?;
         let response = transports
             .call(peer, message(Kind::Rate, request), deadline)
             .await;

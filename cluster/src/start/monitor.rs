@@ -12,7 +12,8 @@ use ultrakv_cluster_raft::RaftTiming;
 use ultrakv_cluster_transport::QuicTransport;
 
 use crate::admin::limits::{DIRECTORY_BYTES, Limit};
-use crate::membership::ReconcilerShared;
+use crate::block::BlockReports;
+use crate::local::LocalNode;
 use crate::membership::worker::{Failed, worker};
 use crate::start::plan::ClusterPlan;
 
@@ -24,7 +25,8 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Monitor {
-    shared: Arc<ReconcilerShared>,
+    local: Arc<LocalNode>,
+    reports: Option<Arc<BlockReports>>,
     quic: QuicTransport,
     certs: PathBuf,
     timing: RaftTiming,
@@ -32,14 +34,15 @@ struct Monitor {
 }
 
 /// The actor that runs the periodic checks of a member; none for a standalone node.
-pub(super) fn child(plan: &ClusterPlan, shared: &Arc<ReconcilerShared>) -> Option<ChildSpec> {
+pub(super) fn child(plan: &ClusterPlan, local: &Arc<LocalNode>) -> Option<ChildSpec> {
     let member = plan.member.as_ref()?;
     let monitor = Monitor {
-        shared: Arc::clone(shared),
-        quic: shared.transports.as_ref()?.quic.clone(),
+        local: Arc::clone(local),
+        reports: plan.reports.clone(),
+        quic: local.transports.as_ref()?.quic.clone(),
         certs: member.certs.clone(),
         timing: member.timing,
-        clock: shared.clock.clone(),
+        clock: local.clock.clone(),
     };
     Some(worker("monitor", "MonitorActor", move || {
         monitor.clone().run()
@@ -81,7 +84,7 @@ impl Monitor {
     /// Publishes the limits' gauges. `near` has the limits that were nearly reached, until a quarter of them is free again.
     #[expect(clippy::as_conversions, reason = "a gauge needs no exact digits")]
     fn check_limits(&self, near: &mut BTreeSet<&'static str>) {
-        for limit in self.shared.limits() {
+        for limit in self.local.limits() {
             let Limit {
                 name,
                 used,
@@ -101,11 +104,8 @@ impl Monitor {
                 );
             } else if used < max / 4 * 3
                 && near.remove(name)
-                && let Some(reports) = self
-                    .shared
-                    .reports
-                    .as_ref()
-                    .filter(|_| name == DIRECTORY_BYTES)
+                && name == DIRECTORY_BYTES
+                && let Some(reports) = &self.reports
             {
                 // The directory may have refused some records.
                 reports.require_inventories();

@@ -9,8 +9,8 @@ use ultrakv_cluster_protocol::metadata::{Command, JobId};
 use ultrakv_cluster_protocol::rebalance::{Rebalancer, RebalancerContext, RebalancerRules, Upkeep};
 use ultrakv_cluster_raft::Consensus;
 
-use crate::membership::ReconcilerShared;
 use crate::membership::worker::{Failed, worker};
+use crate::membership::{Joining, ReconcilerParts};
 use crate::start::plan::ClusterPlan;
 
 /// The longest interval between the rebalancer's planning passes.
@@ -21,7 +21,7 @@ const PASS_PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for committing the commands of a rebalancer's planning pass.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn child(plan: &ClusterPlan, node: &Node, shared: &Arc<ReconcilerShared>) -> ChildSpec {
+pub(super) fn child(plan: &ClusterPlan, node: &Node, parts: &ReconcilerParts) -> ChildSpec {
     let rules = plan
         .member
         .as_ref()
@@ -32,9 +32,16 @@ pub(super) fn child(plan: &ClusterPlan, node: &Node, shared: &Arc<ReconcilerShar
             .shrinking_on_stop(it.shrinks_on_stop)
     });
     let node = node.clone();
-    let shared = Arc::clone(shared);
+    let consensus = parts.local.consensus.clone();
+    let joining = Arc::clone(&parts.joining);
     worker("rebalance", "RebalanceActor", move || {
-        rebalancer(rules, upkeep, node.clone(), Arc::clone(&shared))
+        rebalancer(
+            rules,
+            upkeep,
+            node.clone(),
+            consensus.clone(),
+            Arc::clone(&joining),
+        )
     })
 }
 
@@ -43,9 +50,9 @@ async fn rebalancer(
     rules: RebalancerRules,
     upkeep: Option<Upkeep>,
     node: Node,
-    shared: Arc<ReconcilerShared>,
+    consensus: Consensus,
+    joining: Arc<Joining>,
 ) -> Failed {
-    let consensus = &shared.consensus;
     let mut changes = consensus.changes();
     let mut present: Option<(u64, Rebalancer)> = None;
     let mut due = tokio::time::interval(PASS_INTERVAL);
@@ -64,7 +71,7 @@ async fn rebalancer(
             continue;
         }
         seen = revision;
-        if shared.awaits_initial_members() {
+        if joining.awaits_initial_members() {
             continue;
         }
         let Some(term) = consensus.leading() else {

@@ -9,24 +9,19 @@ use ultrakv_wire::NodeId;
 
 use super::{Destination, ReadRequest};
 use crate::block::message::{BlockAction, NAMES_MAX};
-use crate::block::router::Inner;
+use crate::block::router::{BlockRouter, Inner};
 use crate::block::survey::HOLDER_TIMEOUT;
-use crate::handle::ClusterHandle;
 
-impl ClusterHandle {
-    /// Counts a hit in an engine's own cache as a use of `used`, which are blocks of `chain` and their attachments.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond.
-    #[doc(hidden)]
-    pub async fn count_engine_hit(
+impl BlockRouter {
+    /// See [`crate::ClusterHandle::count_engine_hit`].
+    pub(crate) async fn count_engine_hit(
         &self,
         domain: &Domain,
         chain: &[BlockAddress],
         used: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let router = &self.inner.blocks.inner;
+        let router = &self.inner;
         let cache = &router.parts.cache;
         let is_here = cache.count_engine_hit(domain, used, deadline).await?;
         let mut absent = Vec::new();

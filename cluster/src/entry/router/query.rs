@@ -312,7 +312,7 @@ impl ClusterHandle {
         let response = entries.query::<Option<String>>(node, Query::RespAddress, deadline);
         let mut address: SocketAddr = response.await.flatten()?.parse().ok()?;
         if address.ip().is_unspecified() {
-            let known = self.inner.reconciler.control.addresses(node);
+            let known = self.inner.control_addresses.addresses(node);
             // A listener on 0.0.0.0 is not reachable over IPv6.
             let usable = known.iter().find(|it| it.is_ipv4() || address.is_ipv6())?;
             address.set_ip(usable.ip());
