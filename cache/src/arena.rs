@@ -205,7 +205,9 @@ impl Arena {
     /// Takes free pages, the longest ranges first, to minimize the number of extents.
     fn take_scattered(&mut self, mut pages: u32) -> Vec<PageRange> {
         let mut ranges = Vec::new();
-        while let Some(found) = self.free.longest().filter(|_| pages > 0) {
+        while pages > 0
+            && let Some(found) = self.free.longest()
+        {
             let taken = self.take(found.first, found.pages.min(pages));
             pages -= taken.pages;
             ranges.push(taken);

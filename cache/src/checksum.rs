@@ -108,7 +108,7 @@ impl Checksum {
         let length = length.min(buffer.len());
         // SAFETY: the caller's range and the buffer have `length` bytes.
         unsafe { from.copy_to_nonoverlapping(buffer.as_mut_ptr(), length) };
-        self.update(buffer.split_at(length).0);
+        self.update(&buffer[..length]);
         // SAFETY: as above.
         unsafe { to.copy_from_nonoverlapping(buffer.as_ptr(), length) };
         length

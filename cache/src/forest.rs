@@ -16,10 +16,7 @@
 //!   one child, and children are always present, so ghosts never outnumber blocks.
 //! - Every operation is O(1) in the size of the forest. Removing an inner block shortens proofs and never walks a subtree. A
 //!   proof is never wrong; a short one only makes a match take more steps.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "the range starts at a match's length, which is at most the number of keys"
-)]
+// Indices are in range: the range starts at a match's length, which is at most the number of keys.
 
 use ultrakv_base::to_usize;
 

@@ -215,7 +215,7 @@ impl EffectiveDomain {
         }
         let digest = blake3::derive_key(CONTEXT_ENTRY, &self.0);
         let mut name = [0; 16];
-        name.copy_from_slice(digest.split_at(16).0);
+        name.copy_from_slice(&digest[..16]);
         LAST.set(Some((*self, name)));
         name
     }

@@ -438,7 +438,10 @@ impl Prefetcher {
             self.record_verdict(verdict, now);
         }
         self.links.done(flight.link, sent);
-        if let Some(elapsed_us) = elapsed_us.filter(|_| received == sent && sent > 0) {
+        if received == sent
+            && sent > 0
+            && let Some(elapsed_us) = elapsed_us
+        {
             self.links
                 .measured(flight.link, flight.queued_bytes, elapsed_us, now);
         }

@@ -1,8 +1,5 @@
 //! The arenas of one shard, one for each domain, and the pools from which they take their pages.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "slots come from open(), and a slot stays until close()"
-)]
+// Indices are in range: slots come from open(), and a slot stays until close().
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};

@@ -32,11 +32,11 @@ impl Sample {
                     *line = *line_of(page, position);
                     position += LINE_STEP;
                 }
-                sum.update(gathered.split_at(pages.len()).0.as_flattened());
+                sum.update(gathered[..pages.len()].as_flattened());
             }
             sum.update(first_line(extent));
             sum.update(first_line(rest));
-            sum.update(extent.split_at(extent.len().saturating_sub(LINE_BYTES)).1);
+            sum.update(&extent[extent.len().saturating_sub(LINE_BYTES)..]);
         }
         Self(NonZeroU64::new(sum.finish()).unwrap_or(NonZeroU64::MIN))
     }
@@ -44,13 +44,13 @@ impl Sample {
 
 // With a call for each line, the processor waits for fewer lines at once.
 #[inline]
-#[expect(clippy::indexing_slicing, reason = "a page has `PAGE_LINES` lines")]
+// Indices are in range: a page has `PAGE_LINES` lines.
 fn line_of(page: &[u8; PAGE_BYTES], position: usize) -> &[u8; LINE_BYTES] {
     &page.as_chunks().0[position % PAGE_LINES]
 }
 
 fn first_line(bytes: &[u8]) -> &[u8] {
-    bytes.split_at(bytes.len().min(LINE_BYTES)).0
+    &bytes[..bytes.len().min(LINE_BYTES)]
 }
 
 #[cfg(test)]

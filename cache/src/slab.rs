@@ -1,6 +1,5 @@
 //! A slab of numbered records. It grows in chunks, so growth never copies records or doubles memory use.
 #![expect(
-    clippy::indexing_slicing,
     clippy::as_conversions,
     reason = "the dense core: an id below the capacity names a chunk that exists, and its low bits are below the chunk's length"
 )]

@@ -39,16 +39,13 @@ pub struct UserMark(pub [u8; 8]);
 impl UserMark {
     /// The mark of a key; random bytes if the block has no user.
     pub fn of(key: &BlockKey) -> Self {
-        Self(prefix(key.as_bytes().split_at(MARK_OFFSET).1))
+        Self(prefix(&key.as_bytes()[MARK_OFFSET..]))
     }
 
     /// The mark of those of the user's blocks that are never written to a disk or a backup.
     #[must_use]
     pub fn in_memory(mut self) -> Self {
-        self.0
-            .split_at_mut(IN_MEMORY.len())
-            .0
-            .copy_from_slice(&IN_MEMORY);
+        self.0[..IN_MEMORY.len()].copy_from_slice(&IN_MEMORY);
         self
     }
 
@@ -94,7 +91,7 @@ impl UserKeys {
 
 /// The block key with this digest, and with the user's mark if there is a user.
 pub(crate) fn marked(user: Option<UserKeys>, mut digest: [u8; 32]) -> BlockKey {
-    let field = digest.split_at_mut(MARK_OFFSET).1.first_chunk_mut();
+    let field = digest[MARK_OFFSET..].first_chunk_mut();
     if let Some((user, field)) = user.zip(field) {
         *field = user.mark.0;
     }

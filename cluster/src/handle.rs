@@ -116,7 +116,7 @@ impl ClusterHandle {
     }
 
     /// Waits until this node serves, is in the `Waiting` or `Left` phase, or `within` has passed.
-    async fn wait_until_settled(&self, within: Duration) {
+    pub(crate) async fn wait_until_settled(&self, within: Duration) {
         let local = &self.inner.local;
         let deadline = local.clock.deadline(within);
         let mut phase = self.inner.joining.phase.subscribe();

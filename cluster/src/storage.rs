@@ -64,7 +64,10 @@ impl Marker {
     }
 
     pub(crate) fn write(&self, id: BootId) -> io::Result<()> {
-        let Some(path) = self.0.as_ref().filter(|_| self.read() != Some(id)) else {
+        if self.read() == Some(id) {
+            return Ok(());
+        }
+        let Some(path) = self.0.as_ref() else {
             return Ok(());
         };
         path.parent().map_or(Ok(()), fs::create_dir_all)?;

@@ -44,10 +44,6 @@ pub const fn loopback(port: u16) -> SocketAddr {
 }
 
 // Checked at compile time: a clash shows only on a machine that runs both programs, which the test machines do not.
-#[expect(
-    clippy::indexing_slicing,
-    reason = "evaluated by the compiler, where an index out of range does not compile"
-)]
 const _: () = {
     let mut ours = 0;
     while ours < OURS.len() {

@@ -341,7 +341,7 @@ fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
         .filter(|_| !is_set("cache.bytes_max"))
         .map(crate::memory::default_budget_bytes);
     let cache = &mut settings.cache;
-    if let Some(bytes) = fitting_bytes.filter(|_| fills_limit) {
+    if fills_limit && let Some(bytes) = fitting_bytes {
         cache.bytes_max = bytes;
     }
     if !is_set("cache.entry_bytes_max") {

@@ -43,10 +43,10 @@ pub(crate) fn read(file: &File, offset: u64, length: usize) -> io::Result<Bytes>
     let aligned_length = (skipped + length).next_multiple_of(ALIGNMENT);
     let mut buffer = vec![0; aligned_length + ALIGNMENT];
     let first = shortfall(address(&buffer));
-    let aligned = buffer.split_at_mut(first).1.split_at_mut(aligned_length).0;
+    let aligned = &mut buffer[first..][..aligned_length];
     let mut done = 0;
     while done < skipped + length {
-        match file.read_at(aligned.split_at_mut(done).1, start + to_u64(done)) {
+        match file.read_at(&mut aligned[done..], start + to_u64(done)) {
             // Only the end of the file stops a read inside a sector.
             Ok(read) if read == 0 || read % 512 != 0 && done + read < skipped + length => {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -85,7 +85,7 @@ pub(crate) fn write(
             buffer.resize(first, 0);
             step.iter()
                 .for_each(|piece| buffer.extend_from_slice(piece));
-            write_all(direct, offset, &[buffer.split_at(first).1])?;
+            write_all(direct, offset, &[&buffer[first..]])?;
         }
     }
     write_all(

@@ -108,7 +108,7 @@ impl File {
     }
 
     pub(crate) fn check(self, header: &[u8; HEADER_BYTES]) -> Header {
-        match header.split_at(8).1.get_u32_le() {
+        match (&header[8..]).get_u32_le() {
             version if *header != *self.header(version) => Header::Damaged,
             version if version > VERSION => Header::Newer(version),
             _ => Header::Valid,

@@ -118,7 +118,7 @@ impl Default for Index {
 /// A key's table and hash. Keys are keyed digests, so their bytes are uniform and clients cannot choose them.
 pub(crate) fn locate(key: &BlockKey) -> (usize, u64) {
     let [.., table] = *key.as_bytes();
-    let hash = u64::from_le_bytes(prefix(key.as_bytes().split_at(8).1));
+    let hash = u64::from_le_bytes(prefix(&key.as_bytes()[8..]));
     (usize::from(table), hash)
 }
 
@@ -170,7 +170,10 @@ impl Index {
             return false;
         };
         let ordinal = self.segments.get(&last).map_or(0, |it| it.first_ordinal);
-        let Some(segment) = self.segments.get_mut(&first).filter(|_| first != last) else {
+        if first == last {
+            return false;
+        }
+        let Some(segment) = self.segments.get_mut(&first) else {
             return false;
         };
         let used = segment.rows.iter().flatten().filter(|row| row.credits > 0);

@@ -169,7 +169,7 @@ impl IndexReader {
             let (domain, mut block) = decode(&mut rest, now_unix_ms).ok_or(IndexError::Damaged)?;
             let is_gone = block.listed.ttl_ms == Some(0)
                 || deletions.iter().any(|it| it.covers(&block.listed.key));
-            if let Some(arena) = arenas.get(&domain).filter(|_| !is_gone) {
+            if !is_gone && let Some(arena) = arenas.get(&domain) {
                 block.listed.arena = *arena;
                 blocks.push(block);
             }

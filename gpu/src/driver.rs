@@ -332,7 +332,9 @@ impl Context {
 
     /// Queues copies, which may run in any order. Their host memory belongs to a staging buffer or a job.
     pub(crate) fn copy(&self, stream: Stream, moves: &[Move]) -> Result<(), Failure> {
-        if let Some(copy_batch) = self.copy_batch.get().filter(|_| moves.len() > 1) {
+        if moves.len() > 1
+            && let Some(copy_batch) = self.copy_batch.get()
+        {
             let (to, from): (Vec<u64>, Vec<u64>) = moves.iter().map(|it| (it.to, it.from)).unzip();
             let sizes: Vec<usize> = moves.iter().map(|it| to_usize(it.len)).collect();
             let count = moves.len();

@@ -314,7 +314,10 @@ impl Drop for Pin {
 
 /// Has the chunks of a transfer's memory pinned, and waits for them. The GPU runs other transfers meanwhile.
 pub(crate) async fn pin(spans: &[Span], gpu: &Gpu) {
-    let Some(pinner) = gpu.pinner().filter(|_| gpu.loss().is_none()) else {
+    if gpu.loss().is_some() {
+        return;
+    }
+    let Some(pinner) = gpu.pinner() else {
         return;
     };
     let mut pending = Vec::new();

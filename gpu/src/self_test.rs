@@ -111,8 +111,8 @@ fn in_arena(bytes: &[u8]) -> (HostArena, Bytes) {
     const PAGE_BYTES: usize = 64 << 10;
     let mut memory = vec![0; 2 * PAGE_BYTES];
     let start = memory.as_ptr().align_offset(PAGE_BYTES);
-    let (_, page) = memory.split_at_mut(start);
-    page.split_at_mut(bytes.len()).0.copy_from_slice(bytes);
+    let page = &mut memory[start..];
+    page[..bytes.len()].copy_from_slice(bytes);
     let page = Bytes::from_owner(memory).slice(start..start + PAGE_BYTES);
     let address = page.as_ptr().addr();
     let source = page.slice(..bytes.len());

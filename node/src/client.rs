@@ -433,6 +433,7 @@ mod tests {
                     status,
                     message,
                     hint,
+                    ..
                 } = failure;
                 (status, message.unwrap_or_default(), hint)
             })

@@ -8,7 +8,6 @@
 #![expect(
     clippy::print_stdout,
     clippy::as_conversions,
-    clippy::indexing_slicing,
     reason = "a program that measures: its output is its purpose, and its counts are small"
 )]
 

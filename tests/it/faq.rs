@@ -276,7 +276,7 @@ fn is_covered_elsewhere(text: &str) -> bool {
     }
     let is_cargo = text.starts_with("cargo run ");
     let example = words().skip_while(|word| *word != "--example").nth(1);
-    if let Some(example) = example.filter(|_| is_cargo) {
+    if is_cargo && let Some(example) = example {
         let file = format!("cache/examples/{example}.rs");
         assert!(root().join(&file).is_file(), "{file}");
     }

@@ -28,7 +28,7 @@ fn valid_frame(random: &mut Random) -> Vec<u8> {
     let kind = Kind::REQUESTS.get(random.below(Kind::REQUESTS.len()));
     let kind = kind.copied().unwrap_or(Kind::Load);
     let count = 1 + random.below(12);
-    let keys = (0..count).map(|_| [7; 64].split_at(1 + random.below(64)).0);
+    let keys = (0..count).map(|_| &[7; 64][..1 + random.below(64)]);
     let keys = keys.collect();
     let items = (0..).take(random.below(count + 1)).map(|index| Item {
         index,

@@ -131,14 +131,14 @@ impl Buffer {
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
         let pages = self.pages.as_ref();
-        pages.map_or(&[], |it| it.bytes.as_ref().split_at(self.len).0)
+        pages.map_or(&[], |it| &it.bytes.as_ref()[..self.len])
     }
 }
 
 impl AsMut<[u8]> for Buffer {
     fn as_mut(&mut self) -> &mut [u8] {
         let pages = self.pages.as_mut();
-        pages.map_or(&mut [], |it| it.bytes.as_mut().split_at_mut(self.len).0)
+        pages.map_or(&mut [], |it| &mut it.bytes.as_mut()[..self.len])
     }
 }
 

@@ -249,9 +249,7 @@ impl Claim {
 
     fn new(region: &Arc<Region>, claims: &mut Claims, pages: Pages, exclusive: bool) -> Self {
         for extent in &pages {
-            if let Some((end, readers)) =
-                claims.extents.get_mut(&extent.start).filter(|_| !exclusive)
-            {
+            if !exclusive && let Some((end, readers)) = claims.extents.get_mut(&extent.start) {
                 assert!(
                     *end == extent.end && *readers < WRITER - 1,
                     "pages {extent:?} are read while written"

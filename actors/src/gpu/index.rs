@@ -138,7 +138,7 @@ impl Index {
     /// valid whatever changes.
     pub(super) fn page(&self, from: u32, blocks_max: u32) -> (Vec<GpuBlock>, Option<u32>) {
         let mut first = [0; 32];
-        first.split_at_mut(4).0.copy_from_slice(&from.to_be_bytes());
+        first[..4].copy_from_slice(&from.to_be_bytes());
         let limit = to_usize(blocks_max);
         let mut page = Vec::new();
         let mut last = from;

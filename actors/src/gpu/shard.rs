@@ -217,7 +217,7 @@ impl GpuShard {
         let (blocks, next) = index.page(from, blocks_max);
         let live = blocks.iter().filter(|block| !block.is_expired(now));
         let blocks: Vec<_> = live.map(|block| block.listed(now)).collect();
-        if let Some(watcher) = index.watcher.as_ref().filter(|_| is_announced) {
+        if is_announced && let Some(watcher) = index.watcher.as_ref() {
             for block in &blocks {
                 watcher.listed(self.part, &block.key, block.slot, block.codec);
             }

@@ -117,7 +117,7 @@ impl CacheHandle {
             let bytes = self
                 .disk()
                 .and_then(|disk| disk.payload_bytes(&address.key));
-            if let Some(bytes) = bytes.filter(|_| !is_resident) {
+            if !is_resident && let Some(bytes) = bytes {
                 let Some(left) = bytes_left.checked_sub(bytes) else {
                     break;
                 };
@@ -182,7 +182,10 @@ impl CacheHandle {
 
     /// Keeps blocks that were read from disk there for longer, and copies them into memory in the background.
     pub(super) fn promote_later(&self, domain: Domain, puts: Vec<BlockPut>, is_use: bool) {
-        let Some(tier) = self.inner.disk.as_ref().filter(|_| !puts.is_empty()) else {
+        if puts.is_empty() {
+            return;
+        }
+        let Some(tier) = self.inner.disk.as_ref() else {
             return;
         };
         for put in &puts {
@@ -235,7 +238,10 @@ impl CacheHandle {
 
     /// Returns the disk tier if `shard` is its number in block listings, which is the one after the last host shard's.
     pub(super) fn disk_at(&self, shard: usize) -> Option<&Disk> {
-        self.disk().filter(|_| shard == self.shards())
+        if shard != self.shards() {
+            return None;
+        }
+        self.disk()
     }
 }
 

@@ -176,7 +176,9 @@ impl CacheHandle {
                 hits += 1;
             }
         }
-        if let Some(gpu) = shard.gpu.get().filter(|_| hits > 0) {
+        if hits > 0
+            && let Some(gpu) = shard.gpu.get()
+        {
             gpu.copy(sources, targets).await?;
             shard.count(|counts| counts.hits += hits);
         }

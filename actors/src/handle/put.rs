@@ -211,8 +211,10 @@ impl CacheHandle {
         let Some(first) = run.first() else {
             return Ok(Vec::new());
         };
-        let parent = first.parent.filter(|_| needs_parent);
-        let condition = parent.map_or(Condition::None, |parent| self.after(parent, first));
+        let condition = match first.parent {
+            Some(parent) if needs_parent => self.after(parent, first),
+            _ => Condition::None,
+        };
         self.reserve_blocks(domain, run, condition, deadline).await
     }
 

@@ -100,7 +100,7 @@ impl CacheHandle {
         if kept.limit.is_none() && kept.blocks < keys.len() {
             kept.limit = Some(RetainError::NotCached);
         }
-        for (step, keys) in keys.split_at(kept.blocks).0.chunks(STEP_BLOCKS).enumerate() {
+        for (step, keys) in keys[..kept.blocks].chunks(STEP_BLOCKS).enumerate() {
             let protected = self.protect(domain, keys, deadline).await;
             let protected = protected.unwrap_or_else(|error| RetainedPrefix::cut(0, error.into()));
             if let Some(limit) = protected.limit {
@@ -108,8 +108,7 @@ impl CacheHandle {
                 break;
             }
         }
-        retention
-            .with(|table| table.promise(prompt, blocks.split_at(kept.blocks).0, self.unix_ms()));
+        retention.with(|table| table.promise(prompt, &blocks[..kept.blocks], self.unix_ms()));
         kept
     }
 

@@ -103,7 +103,9 @@ impl CacheHandle {
         };
         let mut reads = Vec::new();
         for (block, lease) in blocks.into_iter().zip(leases) {
-            if let Some(block) = block.filter(|_| lease.is_none()) {
+            if lease.is_none()
+                && let Some(block) = block
+            {
                 reads.push(async move { *lease = gpus.read(&block).await });
             }
         }

@@ -100,7 +100,7 @@ impl BlockWriter {
     ) -> Result<(), TierError> {
         self.copy_with(|pages, checksum| {
             let written = fill(pages).min(pages.len());
-            checksum.update(pages.split_at(written).0);
+            checksum.update(&pages[..written]);
             written
         })
     }

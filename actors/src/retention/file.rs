@@ -102,7 +102,9 @@ fn decode_version_1(bytes: &[u8]) -> Option<Table> {
         // The chain from the last block that the table has already.
         let mut chain = Vec::new();
         let mut next = Some(last);
-        while let Some(key) = next.filter(|_| chain.len() < blocks.len()) {
+        while chain.len() < blocks.len()
+            && let Some(key) = next
+        {
             let (parent, _, bytes) = *blocks.get(&key)?;
             chain.push(block(key, bytes));
             next = parent.filter(|_| !table.contains(&BlockKey::from_bytes(key)));

@@ -203,11 +203,7 @@ impl Table {
                         self.renew(keys_of(later), now_unix_ms);
                         return RetainedPrefix::cut(chain.len() - rest.len(), limit);
                     }
-                    let run = Run::new(
-                        unknown.split_at(fitting.blocks).0,
-                        account.service,
-                        account.domain,
-                    );
+                    let run = Run::new(&unknown[..fitting.blocks], account.service, account.domain);
                     (self.append(parent, run), fitting.blocks)
                 }
             };
@@ -215,7 +211,7 @@ impl Table {
                 run.reserved_until_unix_ms = now_unix_ms.saturating_add(RESERVATION_MS)
             });
             parent = Some(id);
-            rest = rest.split_at(count).1;
+            rest = &rest[count..];
         }
         RetainedPrefix::whole(chain.len())
     }

@@ -40,7 +40,10 @@ impl ShardState {
             .folder
             .as_ref()
             .is_some_and(|folder| folder.phase() == Phase::Released);
-        let Some(any) = gpus.pinning(None).filter(|_| !is_released) else {
+        if is_released {
+            return;
+        }
+        let Some(any) = gpus.pinning(None) else {
             return;
         };
         if !self.attach_folder() {

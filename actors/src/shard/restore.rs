@@ -12,7 +12,10 @@ use crate::MemoryFolder;
 impl ShardState {
     /// Makes the folder's memory this incarnation's pool, if there is a folder. Returns `false` while an earlier one's users hold pages.
     pub(super) fn attach_folder(&mut self) -> bool {
-        let Some(folder) = self.link.folder.as_ref().filter(|_| self.pool.is_none()) else {
+        if self.pool.is_some() {
+            return true;
+        }
+        let Some(folder) = self.link.folder.as_ref() else {
             return true;
         };
         if self.link.port.residue_bytes() > 0 {

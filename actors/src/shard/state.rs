@@ -527,7 +527,9 @@ impl Drop for ShardState {
     fn drop(&mut self) {
         self.incarnation.close_inbox();
         self.close_pool();
-        if let Some(folder) = self.link.folder.as_ref().filter(|_| !self.is_in_step) {
+        if !self.is_in_step
+            && let Some(folder) = self.link.folder.as_ref()
+        {
             let empty = Shard::new(self.link.port.plan.config);
             folder.set_stopped_shard(Some(std::mem::replace(&mut self.shard, empty)));
         }

@@ -155,7 +155,7 @@ impl Parts {
         let part = self.parts.get_mut(usize::from(index))?;
         for (taken, range) in extents.as_slice().iter().enumerate() {
             if !part.free.covers(*range) {
-                part.free(&Extents::Many(extents.as_slice().split_at(taken).0.into()));
+                part.free(&Extents::Many(extents.as_slice()[..taken].into()));
                 return None;
             }
             part.take(range.first, range.pages);

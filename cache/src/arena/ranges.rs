@@ -66,7 +66,9 @@ impl Ranges {
 
     /// Moves the pages of `range` that are in this set to another, which has none of them.
     pub(crate) fn move_to(&mut self, other: &mut Self, range: PageRange) {
-        while let Some(found) = self.last_overlapping(range).filter(|_| range.pages > 0) {
+        while range.pages > 0
+            && let Some(found) = self.last_overlapping(range)
+        {
             let (_, found) = found.split_at(range.first);
             let (found, _) = found.split_at(range.end());
             self.remove(found);
@@ -83,7 +85,9 @@ impl Ranges {
         taken: &mut Vec<PageRange>,
     ) -> u32 {
         let mut done = 0;
-        while let Some(found) = self.longest().filter(|_| done < pages) {
+        while done < pages
+            && let Some(found) = self.longest()
+        {
             // The upper end, so that low pages stay resident and are used again.
             let end = found.end() - found.end() % group;
             let wanted = end.saturating_sub(pages - done);

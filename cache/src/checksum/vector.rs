@@ -51,7 +51,7 @@ pub(super) struct Sums {
 
 impl Sums {
     pub(super) fn key(&self, at: usize) -> &Stripe {
-        let key = self.secret.split_at(at).1.first_chunk();
+        let key = self.secret[at..].first_chunk();
         key.unwrap_or(&[0; STRIPE_BYTES])
     }
 }
@@ -136,7 +136,7 @@ impl Hasher {
 
     pub(super) fn finish(&self) -> u64 {
         if let Some(unused) = SHORT_BYTES_MAX.checked_sub(self.length) {
-            return xxh3_64_with_seed(self.tail.split_at(unused).1, self.seed);
+            return xxh3_64_with_seed(&self.tail[unused..], self.seed);
         }
         let words = |stripe: &Stripe| bytemuck::cast::<Stripe, [[u64; 2]; 4]>(*stripe);
         let pairs = bytemuck::cast::<[u64; 8], [[u64; 2]; 4]>(self.sums.words);
@@ -160,9 +160,9 @@ impl Hasher {
 
     fn append(&mut self, bytes: &[u8]) {
         self.length += bytes.len();
-        let (_, new) = bytes.split_at(bytes.len().saturating_sub(SHORT_BYTES_MAX));
+        let new = &bytes[bytes.len().saturating_sub(SHORT_BYTES_MAX)..];
         self.tail.copy_within(new.len().., 0);
-        let (_, end) = self.tail.split_at_mut(SHORT_BYTES_MAX - new.len());
+        let end = &mut self.tail[SHORT_BYTES_MAX - new.len()..];
         end.copy_from_slice(new);
     }
 

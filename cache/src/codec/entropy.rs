@@ -212,7 +212,7 @@ fn symbol_of(distance: f32) -> u32 {
 fn moments<E: Element>(rows: &[E::Bytes], sums: &mut [f32], squares: &mut [f32]) -> f32 {
     sums.fill(0.0);
     squares.fill(0.0);
-    let (first, _) = rows.split_at(sums.len());
+    let first = &rows[..sums.len()];
     let mut count = 0.0_f32;
     for row in rows.chunks_exact(sums.len()) {
         count += 1.0;

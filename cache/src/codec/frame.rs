@@ -293,7 +293,7 @@ impl Frame {
 }
 
 fn checksum_of(header: &[u8; FRAME_HEADER_BYTES], table: &[u8]) -> u64 {
-    let (covered, _) = header.split_at(COVERED_BYTES);
+    let covered = &header[..COVERED_BYTES];
     xxh3_64(table) ^ xxh3_64(covered)
 }
 

@@ -154,7 +154,7 @@ impl Simd for Portable {
     #[inline(always)]
     fn rank(table: &[u8; 16], bytes: &mut [u8; RANKS]) {
         let mut ranks = [0; RANKS];
-        let (_, after_first) = table.split_at(1);
+        let after_first = &table[1..];
         for entry in after_first {
             for (rank, byte) in ranks.iter_mut().zip(&*bytes) {
                 *rank += u8::from(*byte >= *entry);

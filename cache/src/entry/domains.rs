@@ -53,7 +53,7 @@ struct Domain {
 
 impl Domain {
     fn prefix(&self) -> &[u8] {
-        self.bytes.split_at(usize::from(self.length)).0
+        &self.bytes[..usize::from(self.length)]
     }
 }
 
@@ -91,7 +91,7 @@ impl Domains {
             DomainId(u32::try_from(self.all.len() - 1).unwrap_or(u32::MAX))
         });
         if let Some(domain) = self.all.get_mut(id.index()) {
-            let (bytes, _) = domain.bytes.split_at_mut(prefix.len());
+            let bytes = &mut domain.bytes[..prefix.len()];
             bytes.copy_from_slice(prefix);
             domain.length = u8::try_from(prefix.len()).debug_unwrap_or(0);
         }

@@ -49,7 +49,7 @@ impl Name {
 
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
-            Self::Short(length, bytes) => bytes.split_at(usize::from(*length)).0,
+            Self::Short(length, bytes) => &bytes[..usize::from(*length)],
             Self::Long(bytes) => bytes,
         }
     }

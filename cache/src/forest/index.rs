@@ -10,7 +10,6 @@
 //! - There are 256 tables whose shares of the keys range from one to two, so they double at different times. No insert waits for
 //!   a million entries to move, and memory stays near 11.6 bytes per entry, where equal shares would swing between 8 and 16.
 #![expect(
-    clippy::indexing_slicing,
     clippy::as_conversions,
     reason = "groups are indexed modulo their number, slots below ten, parts by a table that holds only parts; \
               conversions cut hash bits on purpose or widen"

@@ -1,8 +1,5 @@
 //! Longest-prefix matching. It uses what each found block proves about its ancestors to look up few keys, and is read-only.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "positions are below keys.len() by the bounds that each loop keeps"
-)]
+// Indices are in range: positions are below keys.len() by the bounds that each loop keeps.
 
 use crate::forest::vertex::{NONE, Vertex};
 use crate::forest::{BlockId, Forest};

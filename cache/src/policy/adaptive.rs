@@ -24,10 +24,7 @@
 //!    evicting such blocks by score leaves gaps in every prefix. They are therefore evicted in exact LRU order, and only the
 //!    oldest competes with the chains. They share one class, so that its score reflects the end of the queue and not one block's
 //!    history.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "every id is reached when it is admitted; lists of leaves are two"
-)]
+// Indices are in range: every id is reached when it is admitted; lists of leaves are two.
 
 use std::collections::VecDeque;
 use std::fmt;

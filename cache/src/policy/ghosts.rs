@@ -7,7 +7,6 @@
 //! amortized O(1). Keys with equal hashes are confused with each other. With 64 bits and millions of ghosts, that happens in one
 //! of a million caches, and costs only a wrong guess.
 #![expect(
-    clippy::indexing_slicing,
     clippy::as_conversions,
     reason = "places are taken modulo the table's length, and the table names only entries that are in the ring"
 )]

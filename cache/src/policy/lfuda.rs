@@ -12,10 +12,7 @@
 //!
 //! Blocks of equal merit form a list, coldest first. A B-tree maps each distinct merit to its list; there are few, because merits
 //! differ by use counts.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "every id is reached when it is admitted"
-)]
+// Indices are in range: every id is reached when it is admitted.
 
 use std::collections::BTreeMap;
 

@@ -87,10 +87,7 @@ pub(crate) struct Queues {
     clock: u64,
 }
 
-#[expect(
-    clippy::indexing_slicing,
-    reason = "ids are reached when they are admitted; queues are below the number given at the start"
-)]
+// Indices are in range: ids are reached when they are admitted; queues are below the number given at the start.
 impl Queues {
     pub(crate) fn new(queues: usize) -> Self {
         debug_assert!(queues <= QUEUES_MAX, "a node names its queue in four bits");

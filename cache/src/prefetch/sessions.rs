@@ -67,7 +67,10 @@ pub(super) struct Sessions {
 impl Sessions {
     /// Records a request, which starts or continues a conversation.
     pub(super) fn arrive(&mut self, arrival: &Arrival, now: Now) {
-        let Some(name) = arrival.session.filter(|_| !arrival.chain.is_empty()) else {
+        if arrival.chain.is_empty() {
+            return;
+        }
+        let Some(name) = arrival.session else {
             return;
         };
         let id = (arrival.arena, name);

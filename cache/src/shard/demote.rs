@@ -156,7 +156,7 @@ impl Shard {
         }
         let mut bytes = self.demoting.bytes;
         let mut limit = self.budget.bytes_max;
-        if let Some(quota) = quota.filter(|_| is_over_quota) {
+        if is_over_quota && let Some(quota) = quota {
             limit = quota.bytes_max.min(limit);
             let own = self
                 .demoting

@@ -113,7 +113,7 @@ impl Shard {
         let is_released = hold.held < hold.keys.len();
         // A mark would evict the block that the late save continues from.
         let is_parent = is_released && present <= hold.held;
-        if let Some(id) = last_held.filter(|_| !is_parent) {
+        if !is_parent && let Some(id) = last_held {
             self.marks.last_number += 1;
             let mark = Mark {
                 holder: Arc::downgrade(&hold.holder.0),
@@ -123,7 +123,7 @@ impl Shard {
             self.marks.insert(id, mark);
         }
         let absent = AbsentBlocks {
-            keys: hold.keys.split_at(present).1,
+            keys: &hold.keys[present..],
             parent: last_present,
             depth: present,
             used: hold.used.saturating_sub(present),

@@ -164,7 +164,9 @@ fn tools(prefix: &str, seed: u64) -> bool {
     let mut failed = 0;
     let mut skipped = 0;
     for tool in TOOLS.iter().filter(|tool| tool.name.starts_with(prefix)) {
-        let outcome = if let Some(reason) = missing.as_ref().filter(|_| tool.privileged) {
+        let outcome = if tool.privileged
+            && let Some(reason) = missing.as_ref()
+        {
             Err(anyhow::anyhow!("not tried: {reason}"))
         } else if let Some(reason) = (tool.lacks)() {
             skipped += 1;

@@ -72,7 +72,9 @@ impl Prompts {
 
     /// Responds to a pin or release of this many chains, and records it if the prompt is moving.
     pub(crate) fn changed(&self, id: u64, request: Request, chains: usize) -> Response {
-        if let Some(change) = self.moving.lock().get_mut(&id).filter(|_| chains > 0) {
+        if let Some(change) = self.moving.lock().get_mut(&id)
+            && chains > 0
+        {
             *change = Some(request);
         }
         Response::Changed(chains)

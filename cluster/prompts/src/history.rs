@@ -29,7 +29,7 @@ static DEPTHS: LazyLock<Vec<usize>> = LazyLock::new(|| {
 /// The depths and hashes of those blocks that get entries, of a part of a chain that begins at depth `first`. The last block gets one.
 pub(crate) fn steps(hashes: &[u64], first: usize) -> impl Iterator<Item = (usize, u64)> {
     let last = (first + hashes.len()).saturating_sub(1);
-    let depths = DEPTHS.split_at(DEPTHS.partition_point(|it| *it < first)).1;
+    let depths = &DEPTHS[DEPTHS.partition_point(|it| *it < first)..];
     let depths = depths.iter().copied().take_while(move |it| *it < last);
     let depths = depths.chain([last]);
     depths.filter_map(move |depth| Some((depth, *hashes.get(depth.checked_sub(first)?)?)))

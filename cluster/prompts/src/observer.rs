@@ -171,12 +171,12 @@ impl Observer {
             self.history.set(hash ^ store.space, entry);
         }
         let chain = HashedChain {
-            hashes: store.hashes.split_at(seen).1,
+            hashes: &store.hashes[seen..],
             first: store.first + seen,
             block_tokens: store.block_tokens,
             block_bytes: self.with_twins(store.block_bytes),
         };
-        if let Some(curve) = self.curve.as_mut().filter(|_| is_unseen) {
+        if is_unseen && let Some(curve) = self.curve.as_mut() {
             curve.store(&chain);
         }
     }
@@ -199,7 +199,7 @@ impl Observer {
         };
         // Windows and states have no history.
         miss.add(MissReason::Unknown, tokens(cached.saturating_sub(usable)));
-        let missed = |from: usize| steps(lookup.hashes.split_at(from).1, from);
+        let missed = |from: usize| steps(&lookup.hashes[from..], from);
         let mut seen = missed(cached)
             .filter_map(|(depth, hash)| Some((depth, self.history.get(hash ^ lookup.space)?)));
         let mut end = cached;
@@ -240,7 +240,9 @@ impl Observer {
         };
         miss.add(rest, tokens(lookup.hashes.len() - end));
         // No cache has a part of a block, so a prompt whose blocks all hit has missed nothing.
-        if let Some(engine) = lookup.engine.filter(|_| !miss.tokens.is_empty()) {
+        if !miss.tokens.is_empty()
+            && let Some(engine) = lookup.engine
+        {
             miss.add(rest, engine.tail_tokens.into());
         }
         miss

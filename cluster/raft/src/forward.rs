@@ -400,7 +400,10 @@ impl Consensus {
         deadline: Deadline,
     ) -> bool {
         let view = self.view();
-        let Some(cluster) = view.cluster().filter(|_| view.members().is_present(me)) else {
+        if !view.members().is_present(me) {
+            return false;
+        }
+        let Some(cluster) = view.cluster() else {
             return false;
         };
         let request = ForwardRequest::WasRemoved {

@@ -66,7 +66,7 @@ impl<'a> ErasedFilter<'a> {
 
     pub(super) fn is_erased(&mut self, item: &Item) -> bool {
         if !self.is_current() {
-            *self = Self::new(self.node, self.manifest);
+            *self = Self::new(self.stores, self.manifest);
         }
         let name = match item {
             // An erasure leaves the entries that clients wrote themselves.

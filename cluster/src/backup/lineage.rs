@@ -166,7 +166,10 @@ impl<'a> Lineage<'a> {
 
     async fn write_run(&mut self) -> Result<(), BackupError> {
         let run = std::mem::take(&mut self.run);
-        let Some(domain) = self.domain.filter(|_| !run.is_empty()) else {
+        if run.is_empty() {
+            return Ok(());
+        }
+        let Some(domain) = self.domain else {
             return Ok(());
         };
         self.write_single().await?;

@@ -95,7 +95,9 @@ impl Plan {
             };
             plan.domains.push(restored);
         }
-        if let Some(name) = service.filter(|_| plan.commands.is_empty()) {
+        if plan.commands.is_empty()
+            && let Some(name) = service
+        {
             return Err(BackupError::Mismatch(format!("it has no service {name:?}")));
         }
         // Tokens are not restored into the cluster that made the backup: those that it lacks were revoked.

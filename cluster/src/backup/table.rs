@@ -91,7 +91,7 @@ impl<const N: usize> Table<N> {
         self.rows.push(row)?;
         self.chains.push([0; 16])?;
         self.add_bucket()?;
-        let (key, _) = row.split_at(32);
+        let key = &row[..32];
         self.link(number, xxh3_64(key))?;
         Ok(number)
     }

@@ -102,6 +102,7 @@ impl Branch {
             .choose(domain, chain, first, &mut survey, affinity, deadline)
             .await?;
         branch.select(ranked, &survey, first, block_bytes);
+        // Copying the head must leave time for the branch's own blocks.
         let deadline = clock.deadline(clock.remaining(deadline) / 2);
         branch.settle(chain, survey, deadline).await;
         Ok(branch)
@@ -182,11 +183,16 @@ impl Branch {
     ) -> Option<&'a BlockPut> {
         let mut fork = None;
         for (put, is_known) in run.iter().zip(are_known) {
-            if std::mem::replace(&mut self.follows_known, is_known) && !is_known {
+            if self.follows_known && !is_known {
                 fork = Some(put);
             }
+            self.follows_known = is_known;
         }
-        let fork = fork.filter(|_| !self.is_named && !self.router.is_alone())?;
+        // Neither needs a record: each named block has one, and a standalone node has no directory.
+        if self.is_named || self.router.is_alone() {
+            return None;
+        }
+        let fork = fork?;
         self.first = Some(fork.address);
         self.is_fork = true;
         self.announce();
@@ -313,8 +319,10 @@ impl Branch {
             Admission::Settled(stored) => Some(stored),
         });
         let settled: Vec<Option<Stored>> = settled.collect();
-        let is_listed = self.listing(run) != Listing::Optional;
-        let listed = run.first().filter(|_| is_listed).map(|put| &put.address);
+        let listed = match self.listing(run) {
+            Listing::Optional => None,
+            Listing::Required | Listing::Committed => run.first().map(|put| &put.address),
+        };
         let local = &self.router.writer.local;
         let commit = BlockWriter::commit_run(writers, deadline);
         let committed = local.listing(&self.domain, listed, commit, deadline);
@@ -437,11 +445,14 @@ impl Branch {
             self.nodes
                 .retain(|kept| kept != node || taken(codes) == run.len());
         }
-        if let Some(last) = run.last().filter(|_| self.nodes.len() > 1) {
+        if self.nodes.len() > 1
+            && let Some(last) = run.last()
+        {
             let parts = &self.router.parts;
             let copies = (self.nodes.clone(), parts.clock.deadline(LISTED_WITHIN));
             parts.reports.copied.lock().record(last.address.key, copies);
         }
+        // Of equal ones, `max_by_key` returns the last, and the first node should speak for the branch.
         results
             .into_iter()
             .rev()

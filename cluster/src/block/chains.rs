@@ -46,7 +46,7 @@ pub struct ChainWriter {
 }
 
 impl Inner {
-    async fn locate_chain(
+    pub(super) async fn locate_chain(
         &self,
         domain: &Domain,
         chain: &[BlockAddress],

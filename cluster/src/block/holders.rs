@@ -34,7 +34,10 @@ impl Inner {
         &self,
         chain: &[BlockAddress],
     ) -> Option<(usize, Vec<NodeId>)> {
-        let last = chain.last().filter(|_| !self.is_alone())?;
+        if self.is_alone() {
+            return None;
+        }
+        let last = chain.last()?;
         let now = self.parts.clock.now();
         let mut valid_until = self.parts.clock.deadline(SEARCH_VALID_FOR);
         let mut rest = chain;
@@ -49,7 +52,7 @@ impl Inner {
             rest = match known.filter(|it| address != last && !it.valid_until.passed(now)) {
                 Some(search) => {
                     valid_until = valid_until.min(search.valid_until);
-                    rest.split_at(rest.len().saturating_sub(search.unlisted)).0
+                    &rest[..rest.len().saturating_sub(search.unlisted)]
                 }
                 None => before,
             };
@@ -109,7 +112,7 @@ impl Inner {
             return Vec::new();
         };
         let mut nodes = self.sample(last.clone(), chain);
-        let mut before = chain.split_at(depth).0;
+        let mut before = &chain[..depth];
         while let Some((earlier, holders)) = self.deepest_listed(before)
             && depth - before.len() < NEAR_BLOCKS
         {
@@ -118,7 +121,7 @@ impl Inner {
                 nodes.extend(sampled.filter(|node| !last.contains(node)));
                 break;
             }
-            before = before.split_at(earlier).0;
+            before = &before[..earlier];
         }
         nodes
     }
@@ -133,9 +136,11 @@ impl Inner {
         }
         if holders.len() > FEW_HOLDERS.max(copies) {
             let later = holders.split_off(copies);
-            let drawn = chain.last().map_or(0, |last| usize::from(last.key.slot()));
-            let drawn = later.get(drawn % later.len());
-            holders.extend(drawn.filter(|_| !holders.contains(&me) && !later.contains(&me)));
+            let has_head = holders.contains(&me) || later.contains(&me);
+            if !has_head {
+                let drawn = chain.last().map_or(0, |last| usize::from(last.key.slot()));
+                holders.push(later[drawn % later.len()]);
+            }
         }
         holders.retain(|node| *node != me);
         holders

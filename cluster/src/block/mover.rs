@@ -206,7 +206,9 @@ impl BlockMover {
         }
         for frame in inner.frames(copies) {
             // In ticks, since the drain may end or get another limit.
-            while let Some(wait) = inner.wait().filter(|_| self.progress().is_draining) {
+            while self.progress().is_draining
+                && let Some(wait) = inner.wait()
+            {
                 let tick = Duration::from_millis(inner.parts.options.move_tick_ms);
                 tokio::time::sleep(wait.min(tick)).await;
             }
@@ -353,7 +355,7 @@ impl Inner {
         let mut checked = 0;
         let mut next = from;
         let is_planned = !self.round.lock().planned.is_empty();
-        if let Some(from) = from.filter(|_| !is_planned) {
+        if !is_planned && let Some(from) = from {
             let Some(planned) = self.plan_page(shard, from, &view).await else {
                 return Some(Duration::from_millis(self.parts.options.move_tick_ms));
             };
@@ -509,9 +511,11 @@ impl Inner {
 
     /// Prepares a block for sending; `None` if it cannot be sent.
     fn copy_of(&self, listed: Listed) -> Option<Copy> {
-        let fits = listed.payload_bytes <= u64::from(Limits::BULK.payload_bytes_max);
+        if listed.payload_bytes > u64::from(Limits::BULK.payload_bytes_max) {
+            return None;
+        }
         Some(Copy {
-            tag: self.parts.arenas.tag(listed.arena).filter(|_| fits)?,
+            tag: self.parts.arenas.tag(listed.arena)?,
             arena: listed.arena,
             address: BlockAddress {
                 key: listed.key,

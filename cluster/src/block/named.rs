@@ -129,7 +129,9 @@ impl Inner {
         };
         let mut chain = vec![last];
         let mut seen = BTreeSet::from([last.key]);
-        while let Some(&first) = chain.last().filter(|_| chain.len() < ANCESTORS_MAX) {
+        while chain.len() < ANCESTORS_MAX
+            && let Some(&first) = chain.last()
+        {
             let found = self.ancestors(node, domain, first, deadline).await;
             let found = found.unwrap_or_default();
             let is_complete = found.len() < NAMES_MAX;
@@ -178,7 +180,8 @@ pub(super) async fn ancestors_here(
 ) -> Result<Vec<BlockAddress>, RequestError> {
     let mut found = Vec::new();
     let mut next = Some(key);
-    while let Some(key) = next.filter(|_| found.len() < NAMES_MAX)
+    while found.len() < NAMES_MAX
+        && let Some(key) = next
         && let Some((block, _)) = cache.describe(key, deadline).await?
         && block.arena == domain.arena
     {

@@ -192,7 +192,7 @@ impl BlockReader<'_> {
             counted_by,
             ..
         } = *self;
-        let items = request.items.split_at(range.end).0.split_at(range.start).1;
+        let items = &request.items[range];
         self.in_flight.push_back(Box::pin(async move {
             let window = Window {
                 domain: request.domain,

@@ -179,7 +179,7 @@ impl Inner {
         if let Some(arena) = self.arenas.arena(header.domain) {
             let deadline = self.deadline(header.within_ms);
             let domain = domain_of(header.domain, arena);
-            let (wanted, _) = addresses.split_at(self.frame_length(&addresses, bytes_max));
+            let wanted = &addresses[..self.frame_length(&addresses, bytes_max)];
             if let Ok(blocks) = self
                 .cache
                 .lend(&domain, wanted, !header.is_counted, deadline)

@@ -32,6 +32,8 @@ const ROUND_BLOCKS_MAX: usize = 8 * NAMES_MAX;
 /// Most rounds of probes for each [`ROUNDS_BLOCKS`] of a chain: enough to follow one of which the directory lists no block.
 const ROUNDS_MAX: usize = 96;
 const ROUNDS_BLOCKS: usize = 65_536;
+/// What a node that did not respond counts as probed for, so that neither a later round nor the directory brings it back.
+const ALL_DEPTHS: Range<usize> = 0..usize::MAX;
 
 /// Why a probe has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +107,7 @@ impl Survey {
 
     /// The nodes that did not respond to a probe.
     pub(super) fn silent(&self) -> Vec<NodeId> {
-        let silent = self.probed.iter().filter(|(_, it)| it.end == usize::MAX);
+        let silent = self.probed.iter().filter(|(_, it)| *it == ALL_DEPTHS);
         Vec::from_iter(BTreeSet::from_iter(silent.map(|(node, _)| *node)))
     }
 
@@ -153,11 +155,8 @@ impl Inner {
         survey: &mut Survey,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let mut is_here = self
-            .parts
-            .cache
-            .contains(chain.split_at(first).1, deadline)
-            .await?;
+        let mut is_here = self.parts.cache.contains(&chain[first..], deadline).await?;
+        // `held` runs from the chain's end backwards.
         is_here.reverse();
         survey.held.insert(self.parts.me, is_here);
         Ok(())
@@ -383,7 +382,7 @@ impl Inner {
                 Err(ProbeFailure::Refused) => survey.end..survey.end + 1,
                 Err(ProbeFailure::NoResponse) => {
                     silent.insert(node);
-                    0..usize::MAX
+                    ALL_DEPTHS
                 }
             };
             survey.probed.push((node, depths));

@@ -250,7 +250,10 @@ impl Stores {
         self.disk.end_skipped().await;
         self.save_disk_state(Deadline::NEVER).await;
         // An empty disk has nothing left to replay. A kept one has not erased its rows yet.
-        let position = after.filter(|_| is_kept).unwrap_or(until);
+        let position = match after {
+            Some(after) if is_kept => after,
+            _ => until,
+        };
         let cursor = self.cursor(view, position);
         if cursor != self.disk.cursor {
             save_cursor(disk, cursor).await;

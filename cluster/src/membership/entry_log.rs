@@ -26,7 +26,7 @@ impl Stores {
         let first = view.slots().get(0);
         let is_new =
             self.local.transports.is_none() && first.is_some_and(|it| it.ownership.epoch.0 == 0);
-        if let Some(log) = log.filter(|_| is_new) {
+        if is_new && let Some(log) = log {
             let node = self.local.me;
             let epoch = log.reserved();
             commands.push(Command::SlotsResume { node, epoch });

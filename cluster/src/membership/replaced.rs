@@ -43,7 +43,10 @@ impl Joining {
         let view = self.local.consensus.view();
         // The store of a full member has a vote, whatever the settings say now.
         let was_full = view.members().full().any(|(node, _)| node == self.local.me);
-        let Some(own) = view.cluster().filter(|_| !was_full) else {
+        if was_full {
+            return false;
+        }
+        let Some(own) = view.cluster() else {
             return false;
         };
         let Origin::Join(seeds) = self.origin.lock().clone() else {

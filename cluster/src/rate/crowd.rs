@@ -47,10 +47,7 @@ impl<T: Record> ClientTable<T> {
     }
 
     /// Returns a client's record. A new one replaces the record in its set that expires first.
-    #[expect(
-        clippy::indexing_slicing,
-        reason = "there is a set, and places of a set are numbered by itself"
-    )]
+    // Indices are in range: there is a set, and places of a set are numbered by itself.
     pub fn of(&mut self, client: &ClientKey) -> &mut T {
         let at = self.set_of(client);
         let set = self.sets[at].get_or_insert_default();

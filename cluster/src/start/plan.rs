@@ -130,7 +130,10 @@ fn quotas(settings: &ultrakv_config::Settings) -> BTreeMap<String, Quota> {
 /// `[::]` in place of `0.0.0.0`, if the name that peers dial has only IPv6 addresses.
 fn listen_address(bind: SocketAddr, advertised: Option<&str>) -> SocketAddr {
     let is_any = bind.ip() == Ipv4Addr::UNSPECIFIED;
-    let Some(advertised) = advertised.filter(|_| is_any) else {
+    if !is_any {
+        return bind;
+    }
+    let Some(advertised) = advertised else {
         return bind;
     };
     // A pod's full name may not be in DNS yet, but its first label is in /etc/hosts.

@@ -135,7 +135,8 @@ struct FilePart<'a> {
 impl Read for FilePart<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let left = to_usize(self.range.end - self.range.start);
-        let (buffer, _) = buffer.split_at_mut(left.min(buffer.len()));
+        let length = left.min(buffer.len());
+        let buffer = &mut buffer[..length];
         self.storage
             .read(&File::Entries.name(), self.range.start, buffer)?;
         self.range.start += to_u64(buffer.len());

@@ -216,7 +216,10 @@ impl Store {
             let mut state = self.state.lock();
             let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
             let oldest = state.index.order.front().copied();
-            let Some(oldest) = oldest.filter(|_| spare < bytes + writer.spare_bytes()) else {
+            if spare >= bytes + writer.spare_bytes() {
+                return;
+            }
+            let Some(oldest) = oldest else {
                 return;
             };
             if keeps_used && state.index.defer_first() {
@@ -483,7 +486,9 @@ impl State {
         let mut bytes = to_u64(2 * HEADER_BYTES);
         while let Some(key) = self.order.pop_front() {
             // A key that was forgotten and offered again is in `order` twice.
-            if let Some(block) = self.queued.get(&key).filter(|_| keys.insert(key)) {
+            if let Some(block) = self.queued.get(&key)
+                && keys.insert(key)
+            {
                 batch.push(Arc::clone(block));
                 bytes += block.record.stored_bytes();
             }

@@ -151,7 +151,7 @@ async fn get_entry(
     let headers = response.headers_mut();
     let octets = HeaderValue::from_static("application/octet-stream");
     headers.insert(header::CONTENT_TYPE, octets);
-    if let Some(tag) = tag(version).filter(|_| has_tag) {
+    if has_tag && let Some(tag) = tag(version) {
         headers.insert(header::ETAG, tag);
     }
     let class = match class {
@@ -259,7 +259,9 @@ async fn put_entry(
     let mut response = response_with(body);
     let json = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, json);
-    if let Some(tag) = tag(version).filter(|_| !params.parts) {
+    if !params.parts
+        && let Some(tag) = tag(version)
+    {
         response.headers_mut().insert(header::ETAG, tag);
     }
     Ok(response)

@@ -67,7 +67,7 @@ impl Source for Bytes {
         buffer: &mut [u8],
     ) -> Poll<Result<usize, Problem>> {
         let length = buffer.len().min(self.len());
-        self.copy_to_slice(buffer.split_at_mut(length).0);
+        self.copy_to_slice(&mut buffer[..length]);
         Poll::Ready(Ok(length))
     }
 
@@ -158,7 +158,9 @@ impl<'a> Upload<'a> {
             .share(run.iter().map(|put| put.header.payload_bytes).sum())
             .await;
         let mut admissions = None;
-        if let Some(writer) = writer.filter(|_| share.is_some()) {
+        if share.is_some()
+            && let Some(writer) = writer
+        {
             admissions = retry(state, deadline, || writer.reserve(&run, deadline)).await?;
         }
         Ok(Self::new(state, domain, run, admissions, share, deadline))
@@ -195,10 +197,11 @@ impl<'a> Upload<'a> {
             }
         });
         let blocks: Vec<Incoming> = blocks.collect();
+        let keeps_nothing = blocks.iter().all(|it| matches!(it.sink, Sink::Discard(_)));
         Self {
             state,
             domain,
-            share: share.filter(|_| blocks.iter().any(|it| !matches!(it.sink, Sink::Discard(_)))),
+            share: if keeps_nothing { None } else { share },
             puts,
             blocks,
             current: 0,
@@ -382,7 +385,7 @@ impl<'a> Upload<'a> {
                 |source: &mut dyn Source, buffer: &mut [u8]| -> Poll<Result<usize, Problem>> {
                     let length = ready!(source.poll_read(context, buffer))?;
                     if let Some(checksum) = &mut self.checksum {
-                        checksum.update(buffer.split_at(length).0);
+                        checksum.update(&buffer[..length]);
                     }
                     Poll::Ready(Ok(length))
                 };
@@ -395,11 +398,11 @@ impl<'a> Upload<'a> {
                             return length;
                         }
                         RECEIVE_BUFFER.with_borrow_mut(|buffer| {
-                            polled = read(source, buffer.split_at_mut(pages.len()).0);
+                            polled = read(source, &mut buffer[..pages.len()]);
                             let Poll::Ready(Ok(length)) = polled else {
                                 return 0;
                             };
-                            stored.copy(buffer.split_at(length).0, pages);
+                            stored.copy(&buffer[..length], pages);
                             length
                         })
                     };
@@ -409,13 +412,13 @@ impl<'a> Upload<'a> {
                     polled
                 }
                 Sink::Buffer(buffer, stored) => {
-                    let rest = buffer.as_mut().split_at_mut(block.received).1;
-                    let piece = rest.split_at_mut(wanted).0;
+                    let rest = &mut buffer.as_mut()[block.received..];
+                    let piece = &mut rest[..wanted];
                     if !is_checked && let Some(length) = source.copy_at_once(piece, stored) {
                         Poll::Ready(Ok(length))
                     } else {
                         let length = ready!(read(source, piece))?;
-                        stored.update(piece.split_at(length).0);
+                        stored.update(&piece[..length]);
                         Poll::Ready(Ok(length))
                     }
                 }
@@ -425,10 +428,11 @@ impl<'a> Upload<'a> {
                         .pools
                         .take_heap(end - payload.len(), &mut self.heap)?;
                     payload.resize(end, 0);
-                    read(source, payload.split_at_mut(block.received).1)
+                    read(source, &mut payload[block.received..])
                 }
-                Sink::Discard(_) => RECEIVE_BUFFER
-                    .with_borrow_mut(|buffer| read(source, buffer.split_at_mut(wanted).0)),
+                Sink::Discard(_) => {
+                    RECEIVE_BUFFER.with_borrow_mut(|buffer| read(source, &mut buffer[..wanted]))
+                }
             };
             block.received += ready!(polled)?;
         }
@@ -450,7 +454,7 @@ impl<'a> Upload<'a> {
                 Sink::Buffer(buffer, _) => {
                     let unused = buffer.capacity() - block.received;
                     drop(self.heap.as_mut().and_then(|heap| heap.split(unused)));
-                    Sink::Heap(buffer.as_ref().split_at(block.received).0.to_vec())
+                    Sink::Heap(buffer.as_ref()[..block.received].to_vec())
                 }
                 sink => sink,
             };

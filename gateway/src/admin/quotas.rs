@@ -136,7 +136,10 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
     let known = state.settings.services.get(service);
     // The services of a share group add up their quotas.
     let is_alone = known.is_some_and(|service| service.share_group.is_none());
-    let Some(engine) = state.engine.as_ref().filter(|_| is_alone) else {
+    if !is_alone {
+        return Ok(());
+    }
+    let Some(engine) = state.engine.as_ref() else {
         return Ok(());
     };
     let info = engine.info();

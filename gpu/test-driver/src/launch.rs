@@ -1,9 +1,6 @@
 //! Runs a kernel. The threads of a block run one after the other, and every access is checked.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "the parser has allocated every register"
-)]
+// Indices are in range: the parser has allocated every register.
 
 use std::sync::Arc;
 

@@ -2,10 +2,7 @@
 //!
 //! Keys and values are rounded and stored in exactly the payload order of a cache block, so importing or exporting a block is one
 //! pass over its bytes. The cache grows by whole blocks.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "offsets are computed from the geometry that the blocks were allocated with"
-)]
+// Indices are in range: offsets are computed from the geometry that the blocks were allocated with.
 
 use bytemuck::NoUninit;
 use half::slice::{HalfBitsSliceExt, HalfFloatSliceExt};

@@ -137,7 +137,6 @@ impl Decoder {
     /// Hidden states of tokens before the first layer.
     #[expect(
         clippy::as_conversions,
-        clippy::indexing_slicing,
         reason = "prompts are checked against the vocabulary, and sampled tokens are indices into it"
     )]
     fn embed(&self, tokens: &[u32], first: usize) -> Rows {

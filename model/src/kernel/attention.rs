@@ -3,10 +3,7 @@
 //! Summation order: scores are 16-lane inner products over the head; the sum of exponentials is 16-lane over the positions from
 //! the start of the query's span; values are added sequentially by position. The result does not depend on the block size, on
 //! positions after the query (they are never read, so there is no mask), or on how a block was filled.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "blocks have the length that their geometry implies; positions are below the filled count"
-)]
+// Indices are in range: blocks have the length that their geometry implies; positions are below the filled count.
 
 use core::ops::Range;
 

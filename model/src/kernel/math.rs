@@ -1,8 +1,5 @@
 //! Elementary functions and sums with one fixed order, written so that compilers vectorise them.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "lanes are arrays of constant length indexed by constants and loop counters below it"
-)]
+// Indices are in range: lanes are arrays of constant length indexed by constants and loop counters below it.
 
 use super::isa::{LANES, Lanes};
 

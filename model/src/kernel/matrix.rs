@@ -2,10 +2,7 @@
 //!
 //! Summation order: sequential over the inner dimension, from zero, with fused multiply-add, and the bias (if any) last. Each
 //! output has one accumulator, so a row's outputs are bit-identical in a batch of 1 row and of 64.
-#![expect(
-    clippy::indexing_slicing,
-    reason = "panels and tiles are cut from buffers whose lengths are computed from the same dimensions"
-)]
+// Indices are in range: panels and tiles are cut from buffers whose lengths are computed from the same dimensions.
 
 use rayon::prelude::*;
 

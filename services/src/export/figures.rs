@@ -90,7 +90,7 @@ pub(super) fn missing(written: &[String], shown: &[String]) -> Vec<String> {
 /// The sign before a figure, and its runs of digits.
 fn parts(figure: &str) -> impl Iterator<Item = &str> {
     let number = figure.trim_start_matches(['*', '>']);
-    let (sign, _) = figure.split_at(figure.len() - number.len());
+    let sign = &figure[..figure.len() - number.len()];
     let parts = std::iter::once(sign).chain(number.split(MARKS));
     parts.filter(|part| !part.is_empty())
 }

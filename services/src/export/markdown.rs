@@ -148,8 +148,8 @@ fn spans(spans: &[Span]) -> String {
         // Emphasis markers must touch the text, so whitespace at a span's ends goes outside them.
         let from_start = span.text.trim_start();
         let inner = from_start.trim_end();
-        let (lead, _) = span.text.split_at(span.text.len() - from_start.len());
-        let (_, tail) = from_start.split_at(inner.len());
+        let lead = &span.text[..span.text.len() - from_start.len()];
+        let tail = &from_start[inner.len()..];
         out.push_str(&breaks(lead));
         if !inner.is_empty() {
             out.push_str(&styled(inner, span));

@@ -29,7 +29,10 @@ fn drive(run: &mut Run, output: impl Fn(&Start, u64) -> Result<Value, String>) -
             .iter()
             .position(|effect| matches!(effect, Effect::Start(_)))
         else {
-            let Some(wake_ms) = run.next_wake_ms().filter(|_| !run.status().has_ended()) else {
+            if run.status().has_ended() {
+                break;
+            }
+            let Some(wake_ms) = run.next_wake_ms() else {
                 break;
             };
             now_ms = now_ms.max(wake_ms);

@@ -4,11 +4,6 @@
 //! Their shards report blocks, half additions and half removals, with one batch in flight per shard, as on a node. This process
 //! starts and coordinates them and aggregates the results.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "JSON that lacks a name reads as null, which is then an error of its own"
-)]
-
 mod drive;
 mod member;
 mod shard;

@@ -3,7 +3,6 @@
 
 #![expect(
     clippy::panic,
-    clippy::indexing_slicing,
     reason = "a test fails by panicking, in its helpers too"
 )]
 

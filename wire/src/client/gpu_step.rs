@@ -42,7 +42,7 @@ impl GpuStep {
         let [0, 0, 0, 0, _, ..] = body else {
             return Ok(None);
         };
-        let body = &mut body.split_at(size_of::<u32>()).1;
+        let body = &mut &body[size_of::<u32>()..];
         let version = body.try_get_u16_le()?;
         let number = body.try_get_u16_le()?;
         let gpu = array(body)?;

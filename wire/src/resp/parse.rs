@@ -154,7 +154,7 @@ impl Parser {
             return Ok(None);
         };
         let end = std::mem::take(&mut self.position) + offset;
-        let args = args(input.split_at(end).0).ok_or(ParseError::Quotes)?;
+        let args = args(&input[..end]).ok_or(ParseError::Quotes)?;
         input.advance(end + 1);
         Ok(Some(Frame::Command(args)))
     }

@@ -226,7 +226,7 @@ fn rank(table: &[u8; 16], bytes: &mut [u8; 32]) {
     // SAFETY: 32 bytes are read from an array of 32.
     let own = unsafe { x86::_mm256_loadu_si256(bytes.as_ptr().cast()) };
     let mut ranks = x86::_mm256_setzero_si256();
-    let (_, after_first) = table.split_at(1);
+    let after_first = &table[1..];
     for entry in after_first {
         let entry = x86::_mm256_set1_epi8(entry.cast_signed());
         // All ones (minus one) where the byte is at least the entry.

@@ -24,7 +24,9 @@ impl Adaptive {
                     parent.gain_child();
                 }
                 self.add_ghost(parent_hash, parent);
-            } else if let Some(parent) = absent.parent.filter(|_| known.is_none()) {
+            } else if known.is_none()
+                && let Some(parent) = absent.parent
+            {
                 self.gain_absent_child(parent);
             }
             turn = self.turn_of_child(history);

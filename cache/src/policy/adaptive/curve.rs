@@ -6,7 +6,6 @@
 //! blocks: Beckmann, Chen, Cidon, "LHD: improving cache hit rate by maximizing hit density", NSDI 2018. Estimation from censored
 //! intervals: Kaplan, Meier, 1958.
 #![expect(
-    clippy::indexing_slicing,
     clippy::as_conversions,
     reason = "classes and bins come from the functions that make them, which keep them below the tables' sizes; bins are few, \
               and several tables are walked by one of them"

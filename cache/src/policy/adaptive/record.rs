@@ -1,6 +1,5 @@
 //! The adaptive policy's record of one block, present or evicted, and the class that follows from it.
 #![expect(
-    clippy::indexing_slicing,
     clippy::as_conversions,
     reason = "places are taken modulo the table's length, and what is cut off is 0"
 )]

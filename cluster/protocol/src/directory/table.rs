@@ -9,7 +9,6 @@
 //! - A resize is one sequential pass over two arrays, and a cursor is a key, which stays valid across resizes.
 //! - Keys that are not digests and were chosen to collide make the table slow, but never wrong or larger.
 #![expect(
-    clippy::indexing_slicing,
     clippy::as_conversions,
     reason = "the dense core: places are below the vector's length by the loops that find them; 64-bit products are cut on purpose"
 )]

@@ -64,10 +64,7 @@ impl Secret {
     /// Makes a new service's secret from random bytes.
     #[must_use]
     pub fn generate(mut random: [u8; 32]) -> Self {
-        random
-            .split_at_mut(NAMED_SALTS.len())
-            .0
-            .copy_from_slice(&NAMED_SALTS);
+        random[..NAMED_SALTS.len()].copy_from_slice(&NAMED_SALTS);
         Self(random)
     }
 

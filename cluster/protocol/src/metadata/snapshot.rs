@@ -141,7 +141,9 @@ impl Freeze {
             self.number += 1;
             return Some(chunk);
         }
-        if let Some(slots) = self.slots.as_ref().filter(|_| self.piece < SLOTS_PIECES) {
+        if self.piece < SLOTS_PIECES
+            && let Some(slots) = self.slots.as_ref()
+        {
             let body = piece(slots, self.piece);
             let chunk = seal(KIND_SLOTS, self.version, self.number, &body);
             self.piece += 1;

@@ -112,11 +112,10 @@ fn assign_rest(draft: &Draft, assignment: &mut OwnerAssignment) {
         .collect();
     for (.., slot) in movable {
         let owner = assignment.owners.get(slot).copied().flatten();
-        let Some(row) = draft
-            .rows
-            .get(slot)
-            .filter(|_| assignment.may_move(slot, owner))
-        else {
+        if !assignment.may_move(slot, owner) {
+            continue;
+        }
+        let Some(row) = draft.rows.get(slot) else {
             continue;
         };
         let fits = |at: usize| (row.previous.contains(&at), zone_is_free(draft, row, at));

@@ -30,7 +30,7 @@ impl<'a> Append<'a> {
     #[must_use]
     pub fn encode(key: &Key, base: Version, offset: usize, bytes: &[u8]) -> Value {
         let offset = u32::try_from(offset).unwrap_or(u32::MAX).to_be_bytes();
-        let (_, salted) = key.domain.split_at(16);
+        let salted = &key.domain[16..];
         let parts: [&[u8]; 6] = [
             GUARD_MARK,
             b"A",
@@ -46,9 +46,7 @@ impl<'a> Append<'a> {
     #[must_use]
     pub fn of(key: &Key, value: &'a [u8]) -> Option<Self> {
         let rest = value.strip_prefix(GUARD_MARK)?.strip_prefix(b"A")?;
-        let (base, rest) = rest
-            .strip_prefix(key.domain.split_at(16).1)?
-            .split_first_chunk()?;
+        let (base, rest) = rest.strip_prefix(&key.domain[16..])?.split_first_chunk()?;
         let (offset, bytes) = rest.split_first_chunk()?;
         Some(Self {
             base: Version(u64::from_be_bytes(*base)),

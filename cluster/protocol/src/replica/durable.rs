@@ -354,7 +354,9 @@ impl Replica {
     fn report(&self, has_full_copy: bool, world: &World<'_>, effects: &mut Vec<Effect>) {
         let is_following = matches!(self.role, Role::Follower { is_synced: true });
         let owner = self.ownership.as_ref().and_then(Ownership::owner);
-        if let Some(owner) = owner.filter(|_| is_following || has_full_copy) {
+        if (is_following || has_full_copy)
+            && let Some(owner) = owner
+        {
             self.ack(owner, self.epoch(), world, effects);
         }
     }

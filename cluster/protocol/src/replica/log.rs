@@ -208,7 +208,7 @@ impl LogImage {
             domain: [0; 32],
             name: Arc::default(),
         };
-        let (prefix, _) = first.domain.split_at_mut(tag.0.len());
+        let prefix = &mut first.domain[..tag.0.len()];
         prefix.copy_from_slice(&tag.0);
         let range = entries.puts.range(first..);
         let range = range.take_while(|(key, _)| key.tag() == tag);

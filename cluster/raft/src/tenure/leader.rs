@@ -207,7 +207,10 @@ impl Leadership {
                 && self
                     .grantor
                     .is_overdue(incarnation, began_us.saturating_sub(slack_us));
-            let Some(record) = view.members().get(incarnation.node).filter(|_| is_due) else {
+            if !is_due {
+                continue;
+            }
+            let Some(record) = view.members().get(incarnation.node) else {
                 continue;
             };
             if self.grantor.is_barred(incarnation)

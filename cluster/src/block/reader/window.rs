@@ -191,11 +191,8 @@ impl Inner {
                     .lock()
                     .is_second(window.domain.arena, want.address.key)
             {
-                let before = chain.map(|chain| {
-                    chain
-                        .split_at(chain.len() - window.addresses.len() + index)
-                        .0
-                });
+                let before =
+                    chain.map(|chain| &chain[..chain.len() - window.addresses.len() + index]);
                 copies.push(copy_of(want.address, before.unwrap_or_default(), &block));
             }
             *to = Some(ReadBlock {

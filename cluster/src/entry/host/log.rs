@@ -319,7 +319,9 @@ impl EntryLog {
             (None, queue) if queue.is_empty() && !needs_probe => Ok(()),
             (None, queue) => journal.append(queue.into_iter().map(Self::encode)),
         };
-        if let Some(marker) = marker.filter(|_| written.is_ok()) {
+        if written.is_ok()
+            && let Some(marker) = marker
+        {
             self.state.lock().marker = None;
             if let Err(error) = marker.write(self.id) {
                 tracing::warn!(

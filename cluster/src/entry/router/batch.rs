@@ -270,7 +270,10 @@ impl EntryRouter {
             bytes += ITEM_BYTES + it.key.name.len() + it.op.payload_bytes();
             bytes <= GROUP_BYTES_MAX
         });
-        let Some(&(slot, _)) = requests.first().filter(|_| self.has_appends()) else {
+        if !self.has_appends() {
+            return Vec::new();
+        }
+        let Some(&(slot, _)) = requests.first() else {
             return Vec::new();
         };
         let elapsed = Elapsed::between(self.ttls_from, self.inner.clock.now());

@@ -162,7 +162,10 @@ pub(super) async fn acquire_budget(
     budget: Option<&Arc<Semaphore>>,
     bytes: usize,
 ) -> Result<Option<OwnedSemaphorePermit>, ReadError> {
-    let Some(budget) = budget.filter(|_| bytes > UNCOUNTED_BYTES_MAX) else {
+    if bytes <= UNCOUNTED_BYTES_MAX {
+        return Ok(None);
+    }
+    let Some(budget) = budget else {
         return Ok(None);
     };
     // A larger member may send this. It would wait in vain, and hold up the requests behind it.

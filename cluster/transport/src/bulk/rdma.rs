@@ -183,7 +183,10 @@ pub(super) async fn connect_if_tested(
     channel: &mut Channel,
     peer: NodeId,
 ) -> Result<(), ReadError> {
-    let Some(rdma) = shared.rdma.get().filter(|_| channel.rdma.is_none()) else {
+    if channel.rdma.is_some() {
+        return Ok(());
+    }
+    let Some(rdma) = shared.rdma.get() else {
         return Ok(());
     };
     let outcomes = rdma.peers.lock().get(&peer).map(|it| it.outcomes.clone());

@@ -202,7 +202,9 @@ impl Writer {
         let caller = Caller::paid_by(service, order.payer.as_ref());
         let draft = self.draft(&caller, request, deadline, progressed).await;
         let draft = draft.map_err(|error| error.with_references(order.system.as_deref()))?;
-        if let Some(title) = draft::title(&draft.text).filter(|_| order.prefers_heading) {
+        if order.prefers_heading
+            && let Some(title) = draft::title(&draft.text)
+        {
             order.title = title;
         }
         let format = order.format.unwrap_or(Format::Markdown.into());

@@ -161,7 +161,10 @@ impl Records {
                 Decision::Write(after, result) => (after, result),
                 Decision::Leave(result) => {
                     // The value found may be our write of unknown outcome, which may not be on disk yet.
-                    if let Some(found) = found.filter(|_| is_in_doubt && ack == EntryAck::Disk) {
+                    if is_in_doubt
+                        && ack == EntryAck::Disk
+                        && let Some(found) = found
+                    {
                         let touch = entries.touch(&domain, name, found.ttl_ms, only_if, deadline);
                         match touch.await {
                             Err(EntryError::Conflict { .. }) => continue,

@@ -30,7 +30,7 @@ impl Scan {
         loop {
             if self.is_in_string && !self.is_escaped {
                 let plain = memchr::memchr2(b'"', b'\\', bytes).unwrap_or(bytes.len());
-                bytes = bytes.split_at(plain).1;
+                bytes = &bytes[plain..];
             }
             let Some(byte) = bytes.split_off_first() else {
                 break;

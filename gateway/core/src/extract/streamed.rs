@@ -116,7 +116,9 @@ impl Streamed {
 
 impl Drop for Streamed {
     fn drop(&mut self) {
-        if let Some(rest) = self.rest.take().filter(|_| self.left_bytes > 0) {
+        if let Some(rest) = self.rest.take()
+            && self.left_bytes > 0
+        {
             discard(axum::body::Body::from_stream(rest));
         }
     }

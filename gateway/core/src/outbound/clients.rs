@@ -62,7 +62,10 @@ impl Clients {
         };
         let was_closed =
             !error.is_connect() && !is_invalid_response(&error) && began.elapsed() < within;
-        let Some(copy) = copy.filter(|_| was_closed) else {
+        if !was_closed {
+            return Err(error);
+        }
+        let Some(copy) = copy else {
             return Err(error);
         };
         // If the server cannot be reached now, the first error stands: this request may have ended it.

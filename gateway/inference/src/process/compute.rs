@@ -294,7 +294,6 @@ impl RequestContext {
             chain,
             permit,
         } = prepared;
-        let next_use_ms = self.request.hints.next_use_ms;
         let mut written = WrittenChain {
             addresses: chain.matchable(),
             writer: None,
@@ -351,8 +350,15 @@ impl RequestContext {
                 lead.finish(Err(ProcessError::Lost));
             }
         }
-        let used = written.addresses;
-        if let Some(ms) = next_use_ms.filter(|_| self.inner.limits.cache && !used.is_empty()) {
+        self.expect_next_use(written.addresses, block_tokens).await;
+    }
+
+    /// Passes on the request's hint of when its blocks will be used again.
+    async fn expect_next_use(&self, used: Vec<BlockAddress>, block_tokens: u32) {
+        if self.inner.limits.cache
+            && !used.is_empty()
+            && let Some(ms) = self.request.hints.next_use_ms
+        {
             let hint = self.prefetch_hint(used, block_tokens);
             self.inner.store.expected(self.domain, hint, ms).await;
         }

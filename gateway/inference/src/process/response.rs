@@ -72,7 +72,8 @@ impl Inner {
             found = Box::pin(self.cached_response(service, request, domain, &key)).await;
         }
         // The lists are read only every few seconds, in which a small model can restart.
-        if let Some((servers, model, weights)) = expected.filter(|_| found.is_some())
+        if found.is_some()
+            && let Some((servers, model, weights)) = expected
             && !Box::pin(servers.has_weights(model, weights)).await
         {
             found = None;

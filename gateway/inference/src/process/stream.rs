@@ -322,7 +322,9 @@ impl ProcessStream {
         // The status of a response that has begun does not show the failure.
         let has_begun =
             self.first_us.is_some() && self.head.as_ref().is_none_or(|it| it.status.is_success());
-        if let Some(span) = self.span.take().filter(|_| has_begun) {
+        if let Some(span) = self.span.take()
+            && has_begun
+        {
             span.fail(error.code());
         }
         // This also drops the subscription to the flight, because the stream is not read after an error.

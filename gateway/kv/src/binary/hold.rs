@@ -60,9 +60,11 @@ impl Session {
             cache.hold_chain(hold, request.deadline).await?
         };
         let cached = present / request.parts;
-        let (_, missing) = chain.split_at(cached * request.parts);
+        let missing = &chain[cached * request.parts..];
         let allowed = request.count_allowed_late(&cluster, missing) / request.parts;
-        if let Some(first) = missing.first().filter(|_| allowed > 0) {
+        if allowed > 0
+            && let Some(first) = missing.first()
+        {
             // Only this node's policy has the blocks' history.
             cluster.expect_branch_here(domain, *first).await;
         }

@@ -253,7 +253,7 @@ impl Input for Writers<'_> {
             .map(|it| it.run_length)
             .min()
             .unwrap_or(1);
-        let (items, _) = items.split_at(items.len().min(length.max(self.offers.len())));
+        let items = &items[..items.len().min(length.max(self.offers.len()))];
         window_length(items, self.run_bytes_max)
     }
 

@@ -181,7 +181,7 @@ impl Session {
         let (chain, _) = request
             .addresses()
             .split_at((request.start + cached) * request.parts);
-        let (_, hit) = chain.split_at(request.start * request.parts);
+        let hit = &chain[request.start * request.parts..];
         let mut wanted = request.prefetch.then(|| hit.to_vec());
         let mut flags = Vec::new();
         let mut usable = cached;
@@ -219,7 +219,7 @@ impl Request {
     ) -> Result<(Vec<BlockAddress>, Vec<bool>), RequestError> {
         let mut addresses = Vec::new();
         for block in first..chain.len() / self.parts {
-            let (prefix, _) = chain.split_at((block + 1) * self.parts);
+            let prefix = &chain[..(block + 1) * self.parts];
             addresses.extend((0..self.parts).filter_map(|part| self.attached(prefix, name, part)));
         }
         let found = cluster

@@ -211,12 +211,12 @@ impl Request {
 
     /// Returns the address of every part of every block of the chain.
     pub(super) fn addresses(&self) -> &[BlockAddress] {
-        self.resolved.addresses.split_at(self.length * self.parts).0
+        &self.resolved.addresses[..self.length * self.parts]
     }
 
     /// The hash of every prefix of the chain.
     pub(super) fn hashes(&self) -> &[u64] {
-        self.resolved.hashes.split_at(self.length).0
+        &self.resolved.hashes[..self.length]
     }
 
     /// The same, if the chain went on with `keys`.

@@ -191,11 +191,11 @@ impl Request {
             store.block_bytes = std::iter::repeat_n(first.length, parts).sum();
             store.ttl_ms = self.ttl_ms.filter(|ms| *ms != TTL_ADMITTED);
             store.new_blocks = node.map_or(0, |_| new_blocks);
-            let hashes = self.hashes().get(store.first..store.first + blocks);
-            store.hashes = hashes
-                .filter(|_| self.attachments.is_empty())
-                .unwrap_or_default()
-                .to_vec();
+            if self.attachments.is_empty()
+                && let Some(hashes) = self.hashes().get(store.first..store.first + blocks)
+            {
+                store.hashes = hashes.to_vec();
+            }
             cluster.prompts().report_store(store);
         }
     }

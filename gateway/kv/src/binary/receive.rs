@@ -145,7 +145,7 @@ impl Input for ClientInput<'_> {
         if let Some(region) = on_gpu {
             return region.window_length(cache).min(items.len());
         }
-        let (items, _) = items.split_at(items.len().min(RUN_BLOCKS_MAX));
+        let items = &items[..items.len().min(RUN_BLOCKS_MAX)];
         let run_bytes = match self.are_in_memory(items) {
             true => window_bytes_max(),
             false => to_u64(STRIDE_BYTES),
@@ -166,7 +166,7 @@ impl Input for ClientInput<'_> {
 
     async fn fill(&mut self, upload: &mut Upload<'_>, run: &[Item]) -> Result<(), Incomplete> {
         debug_assert!(self.unread.starts_with(run));
-        self.unread = self.unread.split_at(run.len()).1;
+        self.unread = &self.unread[run.len()..];
         let received = self.receive_run(upload, run).await;
         // After the copies: the client leaves its memory alone only for as long as it waits.
         if run.iter().any(|item| self.bytes_on_socket(item) == 0) {

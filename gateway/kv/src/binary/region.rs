@@ -149,8 +149,10 @@ impl Regions {
             let length = usize::try_from(item.length).ok()?;
             let whole = if segments.is_empty() { length } else { 0 };
             let total = segments.iter().try_fold(whole, |total, &(offset, bytes)| {
-                let is_inside = offset.checked_add(bytes)? <= available;
-                total.checked_add(bytes).filter(|_| is_inside)
+                if offset.checked_add(bytes)? > available {
+                    return None;
+                }
+                total.checked_add(bytes)
             })?;
             (whole <= available && total == length).then(|| Range {
                 region: Arc::clone(region),
@@ -199,7 +201,7 @@ impl Range<'_> {
             // overlap `bytes`, since the node never shares its own memory. Concurrent writes can only garble the client's own data.
             unsafe { checksum.copy_raw((bytes.as_ptr(), to), length, is_streamed) };
             self.position += length;
-            bytes = bytes.split_at(length).1;
+            bytes = &bytes[length..];
         }
     }
 }
@@ -212,7 +214,7 @@ impl Source for Range<'_> {
     ) -> Poll<Result<usize, Problem>> {
         let start = self.position;
         let length = buffer.len().min(self.end - self.position);
-        let (buffer, _) = buffer.split_at_mut(length);
+        let buffer = &mut buffer[..length];
         self.position += length;
         // SAFETY: `start` is inside the mapping or at its end.
         let from = unsafe { self.region.map.as_ptr().add(start) };

@@ -47,7 +47,9 @@ impl Request {
                 outcome.limit = limit;
             }
         }
-        if let Some(ticket) = ticket.filter(|_| outcome != PromptOutcome::default()) {
+        if outcome != PromptOutcome::default()
+            && let Some(ticket) = ticket
+        {
             cluster.prompts().report_outcome(&ticket, outcome).await;
         }
         refusal.map_or(Ok(()), Err)?;
@@ -88,7 +90,9 @@ impl Request {
         let mut found = cluster
             .locate_chain(&self.domain, (blocks, 0), affinity, self.deadline)
             .await?;
-        if let Some(target) = found.target.filter(|_| self.prompt.reserve.is_some()) {
+        if self.prompt.reserve.is_some()
+            && let Some(target) = found.target
+        {
             found.holders.resize(blocks.len(), target);
         }
         let mut chain = PromptChain::default();

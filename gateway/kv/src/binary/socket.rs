@@ -135,7 +135,7 @@ impl Socket {
                 pools.take_heap(step, &mut heap)?;
             }
             body.resize(start + step, 0);
-            self.read_exact(body.split_at_mut(start).1).await?;
+            self.read_exact(&mut body[start..]).await?;
         }
         self.is_broken = false;
         Ok((body, heap))

@@ -120,9 +120,9 @@ impl<'a> Store<'a> {
         let blocks = items.iter().filter_map(|item| request.block_of(item));
         let addresses = Vec::from_iter(blocks.map(|(address, _)| address));
         let allowed = request.count_allowed_late(cluster, &addresses);
-        let result = self.store_branches(input, items.split_at(allowed).0).await;
+        let result = self.store_branches(input, &items[..allowed]).await;
         // A deletion may have overtaken the store. A block that was known is not this store's to remove.
-        let (offered, _) = addresses.split_at(allowed);
+        let offered = &addresses[..allowed];
         let still_allowed = request.count_allowed_late(cluster, offered);
         let mut overtaken = Vec::new();
         for (index, address) in offered.iter().enumerate().skip(still_allowed) {
@@ -209,12 +209,12 @@ impl<'a> Store<'a> {
         };
         let consecutive = items.iter().zip(start..end);
         let consecutive = consecutive.take_while(|(item, position)| item.position() == *position);
-        let (offered, _) = items.split_at(consecutive.count());
+        let offered = &items[..consecutive.count()];
         let earlier = self.outcomes.len();
         self.store_runs(input, &mut writer, offered).await?;
-        let (_, outcomes) = self.outcomes.split_at(earlier);
+        let outcomes = &self.outcomes[earlier..];
         request.report_store(&self.state.cluster, writer.node(), offered, outcomes);
-        let (_, skipped) = offered.split_at(outcomes.len());
+        let skipped = &offered[outcomes.len()..];
         writer.publish(bytes_of(skipped), request.deadline).await;
         Ok(())
     }
@@ -228,7 +228,7 @@ impl<'a> Store<'a> {
     ) -> Result<(), Problem> {
         let mut uncommitted = None::<ReceivedRun<'_>>;
         while !items.is_empty() && !self.has_gap() {
-            let (run, _) = items.split_at(input.run_length(items));
+            let run = &items[..input.run_length(items)];
             let received = match uncommitted.take() {
                 Some(previous) => {
                     let next = receive_run(self.state, self.request, input, None, run);
@@ -242,7 +242,7 @@ impl<'a> Store<'a> {
                 self.outcomes.push(Outcome::NotStored);
                 break;
             };
-            items = items.split_at(received.upload.len()).1;
+            items = &items[received.upload.len()..];
             if received.upload.may_overlap() && received.result.is_ok() {
                 uncommitted = Some(received);
             } else {
@@ -305,7 +305,7 @@ async fn receive_run<'a>(
         Ok(upload) => upload,
         Err(error) => return ignore_if_declined(error).map(|()| None),
     };
-    let (accepted, _) = run.split_at(upload.len());
+    let accepted = &run[..upload.len()];
     let result = input.fill(&mut upload, accepted).await;
     Ok(Some(ReceivedRun { upload, result }))
 }

@@ -138,7 +138,7 @@ impl Source for Streamed {
         buffer: &mut [u8],
     ) -> Poll<Result<usize, Problem>> {
         self.poll_next(context, buffer.len()).map_ok(|bytes| {
-            buffer.split_at_mut(bytes.len()).0.copy_from_slice(&bytes);
+            buffer[..bytes.len()].copy_from_slice(&bytes);
             bytes.len()
         })
     }

@@ -231,7 +231,9 @@ pub(super) async fn put_block(
         .store(&state, &target.domain, &mut body, deadline)
         .await?;
     let response = PutResponse::from(stored);
-    if let Some(ms) = next_use_ms.filter(|_| response.stored) {
+    if response.stored
+        && let Some(ms) = next_use_ms
+    {
         let cluster = &state.cluster;
         let domain = &target.domain;
         // The block is stored even if the hint is not delivered.

@@ -129,7 +129,7 @@ impl Command {
 
     /// Returns the name-value pairs of `MSET` or `HSET`, after `skipped` other arguments.
     pub(super) fn pairs(&self, skipped: usize) -> Outcome<&[[Bytes; 2]]> {
-        match self.arguments().split_at(skipped).1.as_chunks::<2>() {
+        match self.arguments()[skipped..].as_chunks::<2>() {
             (pairs, []) => Ok(pairs),
             _ => Err(error::arity(self.name)),
         }

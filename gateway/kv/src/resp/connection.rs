@@ -235,7 +235,7 @@ impl<'a> Connection<'a> {
         }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let count = self.output.slices(&mut slices);
-        stream.poll_write_vectored(context, slices.split_at(count).0)
+        stream.poll_write_vectored(context, &slices[..count])
     }
 
     /// Writes, or else reads ahead: many clients send a whole pipeline before they read a reply. True when all is sent.
@@ -278,7 +278,7 @@ impl Source for Connection<'_> {
     ) -> Poll<Result<usize, Problem>> {
         let buffered = buffer.len().min(self.input.len());
         if buffered > 0 {
-            self.input.copy_to_slice(buffer.split_at_mut(buffered).0);
+            self.input.copy_to_slice(&mut buffer[..buffered]);
             return Poll::Ready(Ok(buffered));
         }
         let mut buffer = ReadBuf::new(buffer);

@@ -189,7 +189,7 @@ pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     for key in names {
         tokio::task::consume_budget().await;
         let mut is_wanted = is_match(options.pattern, &key);
-        if let Some(kind) = options.kind.as_ref().filter(|_| is_wanted) {
+        if is_wanted && let Some(kind) = options.kind.as_ref() {
             let command = Command::parse(vec!["type".into(), key.clone()])?;
             let reply = Box::pin(owner::run_one(scope, &command, &mut scope.budget())).await?;
             is_wanted = matches!(reply, Reply::Status(it) if it == kind)
@@ -207,7 +207,7 @@ pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
 pub(super) fn checked(pattern: &[u8]) -> Outcome<&[u8]> {
     check_key(pattern)?;
     if let Some(star) = memchr::memchr(b'*', pattern) {
-        name::check(pattern.split_at(star).1, "pattern").map_err(failed)?;
+        name::check(&pattern[star..], "pattern").map_err(failed)?;
     }
     Ok(pattern)
 }

@@ -15,7 +15,9 @@ impl Store<'_> {
         class: EntryClass,
     ) -> Result<bool, Problem> {
         // Kept parts must not outlive an evicted key, so they change together with it.
-        if let Some(parts) = old.parts().filter(|_| class == EntryClass::Kept) {
+        if class == EntryClass::Kept
+            && let Some(parts) = old.parts()
+        {
             let value = self.assemble(name, &old, parts).await?;
             let change = value.map_or(Change::Delete, |(bytes, _)| {
                 Change::PutInParts(Content {

@@ -17,7 +17,9 @@ pub(super) fn findings(gpus: &GpuReport) -> Vec<Finding> {
     }
     for device in &gpus.devices {
         let ordinal = device.ordinal;
-        if let Some(error) = device.error.as_ref().filter(|_| device.open) {
+        if device.open
+            && let Some(error) = device.error.as_ref()
+        {
             let advice = "check `nvidia-smi` and the kernel log, then restart the node; it serves without this GPU until then";
             add(
                 "gpu_lost",

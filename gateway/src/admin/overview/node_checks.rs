@@ -310,7 +310,9 @@ fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
             advice,
         ));
     }
-    if let Some(check) = check.filter(|_| stats.persistence == "unhealthy") {
+    if stats.persistence == "unhealthy"
+        && let Some(check) = check
+    {
         found.push(Finding::problem(
             "disk",
             "disk_failed",

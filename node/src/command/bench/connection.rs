@@ -152,7 +152,8 @@ impl Connection {
         };
         let stream = tcp().map_err(|error| lost(address, &error))?;
         let (remote, name) = Self::greet(address, Box::new(stream), options)?;
-        if let Some(name) = name.filter(|_| options.may_share)
+        if options.may_share
+            && let Some(name) = name
             && let Ok(stream) = unix(&name)
             && let Ok((local, _)) = Self::greet(address, Box::new(stream), options)
             && local.node == remote.node

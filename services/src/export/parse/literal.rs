@@ -16,7 +16,7 @@ pub(crate) fn escape_literal_signs(content: &str) -> String {
     while at < content.len() {
         let (before, rest) = content.split_at(at);
         if let Some(range) = verbatim.next_if(|range| range.start <= at) {
-            let (kept, _) = rest.split_at(range.end.saturating_sub(at));
+            let kept = &rest[..range.end.saturating_sub(at)];
             escaped.push_str(kept);
             at += kept.len();
             continue;

@@ -252,7 +252,7 @@ fn zone_after<'a>(text: &'a str, shape: &str) -> Option<&'a str> {
     };
     let length = text.bytes().zip(shape.bytes()).take_while(fits).count();
     let (fields, zone) = text.split_at(length);
-    let (_, unused) = shape.split_at(length);
+    let unused = &shape[length..];
     let ends_field = fields.contains('.') || !unused.starts_with('0');
     let is_zone = zone.is_empty() || fields.contains(':') && zone.starts_with(['Z', '+', '-']);
     (fields.contains(['-', ':']) && ends_field && is_zone).then_some(zone)

@@ -242,7 +242,10 @@ async fn read_pattern(
         received.ok_or_else(ended)
     };
     let received = exchange.await.map_err(|fault| lost(peer, fault))?;
-    let Some(rail) = rail.filter(|_| !received.is_pulled) else {
+    if received.is_pulled {
+        return Ok(received.message.payload);
+    }
+    let Some(rail) = rail else {
         return Ok(received.message.payload);
     };
     // A read that failed has recorded its reason.

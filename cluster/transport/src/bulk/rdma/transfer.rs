@@ -100,7 +100,10 @@ pub(in crate::bulk) async fn receive(
         return Ok(None);
     };
     let rdma = shared.rdma.get();
-    let Some(rdma) = rdma.filter(|_| first.message.kind == Kind::Hello) else {
+    if first.message.kind != Kind::Hello {
+        return Ok(Some(first));
+    }
+    let Some(rdma) = rdma else {
         return Ok(Some(first));
     };
     let Ok(Transfer::Offer(extents)) = first.message.header() else {

@@ -193,7 +193,9 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     };
     if let Some(result) = result.as_object_mut() {
         let codes = result.get("suggestions").cloned();
-        if let Some(codes) = codes.filter(|_| measure == Measure::Quality) {
+        if measure == Measure::Quality
+            && let Some(codes) = codes
+        {
             result.insert(
                 "suggestions".to_owned(),
                 suggestion_messages(&codes, call.language),

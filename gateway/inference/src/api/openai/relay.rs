@@ -209,8 +209,9 @@ impl ClientHead {
         let route = placement.and_then(|it| it.to_string().parse().ok());
         headers.extend(route.map(|it: HeaderValue| (header::HeaderName::from_static(ROUTE), it)));
         let explanation = head.as_ref().and_then(|it| it.explanation.as_ref());
-        if let Some(explanation) =
-            explanation.filter(|_| !stream.is_shared() && status.is_success())
+        if !stream.is_shared()
+            && status.is_success()
+            && let Some(explanation) = explanation
         {
             rewriter.cache_usage = explanation.add_headers(&mut headers);
         }

@@ -383,7 +383,7 @@ impl<'a> Dispatch<'a> {
             it.is_prefill == (self.pool != Pool::Any) && it.health().take_trial(now_ms)
         };
         let may_be_trial = self.tried.is_empty() && job.api.uses_engine();
-        if let Some(due) = servers.iter().filter(|_| may_be_trial).find(takes_trial) {
+        if may_be_trial && let Some(due) = servers.iter().find(takes_trial) {
             servers = vec![Arc::clone(due)];
         } else if self.pool == Pool::Prefill {
             servers.retain(|it| !it.is_ejected());

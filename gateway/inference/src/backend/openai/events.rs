@@ -215,9 +215,9 @@ impl EventReader {
         }
         progress.give_up();
         let mut event = Cow::Borrowed(event);
-        if let Some(kind) = fields
-            .kind()
-            .filter(|_| event.starts_with(b"data:") && self.api.generates())
+        if event.starts_with(b"data:")
+            && self.api.generates()
+            && let Some(kind) = fields.kind()
         {
             // Clients of these APIs go by the event's name.
             event = [b"event: ", kind.as_bytes(), b"\n", &event].concat().into();

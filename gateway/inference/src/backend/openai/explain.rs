@@ -53,7 +53,10 @@ impl Servers {
         let raw = &request.raw;
         let (cluster, service) = request.tenant?;
         let explains = cluster.prompts().explains_misses();
-        (raw.api.generates() && (explains || raw.keep.is_some())).then_some(())?;
+        let is_needed = explains || raw.keep.is_some();
+        if !raw.api.generates() || !is_needed {
+            return None;
+        }
         let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(request.salt.as_bytes()));
         let (text, position) = match explains {
             true => self.routing.texts.compare(seed, parts),
@@ -166,10 +169,8 @@ impl Explanation {
             .map_or(is_unseen.then_some(by_text), Miss::main_reason);
         if let Some(reason) = reason {
             let mut value = reason.describe().0.to_owned();
-            if let Some(miss) = outcome
-                .miss
-                .as_ref()
-                .filter(|_| reason == MissReason::Evicted)
+            if reason == MissReason::Evicted
+                && let Some(miss) = outcome.miss.as_ref()
             {
                 let _infallible = write!(value, "; last_used={}", miss.last_used_ms / 1_000);
             }

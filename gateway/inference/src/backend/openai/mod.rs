@@ -414,8 +414,9 @@ async fn run(
             break;
         }
     }
-    let error = dispatch
-        .take_stream_error()
-        .filter(|_| transfer.form != Form::Text);
-    Err(error.map_or(Failure::Error(ProcessError::Lost), Failure::Rejected))
+    match dispatch.take_stream_error() {
+        // Only a relayed response can carry the server's own error.
+        Some(error) if transfer.form != Form::Text => Err(Failure::Rejected(error)),
+        _ => Err(Failure::Error(ProcessError::Lost)),
+    }
 }

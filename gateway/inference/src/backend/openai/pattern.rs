@@ -18,7 +18,9 @@ pub(super) struct Pattern {
 
 impl Pattern {
     pub(super) fn of(event: &[u8]) -> Option<Self> {
-        (event.len() <= EVENT_BYTES_MAX).then_some(())?;
+        if event.len() > EVENT_BYTES_MAX {
+            return None;
+        }
         let after = |key: &&[u8]| Some(memmem::find(event, key)? + key.len());
         let start = TEXT_KEYS.iter().find_map(after)?;
         Some(Self {

@@ -37,7 +37,7 @@ pub(super) fn parts(request: &RawRequest) -> Vec<Part<'_>> {
     let text = &**request.body.text();
     let name = request.api.prompt();
     if matches!(request.api, Api::Audio(_)) {
-        let middle = text.split_at(text.len() / 2).1.chunks(AUDIO_BYTES);
+        let middle = text[text.len() / 2..].chunks(AUDIO_BYTES);
         return middle.take(1).map(|it| (name, it.into())).collect();
     }
     if body.raw(name).is_none() {

@@ -45,7 +45,9 @@ fn text(value: Option<&RawValue>) -> Option<&str> {
 
 impl<'a> Fields<'a> {
     pub(super) fn parse(json: &'a [u8]) -> Option<Self> {
-        json.trim_ascii_start().starts_with(b"{").then_some(())?;
+        if !json.trim_ascii_start().starts_with(b"{") {
+            return None;
+        }
         serde_json::from_slice(json).ok()
     }
 

@@ -96,7 +96,8 @@ impl Transfer<'_> {
     }
 
     fn send_head(&mut self, ticket: &Ticket<'_>, opened: &Opened, body: BodyKind) {
-        if self.form != Form::Text && !std::mem::replace(&mut self.has_head, true) {
+        if self.form != Form::Text && !self.has_head {
+            self.has_head = true;
             let mut head = ResponseHead::new(
                 opened.reply.status,
                 &opened.reply.headers,
@@ -115,15 +116,17 @@ impl Transfer<'_> {
         fields: Option<&Fields<'_>>,
     ) -> Completed {
         let mut summary = Summary::default();
-        fields
-            .filter(|_| ticket.job.api.uses_engine())
-            .inspect(|it| summary.add(it));
+        if ticket.job.api.uses_engine()
+            && let Some(fields) = fields
+        {
+            summary.add(fields);
+        }
         self.send_head(ticket, opened, BodyKind::Whole);
-        let is_kept = self.is_kept && summary.is_normal();
-        let copy = is_kept
-            .then(|| String::from_utf8(opened.bytes.to_vec()).ok())
-            .flatten();
-        let output = summary.output(copy.unwrap_or_default());
+        let mut copy = String::new();
+        if self.is_kept && summary.is_normal() {
+            copy = String::from_utf8(opened.bytes.to_vec()).unwrap_or_default();
+        }
+        let output = summary.output(copy);
         // A prefiller's whole response is its first token.
         let is_first_token = self.form == Form::Whole && ticket.job.is_stream;
         if is_first_token {
@@ -276,10 +279,9 @@ impl Transfer<'_> {
         mut opened: Opened,
         mut reader: EventReader,
     ) -> Result<Completed, AttemptError> {
-        reader
-            .is_complete()
-            .then_some(())
-            .ok_or(AttemptError::Broken)?;
+        if !reader.is_complete() {
+            return Err(AttemptError::Broken);
+        }
         let is_passed = reader.is_passed();
         let rest = async {
             while !opened.is_end

@@ -37,7 +37,7 @@ pub(crate) fn edit_data(event: &[u8], edit: impl FnOnce(&Object) -> Bytes) -> Ve
         return event.to_vec();
     };
     let (before, rest) = event.split_at(data.as_ptr().addr() - event.as_ptr().addr());
-    [before, &edit(&object), rest.split_at(data.len()).1].concat()
+    [before, &edit(&object), &rest[data.len()..]].concat()
 }
 
 pub(super) fn object(json: &[u8]) -> Option<Value> {

@@ -104,7 +104,7 @@ impl Ranked {
 
     fn unlink(&mut self, member: &[u8], score: f64) {
         let (at, index) = self.find(precedes(member, score));
-        let Some((leaf, later)) = self.leaves.split_at_mut(at).1.split_first_mut() else {
+        let Some((leaf, later)) = self.leaves[at..].split_first_mut() else {
             return;
         };
         leaf.remove(index);

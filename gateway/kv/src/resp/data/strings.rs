@@ -116,8 +116,8 @@ impl Snapshot {
             return Err(value_too_large());
         }
         let mut bytes = vec![0; end.max(old.len())];
-        bytes.split_at_mut(old.len()).0.copy_from_slice(&old);
-        let (_, written) = bytes.split_at_mut(end).0.split_at_mut(offset);
+        bytes[..old.len()].copy_from_slice(&old);
+        let written = &mut bytes[offset..end];
         written.copy_from_slice(new);
         let length = bytes.len();
         self.replace(key, bytes.into())?;

@@ -50,11 +50,10 @@ fn remember(scope: &Scope<'_>, sha: &[u8], source: &[u8]) -> Script {
 
 /// Gives `EVAL` or one of its forms its script, or the error that is its reply. A new script is stored if it compiles.
 pub(in crate::resp) async fn look_up(scope: &Scope<'_>, command: &mut Command) -> Outcome<()> {
-    let Some(given) = command
-        .arguments()
-        .first()
-        .filter(|_| command.layout == Keys::Script)
-    else {
+    if command.layout != Keys::Script {
+        return Ok(());
+    }
+    let Some(given) = command.arguments().first() else {
         return Ok(());
     };
     let is_sha = command.name.starts_with("evalsha");

@@ -123,7 +123,10 @@ impl Snapshot {
 
     /// Makes up for a deferred check of the only key's version. An append needs none, since its commit checks the version.
     pub(in crate::resp) async fn is_stale(&self, store: &Store<'_>) -> Outcome<bool> {
-        let Some(name) = self.names().next().filter(|_| self.defers_check) else {
+        if !self.defers_check {
+            return Ok(false);
+        }
+        let Some(name) = self.names().next() else {
             return Ok(false);
         };
         let versions = Box::pin(store.versions(std::slice::from_ref(name))).await;
