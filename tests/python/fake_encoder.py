@@ -16,6 +16,7 @@ from fake_vllm import Complete
 
 COLUMNS = 8
 STEP_TOKENS = 4096
+processor_config = {}
 
 
 class Tensor:
@@ -71,6 +72,7 @@ MODULES = {
     f"{EC}.metrics": {"ECConnectorPromMetrics": object, "ECConnectorStats": fake_vllm.Stats},
     f"{EC}.utils": {"PlaceholderMetadataResolver": lambda _: Object(fields_for=lambda _: {"grid"})},
     "vllm.multimodal.inputs": {"PlaceholderRange": Complete("PlaceholderRange", (), {})},
+    "vllm.transformers_utils.processor": {"get_processor_config": lambda model, revision: processor_config},
     "vllm.utils.torch_utils": {"async_tensor_h2d": lambda tensor, device: tensor},
     "vllm.v1.core.encoder_cache_manager": {"EncoderCacheManager": Complete("EncoderCacheManager", (), {})},
     "vllm.v1.outputs": {"ECConnectorOutput": Complete("ECConnectorOutput", (), {})},
@@ -111,6 +113,7 @@ def config(url, role, options):
     config.ec_transfer_config = Object(ec_connector_extra_config=extra, ec_buffer_size=1e9, **roles)
     unset = ["mm_processor_kwargs", "video_pruning_rate", "mm_device_do_normalize", "mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"]
     vars(config.model_config).update(multimodal_config=Object(**dict.fromkeys(unset)), is_encoder_decoder=False, model_impl="auto")
+    config.model_config.hf_image_processor_config = {}
     vars(config).update(kv_transfer_config=None, lora_config=None, is_mm_encoder_only=role == "ec_producer")
     config.parallel_config.distributed_executor_backend = "mp"
     config.scheduler_config.max_num_batched_tokens = STEP_TOKENS
@@ -151,7 +154,8 @@ class Worker(fake_vllm.Worker):
 
 class Scheduler:
     def __init__(self, config):
-        self.encoder_cache_manager = Object(cached=set())
+        self.encoder_cache_manager = Object(cached={})
+        self.kv_cache_manager = Object(reset_prefix_cache=lambda: True)
         self.ec_connector = None
         self.ec_connector = new_connector(config, Role.SCHEDULER)
 
@@ -193,7 +197,7 @@ class Engine(fake_vllm.EngineCore):
             is_computed = feature.mm_position.offset + feature.mm_position.length <= request.num_computed_tokens
             if not is_computed and feature.identifier not in self.local:
                 indices += [] if self.connector.has_cache_item(feature.identifier) else [index]
-                self.local.add(feature.identifier)
+                self.local[feature.identifier] = set()
                 self.connector.update_state_after_alloc(request, index)
         return indices
 

@@ -10,6 +10,7 @@ import pytest
 from fake_encoder import COLUMNS, Engine, Object, Tensor, picture, request
 from harness import testbed
 from ultrakv import RequestError
+from ultrakv.vllm import _weights
 from ultrakv.vllm._encoder import config, fetches, names, store
 
 ITEM_BYTES = 100 * COLUMNS * 4
@@ -76,6 +77,18 @@ def test_other_weights_and_settings_miss(engine, options):
     assert [encodes(engine, request(picture(1)), **it) for it in ({}, options, options)] == [1, 1, 0]
 
 
+def test_what_the_device_reads_from_files_is_keyed_by_their_contents(engine, monkeypatch, tmp_path):
+    def change(config):
+        vars(config.model_config.multimodal_config).update(mm_device_do_normalize=True, mm_encoder_fp8_scale_path=scales)
+
+    scales, counts = tmp_path / "scales.json", []
+    for mean, scale in (0, "1"), (0, "1"), (1, "1"), (1, "2"):
+        monkeypatch.setitem(fake_encoder.processor_config, "image_mean", mean)
+        scales.write_text(scale)
+        counts.append(encodes(engine, request(picture(1)), change=change))
+    assert counts == [1, 0, 1, 1]
+
+
 def test_a_draft_model_does_not_separate_items(engine):
     def add_draft(config):
         draft = Object(**vars(config.model_config) | {"model": __file__})
@@ -107,6 +120,15 @@ def test_a_request_with_only_an_identifier_is_refused_before_the_encoder_runs(en
         assert not served.is_ready(bare)
         assert served.connector.take_unavailable_requests() == {bare.request_id}
         assert served.connector.take_unavailable_requests() == set()
+
+
+def test_so_is_one_whose_own_picture_could_evict_the_item_of_that_identifier(engine):
+    with engine() as served:
+        served.serve(request(picture(1)))
+        assert served.is_ready(request(picture(1, pixels=None, grid=Tensor(np.ones(3)))))
+        mixed = request(picture(2), picture(1, pixels=None, grid=Tensor(np.ones(3))))
+        served.is_ready(mixed)
+        assert served.connector.take_unavailable_requests() == {mixed.request_id}
 
 
 def test_media_that_the_scheduler_cannot_read_is_encoded_and_counted(engine):
@@ -187,6 +209,14 @@ def test_a_version_names_new_weights_and_items_of_the_old_ones_are_not_saved_und
         assert second.serve(request(picture(1), picture(2))) == 1
 
 
+def test_a_reset_of_the_prefix_cache_finds_weights_that_were_written_to(engine, monkeypatch):
+    encodes(engine, request(picture(1)))
+    with engine() as served:
+        monkeypatch.setattr(_weights, "tensor_digest", lambda *_, **__: "written to")
+        assert served.scheduler.kv_cache_manager.reset_prefix_cache()
+        assert served.serve(request(picture(1))) == served.count("skipped_unnamed") == 1
+
+
 def test_workers_in_other_processes_are_not_asked_for_each_picture(engine):
     with engine() as served:
         for seed in range(3):
@@ -196,7 +226,7 @@ def test_workers_in_other_processes_are_not_asked_for_each_picture(engine):
 
 def test_text_and_media_that_vllm_has_cached_cause_no_request(own_node):
     with Engine(testbed.url(own_node)) as served:
-        served.local.add("hash-2")
+        served.local["hash-2"] = set()
         assert served.serve(request(), request(picture(1), num_computed_tokens=100), request(picture(2)), is_checked=False) == 0
     assert (served.counts, testbed.metric(own_node, "ultrakv_binary_requests_total")) == ({}, 0)
 
@@ -211,7 +241,7 @@ def test_a_promised_item_survives_an_empty_step_and_the_death_of_the_node(own_no
         assert served.allocate(waiting) == []
         testbed.kill(own_node)
         # The request is preempted at once and then aborted, and vLLM evicts one of its items.
-        served.local.remove("hash-2")
+        del served.local["hash-2"]
         served.execute({})
         served.connector.request_finished(waiting)
         assert served.serve(request(picture(1))) == 0
@@ -370,6 +400,7 @@ def test_the_kv_connectors_options_are_the_defaults_but_its_token_goes_to_no_oth
     given = {"url": "http://127.0.0.1:1", "token": "secret", "salt": "salt", "revision": "7"}
     assert options_beside(given | {"late_saves": False}, timeout=3) == config.EngineOptions(**given, timeout=3)
     assert options_beside(given, url="http://127.0.0.1:2") == config.EngineOptions("http://127.0.0.1:2", salt="salt", revision="7")
+    assert options_beside({"token_file": __file__}, token="own") == config.EngineOptions(token="own")
     with pytest.raises(RequestError, match="different revisions"):
         options_beside(given, revision="8")
 

@@ -3,24 +3,23 @@
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
+import json
 import math
 from dataclasses import fields
+from pathlib import Path
 from typing import Any
 
 import vllm
+from vllm.transformers_utils.processor import get_processor_config
 
+from ..._checkpoint import without_origin
 from ..._options import EngineOptions
 from ...errors import RequestError
 from .._config import model_attributes
 
+_CREDENTIALS = ("token", "token_file")
 # These options of the K/V connector do not go to another cluster.
-_CONNECTION = ("token", "token_file", "service", "transport", "ca")
-# The engine's settings, beyond `model_attributes`, that apply after the processor.
-_ENCODER_SETTINGS = (
-    "mm_device_do_normalize",
-    "mm_encoder_attn_dtype",
-    "mm_encoder_fp8_scale_path",
-)
+_CONNECTION = (*_CREDENTIALS, "service", "transport", "ca")
 
 
 def _kv_options(name: str | None, extra: dict[str, Any]) -> dict[str, Any] | None:
@@ -48,6 +47,9 @@ def parse_options(config: Any) -> EngineOptions:
     url = given.get("url", EngineOptions.url)
     if own.get("url", url) != url:
         names.difference_update(_CONNECTION)
+    # An inherited `token_file` would win over this connector's own `token`.
+    if own.keys() & _CREDENTIALS:
+        names.difference_update(_CREDENTIALS)
     defaults = {name: value for name, value in given.items() if name in names}
     return EngineOptions.parse(defaults | own, "ec_connector_extra_config")
 
@@ -77,6 +79,14 @@ def check_supported(config: Any) -> None:
         raise RequestError("model_unsupported", f"UltraKVEncoderConnector does not support {what}")
 
 
+def _normalization(model: Any) -> Any:
+    """The settings by which the device normalizes pixels, if the processor leaves that to it."""
+    if not model.multimodal_config.mm_device_do_normalize:
+        return None
+    processor = get_processor_config(model.model, revision=model.revision)
+    return without_origin(json.dumps([processor, model.hf_image_processor_config], default=str))
+
+
 def encoder_attributes(config: Any) -> list[Any]:
     """Everything but the weights and the processed input that determines an item's numbers.
 
@@ -84,5 +94,7 @@ def encoder_attributes(config: Any) -> list[Any]:
     has others than its consumers.
     """
     model = config.model_config
-    settings = [getattr(model.multimodal_config, name) for name in _ENCODER_SETTINGS]
+    media = model.multimodal_config
+    scales = media.mm_encoder_fp8_scale_path and Path(media.mm_encoder_fp8_scale_path).read_text()
+    settings = [_normalization(model), media.mm_encoder_attn_dtype, scales]
     return [vllm.__version__, model_attributes(model), model.model_impl, settings]

@@ -47,7 +47,7 @@ class UltraKVEncoderConnector(ECConnectorBase):
     def _start_scheduler(self, config: Any) -> None:
         self._core = _hooks.caller("core", lambda it: isinstance(it, _release.engine_core()))
         engine = _hooks.caller("scheduler", lambda it: hasattr(it, "ec_connector"))
-        names = Names(config, self._core)
+        names = Names(config, self._core, engine)
         # The workers now begin to identify their weights.
         names.get(None)
         names.end_step()

@@ -16,6 +16,7 @@ from .. import _hooks
 from .._messages import adapter_id
 from .._types import Adapter
 from .._weights import name_version
+from .types import Scheduler
 
 NAME_CALL = "ultrakv_encoder_name"
 COUNTS_CALL = "ultrakv_encoder_counts"
@@ -33,7 +34,7 @@ _RETRY_SECONDS = 1.0
 
 
 class Names:
-    def __init__(self, config: Any, core: Any) -> None:
+    def __init__(self, config: Any, core: Any, engine: Scheduler) -> None:
         self._core = core
         # Code in this process can change such a worker's weights directly, and a call is cheap.
         self._is_in_process = config.parallel_config.distributed_executor_backend == "uni"
@@ -41,6 +42,7 @@ class Names:
         self._known: dict[int, tuple[str | None, float]] = {}
         self._may_have_changed = False
         _hooks.install("executor", core.model_executor, self)
+        _hooks.install("prefix cache", engine.kv_cache_manager, self)
         _hooks.install("engine core", core, self)
 
     def get(self, adapter: Adapter | None) -> str | None:
@@ -66,9 +68,17 @@ class Names:
 
     def on_call(self, call: Callable[..., Any], method: Any, *rest: Any, **options: Any) -> Any:
         if method not in _HARMLESS_CALLS:
-            self._known = {}
-            self._may_have_changed = True
+            self._doubt()
         return call(method, *rest, **options)
+
+    def on_reset(self, reset_prefix_cache: Callable[[], bool]) -> bool:
+        """A trainer that writes to the parameters makes no call but this one."""
+        self._doubt()
+        return reset_prefix_cache()
+
+    def _doubt(self) -> None:
+        self._known = {}
+        self._may_have_changed = True
 
     def on_weight_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
         set_version(weight_version)

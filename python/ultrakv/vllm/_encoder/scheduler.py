@@ -4,6 +4,7 @@ that have arrived, and chooses what to save.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -82,11 +83,11 @@ class Scheduler:
         wanted = self._wanted(state, computed_tokens)
         for index in state.fetches.keys() - wanted.keys():
             self._fetches.drop(state.fetches.pop(index))
+        if wanted and self._lacks_input(request, computed_tokens):
+            self._refused.add(request.request_id)
+            return False
         is_ready = True
         for index, feature in wanted.items():
-            if self._inputs.is_missing(request, feature):
-                self._refused.add(request.request_id)
-                return False
             fetch = self._fetch(state, index)
             is_due = feature.mm_position.offset < computed_tokens + self._step_tokens
             if is_due and (fetch is None or fetch.is_pending()):
@@ -102,17 +103,29 @@ class Scheduler:
         self._states[request.request_id] = state
         return state
 
+    def _upcoming(self, request: Request, computed_tokens: int) -> Iterator[tuple[int, Feature]]:
+        """The media of the next two steps, with their indices."""
+        for index, feature in enumerate(request.mm_features):
+            if feature.mm_position.offset >= computed_tokens + 2 * self._step_tokens:
+                break
+            if _end(feature) > computed_tokens and not is_embedded(feature):
+                yield index, feature
+
+    def _lacks_input(self, request: Request, computed_tokens: int) -> bool:
+        """An item that no request refers to does not count: another of this one can evict it."""
+        referrers = self._engine.encoder_cache_manager.cached
+        return any(
+            not referrers.get(feature.identifier) and self._inputs.is_missing(request, feature)
+            for _, feature in self._upcoming(request, computed_tokens)
+        )
+
     def _wanted(self, state: _State, computed_tokens: int) -> dict[int, Feature]:
         """The features to fetch, by index. An instance that only encodes must publish even those
         that its own cache has.
         """
         local = self._engine.encoder_cache_manager.cached
         first: dict[str, tuple[int, Feature]] = {}
-        for index, feature in enumerate(state.request.mm_features):
-            if feature.mm_position.offset >= computed_tokens + 2 * self._step_tokens:
-                break
-            if _end(feature) <= computed_tokens or is_embedded(feature):
-                continue
+        for index, feature in self._upcoming(state.request, computed_tokens):
             must_publish = self._is_encoder_only and feature.identifier not in state.settled
             if must_publish or feature.identifier not in local:
                 first.setdefault(feature.identifier, (index, feature))

@@ -54,9 +54,12 @@ class WorkerOutput(Protocol):
 class CacheManager(Protocol):
     """vLLM's `EncoderCacheManager`."""
 
-    # The identifiers of the items that the workers have after the step that is being scheduled.
-    cached: Collection[str]
+    # The items that the workers have after the step that is being scheduled, by identifier, with
+    # the requests that refer to them.
+    cached: Mapping[str, Collection[str]]
 
 
 class Scheduler(Protocol):
     encoder_cache_manager: CacheManager
+    # It is only wrapped.
+    kv_cache_manager: object
