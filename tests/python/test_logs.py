@@ -1,5 +1,6 @@
 """Each failure is in the log under the ids that its user has."""
 
+import contextlib
 import json
 import subprocess
 
@@ -7,6 +8,7 @@ import pytest
 from harness import common, failures, launcher, testbed
 from harness.services import SETTINGS
 from harness.testbed import wait_until
+from model_server import ModelServer
 
 
 @pytest.fixture(scope="module")
@@ -62,6 +64,24 @@ def test_a_miss_is_no_failure_and_a_flood_of_refusals_is_limited(start):
         refused = find(node, {"message": "request refused"})
         assert {line["error.code"] for line in refused} == {"route_unknown"}
         assert len(refused) + testbed.metric(node, "ultrakv_log_lines_omitted_total") == 2000
+
+
+@pytest.mark.parametrize(
+    ("cause", "count"), [(failures.chat_that_the_engine_refuses, 0), (failures.chat_that_the_engine_ends_as_failed, 1)]
+)
+def test_the_recent_figures_count_a_servers_failure_and_not_a_clients_mistake(start, model, cause, count):
+    with start(format="ecs") as node:
+        cause(node, model)
+        assert json.loads(node.get("/api/v1/kv-cache/stats")[1])["recent"][0]["inference"]["failed"] == count
+
+
+def test_a_model_server_that_goes_down_is_logged_once(binary):
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(ModelServer("m"))
+        with testbed.start_node(binary, {"log": {"format": "ecs"}}, arguments=["--model", server.url]) as node:
+            stack.close()
+            assert [node.post(failures.CHAT, failures.chat())[0] for _ in range(2)] == [503, 503]
+            assert len(find(node, {"error.code": "model_server_down"})) == 1
 
 
 def test_an_audit_record_is_found_by_its_request(ecs):

@@ -58,3 +58,21 @@ def test_an_engine_gets_no_duration_that_it_would_refuse(gateway, fields, passed
     status, text = send(node.http, "POST", "/v1/responses", {"input": "hi"} | fields)
     assert (status, json.loads(text)["output"]) == (200, [MESSAGE])
     assert {name: value for name, value in json.loads(engine.bodies[0]).items() if name.startswith("prompt_cache")} == passed_on
+
+
+@pytest.mark.parametrize(("owner", "parameters"), [("vllm", {"ultrakv_save": False}), ("another", None)])
+def test_without_salts_vllm_is_asked_to_save_no_prompt_that_must_stay_in_memory(binary, serve, owner, parameters):
+    engine = serve("m", owned_by=owner)
+    unsalted = settings(a=engine)
+    unsalted["model"]["server_salt"] = False
+    with testbed.start_node(binary, unsalted) as node:
+        body = {"messages": [{"role": "user", "content": "hi"}], "prompt_cache_retention": "in_memory"}
+        assert send(node.http, "POST", "/v1/chat/completions", body)[0] == 200
+    assert json.loads(engine.bodies[0]).get("kv_transfer_params") == parameters
+
+
+def test_a_thinking_budget_does_not_exceed_the_one_token(gateway):
+    node, engine = gateway
+    body = {"messages": [{"role": "user", "content": "hi"}], "max_tokens": 0, "thinking": {"type": "enabled", "budget_tokens": 2048}}
+    assert send(node.http, "POST", "/v1/messages", body)[0] == 200
+    assert json.loads(engine.bodies[0])["thinking"] == {"type": "adaptive"}

@@ -33,7 +33,7 @@ pub(super) async fn read(sources: &StatsSources, metrics: &str) -> Counts {
             "request_hits",
             process.cached_requests + process.prefix_hits,
         ),
-        (REQUEST_FAILURES, process.errors),
+        (REQUEST_FAILURES, sources.processor.failures()),
         (REUSED_TOKENS, process.tokens_reused),
         (COMPUTED_TOKENS, process.tokens_computed),
         ("block_hits", blocks.found),

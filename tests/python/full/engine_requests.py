@@ -11,6 +11,7 @@ def user(**mark):
 
 
 def requests():
+    yield "messages", {"messages": user(), "max_tokens": 0, "thinking": {"type": "enabled", "budget_tokens": 2048}}
     for ttl in ("45s", "5m", "30m", "1h", "12h", "24h"):
         control, breakpoint_ = {"type": "ephemeral", "ttl": ttl}, {"mode": "explicit", "ttl": ttl}
         for fields in ({"prompt_cache_options": {"ttl": ttl}}, {"prompt_cache_retention": ttl}, {"cache_control": control}):

@@ -73,6 +73,22 @@ def chat_that_breaks_off(node: common.Node, model: ModelServer) -> Failure:
     return failure
 
 
+def chat_with_an_error_in_its_stream(node: common.Node, model: ModelServer) -> Failure:
+    model.play([chunk({"content": "Dear"}), {"error": {"message": "out of memory", "code": 500}}])
+    failure = Failure(code="generation_failed")
+    _, body = node.post(CHAT, chat(stream=True), failure.headers())
+    assert body.count(b'"error"') == 1, body
+    return failure
+
+
+def chat_that_the_engine_ends_as_failed(node: common.Node, model: ModelServer) -> Failure:
+    model.play(stream({"content": "Dear"}, reason="error"))
+    failure = Failure(code="generation_failed")
+    _, body = node.post(CHAT, chat(stream=True), failure.headers())
+    assert body.count(b'"error"') == 1 and body.endswith(b"[DONE]\n\n"), body
+    return failure
+
+
 def chat_that_its_client_abandons(node: common.Node, model: ModelServer) -> Failure:
     has_arrived = threading.Event()
     may_end = threading.Event()
@@ -139,7 +155,8 @@ def invalid_entry(node: common.Node, _model: ModelServer) -> Failure:
 Cause = Callable[[common.Node, ModelServer], Failure]
 # The first ones are logged at the level `info`, and the others as warnings.
 OF_CLIENTS: list[Cause] = [invalid_chat, invalid_order, invalid_entry, chat_that_the_engine_refuses, chat_that_its_client_abandons]
-OF_SERVERS: list[Cause] = [order_without_text, workflow_without_text, chat_that_breaks_off, chat_that_the_engine_fails]
+OF_SERVERS: list[Cause] = [order_without_text, workflow_without_text, chat_that_breaks_off, chat_with_an_error_in_its_stream]
+OF_SERVERS += [chat_that_the_engine_ends_as_failed, chat_that_the_engine_fails]
 
 
 def lines(node: common.Node) -> Iterator[dict[str, Any]]:

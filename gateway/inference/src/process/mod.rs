@@ -487,6 +487,16 @@ impl Processor {
         stats.generations_queued = inner.admission.queued();
         stats
     }
+
+    /// The requests that failed on this side, or for a lack of capacity. [`ProcessStats::errors`] also has the callers' mistakes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn failures(&self) -> u64 {
+        self.inner
+            .recorder
+            .failures
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
 }
 
 impl Inner {

@@ -111,6 +111,8 @@ pub(crate) struct Recorder {
     pub(crate) blocks_stored: AtomicU64,
     pub(crate) blocks_refused: AtomicU64,
     pub(crate) lookups_in_doubt: AtomicU64,
+    /// The errors that are not their callers' own.
+    pub(crate) failures: AtomicU64,
 }
 
 /// The statistics that a finished request updates under one lock.
@@ -141,6 +143,7 @@ impl Recorder {
             blocks_stored: AtomicU64::new(0),
             blocks_refused: AtomicU64::new(0),
             lookups_in_doubt: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
         }
     }
 
@@ -177,12 +180,14 @@ impl Recorder {
         let mut totals = self.totals.lock();
         totals.counts.total_requests += 1;
         totals.counts.errors += 1;
-        match error {
-            ProcessError::Busy { .. } | ProcessError::QueueTooLong { .. } => {
-                totals.counts.busy += 1;
-            }
-            ProcessError::Deadline => totals.counts.deadline_exceeded += 1,
-            _ => {}
+        let is_busy = matches!(
+            error,
+            ProcessError::Busy { .. } | ProcessError::QueueTooLong { .. }
+        );
+        totals.counts.busy += u64::from(is_busy);
+        totals.counts.deadline_exceeded += u64::from(*error == ProcessError::Deadline);
+        if is_busy || error.status().is_server_error() {
+            self.failures.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -118,9 +118,11 @@ impl FlightSink<'_> {
                 .concat(),
             );
         }
-        ProcessError::Refused {
-            reason: rejection.message(),
+        let reason = rejection.message();
+        if rejection.status.is_server_error() {
+            return ProcessError::Model { reason };
         }
+        ProcessError::Refused { reason }
     }
 }
 
@@ -157,23 +159,20 @@ impl RequestContext {
             // A private relay runs in its reader's task, and is dropped with it.
             () = abandoned.cancelled(), if form == Form::Text || !lead.is_private() => return self.inner.recorder.cancelled(),
         };
-        match result {
-            Ok((
-                Completed {
-                    output,
-                    is_cacheable,
-                    last,
-                },
-                first_token_us,
-            )) => {
-                if is_cacheable && self.is_kept {
-                    self.keep_response(&output).boxed().await;
-                }
-                lead.push(last);
-                lead.finish(Ok(FlightResult::computed(output, first_token_us)));
-            }
-            Err(error) => lead.finish(Err(error)),
+        let (completed, first_token_us) = match result {
+            Ok(result) => result,
+            Err(error) => return lead.finish(Err(error)),
+        };
+        if completed.is_failed {
+            lead.push(completed.last);
+            let reason = "its server ended the stream as failed".to_owned();
+            return lead.finish(Err(ProcessError::Model { reason }));
         }
+        if completed.is_cacheable && self.is_kept {
+            self.keep_response(&completed.output).boxed().await;
+        }
+        lead.push(completed.last);
+        lead.finish(Ok(FlightResult::computed(completed.output, first_token_us)));
     }
 
     /// Waits for a slot of the request's model, and then for one of the node.

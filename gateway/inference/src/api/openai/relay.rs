@@ -305,13 +305,20 @@ async fn whole(
             Piece::Done(outcome) => return Ok((body.into(), outcome.cache == CacheUse::Response)),
         }
         piece = match stream.next_piece().await {
-            // The body is the server's own error.
-            Err(ProcessError::Refused { .. }) if !status.is_success() => {
+            Err(error) if is_relayed(&error) && !status.is_success() => {
                 return Ok((body.into(), false));
             }
             next => next?,
         };
     }
+}
+
+/// Whether this is a server's own error, which is in the body already.
+const fn is_relayed(error: &ProcessError) -> bool {
+    matches!(
+        error,
+        ProcessError::Refused { .. } | ProcessError::Model { .. }
+    )
 }
 
 /// A failure ends the connection, since the body has no way to say it.
@@ -342,8 +349,7 @@ fn events(
                 Ok(Piece::Bytes(bytes)) => Some((state.1.events(bytes), Some(state))),
                 Ok(Piece::Done(_)) => None,
                 Err(error) => {
-                    // A server's own error is in the stream already.
-                    let is_sent = matches!(error, ProcessError::Refused { .. });
+                    let is_sent = is_relayed(&error);
                     let problem = error.problem(api.prompt());
                     log_partial_failure(&problem);
                     (!is_sent).then(|| (error_event(api, &problem).into(), None))

@@ -31,6 +31,11 @@ impl Warming {
             api: raw.api,
             is_stream: raw.is_stream(),
         };
+        let thinking = || raw.body.nested("thinking")?.get::<String>("type");
+        // The engines refuse a budget above the one token. This form gives the same prompt without one.
+        if thinking().as_deref() == Some("enabled") {
+            edits.push(("thinking", json_text(json!({"type": "adaptive"}))));
+        }
         edits.extend(["min_tokens", "stream", "stream_options"].map(|name| (name, None)));
         raw.body.edit(&edits);
         Some(warming)

@@ -15,6 +15,7 @@ use super::attempt::{AttemptError, Job, Opened, Ticket};
 use super::fleet::Server;
 use super::handover::send_paired;
 use super::health::Status;
+use super::listing::Listed;
 use super::request::Payload;
 use super::wire::Rejection;
 use super::{Failure, Sink, UpstreamEvent};
@@ -226,7 +227,7 @@ impl<'a> Dispatch<'a> {
             AttemptError::Final(error) => return Err(Failure::Error(error)),
             AttemptError::Unpaired(failure) => return Err(failure),
             AttemptError::Unsent => {
-                server.listing().is_current = false;
+                server.record(Listed::Down);
                 self.sent -= 1;
                 self.is_transient = true;
                 return Ok(());

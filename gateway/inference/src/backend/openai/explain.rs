@@ -72,12 +72,16 @@ impl Servers {
             .clone()
             .filter(|it| self.salted || has_connectors || it.is_ours);
         let keep = keep.unwrap_or_default();
+        // An encoder connector's lookups are not among those, and vLLM takes the field even without a connector.
+        let wants_memory = raw.keep.as_ref().is_some_and(|it| it.is_in_memory);
+        let is_in_memory =
+            keep.is_in_memory || wants_memory && self.fleet.is_served_by_vllm(&raw.model);
         let needs_ticket = keep.seconds().is_some() || explains && self.salted && has_connectors;
         Some(Explanation {
             api: raw.api,
             text,
             position,
-            forbids_save: keep.is_in_memory
+            forbids_save: is_in_memory
                 && !(self.salted && request.salt.ends_with(IN_MEMORY_SUFFIX)),
             keep,
             awaited: needs_ticket

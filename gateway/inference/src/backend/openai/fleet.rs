@@ -228,6 +228,26 @@ impl Server {
         self.state.is_draining.load(Ordering::Relaxed)
     }
 
+    /// As [`Listing::update`], and logs when the server goes down or returns.
+    pub(super) fn record(&self, listed: Listed) -> bool {
+        let mut listing = self.listing();
+        let was_up = listing.is_current;
+        let was_down = listing.was_listed && !was_up;
+        let may_have_changed = listing.update(listed);
+        let is_up = listing.is_current;
+        drop(listing);
+        if was_up && !is_up {
+            tracing::warn!(
+                code = "model_server_down",
+                server = self.name,
+                "a model server is down"
+            );
+        } else if was_down && is_up {
+            tracing::info!(server = self.name, "a model server is back");
+        }
+        may_have_changed
+    }
+
     pub(super) fn is_down(&self) -> bool {
         let is_current = self.listing().is_current;
         !is_current
@@ -493,7 +513,7 @@ impl Fleet {
     }
 
     fn record(&self, server: &Server, listed: Listed) {
-        if server.listing().update(listed) {
+        if server.record(listed) {
             self.epoch.renew();
         }
     }
@@ -602,6 +622,15 @@ impl Fleet {
             .load()
             .iter()
             .any(|it| it.listing().find(model).is_some())
+    }
+
+    /// Whether a model is listed, and only by vLLM.
+    pub(super) fn is_served_by_vllm(&self, model: &str) -> bool {
+        let servers = self.servers.load();
+        let is_vllm =
+            |server: &Arc<Server>| Some(server.listing().find_served(model)?.owner == "vllm");
+        let mut listed = servers.iter().filter_map(is_vllm).peekable();
+        listed.peek().is_some() && listed.all(|is_vllm| is_vllm)
     }
 
     /// The servers that take new requests for a model. Some servers list no models, and some accept names that they do not list.

@@ -214,6 +214,8 @@ pub(crate) struct Completed {
     pub(crate) is_cacheable: bool,
     /// The bytes that end a relayed response. The sink has not got them, so that the response can be cached first.
     pub(crate) last: Vec<u8>,
+    /// Whether those bytes end a stream that the server itself reports as failed.
+    pub(crate) is_failed: bool,
 }
 
 /// Why no server gave a response.

@@ -137,6 +137,7 @@ impl Transfer<'_> {
             is_cacheable: !output.text.is_empty(),
             output,
             last: opened.bytes.to_vec(),
+            is_failed: false,
         }
     }
 
@@ -175,6 +176,7 @@ impl Transfer<'_> {
             output,
             is_cacheable: false,
             last: Vec::new(),
+            is_failed: false,
         })
     }
 
@@ -309,9 +311,15 @@ impl Transfer<'_> {
             last = text.clone().into_bytes();
         }
         let output = summary.output(text);
-        match reader.is_failed {
-            true => ticket.job.blame(&ticket.server),
-            false => ticket.succeeded(&output, summary.fingerprint.as_deref(), true),
+        if reader.is_failed {
+            tracing::warn!(
+                code = "model_server_failed",
+                server = ticket.server.name,
+                "a model server ended its stream as failed"
+            );
+            ticket.job.blame(&ticket.server);
+        } else {
+            ticket.succeeded(&output, summary.fingerprint.as_deref(), true);
         }
         if self.form == Form::Text && summary.is_filtered {
             let reason = "its content filter ended the response".to_owned();
@@ -323,6 +331,7 @@ impl Transfer<'_> {
             is_cacheable: is_whole && !output.text.is_empty(),
             output,
             last,
+            is_failed: reader.is_failed && is_passed,
         })
     }
 }
