@@ -1,5 +1,6 @@
 """Stand-ins for the parts of vLLM and torch that the encoder connector uses. tests/python/full runs the real ones."""
 
+import dataclasses
 import enum
 import hashlib
 import itertools
@@ -48,6 +49,15 @@ class Role(enum.Enum):
     SCHEDULER, WORKER = 0, 1
 
 
+@dataclasses.dataclass(frozen=True)
+class PlaceholderRange:
+    offset: int
+    length: int
+
+    def get_num_embeds(self):
+        return self.length
+
+
 class ECConnectorBase(metaclass=Complete):
     def __init__(self, vllm_config, role):
         self.role, self.is_consumer = role, vllm_config.ec_transfer_config.is_ec_consumer
@@ -71,7 +81,7 @@ MODULES = {
     },
     f"{EC}.metrics": {"ECConnectorPromMetrics": object, "ECConnectorStats": fake_vllm.Stats},
     f"{EC}.utils": {"PlaceholderMetadataResolver": lambda _: Object(fields_for=lambda _: {"grid"})},
-    "vllm.multimodal.inputs": {"PlaceholderRange": Complete("PlaceholderRange", (), {})},
+    "vllm.multimodal.inputs": {"PlaceholderRange": PlaceholderRange},
     "vllm.transformers_utils.processor": {"get_processor_config": lambda model, revision: processor_config},
     "vllm.utils.torch_utils": {"async_tensor_h2d": lambda tensor, device: tensor},
     "vllm.v1.core.encoder_cache_manager": {"EncoderCacheManager": Complete("EncoderCacheManager", (), {})},
@@ -155,7 +165,7 @@ class Worker(fake_vllm.Worker):
 class Scheduler:
     def __init__(self, config):
         self.encoder_cache_manager = Object(cached={})
-        self.kv_cache_manager = Object(reset_prefix_cache=lambda: True)
+        self.reset_prefix_cache = lambda: True
         self.ec_connector = None
         self.ec_connector = new_connector(config, Role.SCHEDULER)
 

@@ -213,7 +213,7 @@ def test_a_reset_of_the_prefix_cache_finds_weights_that_were_written_to(engine, 
     encodes(engine, request(picture(1)))
     with engine() as served:
         monkeypatch.setattr(_weights, "tensor_digest", lambda *_, **__: "written to")
-        assert served.scheduler.kv_cache_manager.reset_prefix_cache()
+        assert served.scheduler.reset_prefix_cache()
         assert served.serve(request(picture(1))) == served.count("skipped_unnamed") == 1
 
 

@@ -33,7 +33,7 @@ HOOKS = {
     "worker's module": {"measure_kv_cache_blocks": "on_measure"},
     # To the encoder connector's `Names`.
     "executor": {"collective_rpc": "on_call"},
-    "prefix cache": {"reset_prefix_cache": "on_reset"},
+    "scheduler's cache": {"reset_prefix_cache": "on_reset"},
     # To those, and to `Scheduler`.
     "engine core": {"set_weight_version": "on_weight_version"},
     # To `Scheduler`.

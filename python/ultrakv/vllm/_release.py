@@ -108,7 +108,10 @@ def refusing() -> Iterator[None]:
 def _has_member(owner: type, name: str) -> bool:
     """Also finds the fields of data classes, and the attributes that a constructor sets."""
     constructors = [getattr(vars(base).get("__init__"), "__code__", None) for base in owner.__mro__]
-    return hasattr(owner, name) or any(code and name in code.co_names for code in constructors)
+    # A frozen data class sets its fields without naming them in its code.
+    if hasattr(owner, name) or name in getattr(owner, "__dataclass_fields__", ()):
+        return True
+    return any(code and name in code.co_names for code in constructors)
 
 
 def check_members(table: dict[str, str]) -> None:

@@ -42,7 +42,7 @@ class Names:
         self._known: dict[int, tuple[str | None, float]] = {}
         self._may_have_changed = False
         _hooks.install("executor", core.model_executor, self)
-        _hooks.install("prefix cache", engine.kv_cache_manager, self)
+        _hooks.install("scheduler's cache", engine, self)
         _hooks.install("engine core", core, self)
 
     def get(self, adapter: Adapter | None) -> str | None:
@@ -71,10 +71,10 @@ class Names:
             self._doubt()
         return call(method, *rest, **options)
 
-    def on_reset(self, reset_prefix_cache: Callable[[], bool]) -> bool:
+    def on_reset(self, reset: Callable[..., bool], *arguments: object, **options: object) -> bool:
         """A trainer that writes to the parameters makes no call but this one."""
         self._doubt()
-        return reset_prefix_cache()
+        return reset(*arguments, **options)
 
     def _doubt(self) -> None:
         self._known = {}

@@ -61,5 +61,3 @@ class CacheManager(Protocol):
 
 class Scheduler(Protocol):
     encoder_cache_manager: CacheManager
-    # It is only wrapped.
-    kv_cache_manager: object
