@@ -137,6 +137,7 @@ pub enum Malformed {
     GpuPages,
     /// A step of the registration of GPU pages has an unknown version or number.
     #[error("this node knows steps 1 to 4 of version {GPU_PAGES_VERSION} of GPU pages")]
+    #[doc(hidden)]
     GpuStep,
 }
 

@@ -16,10 +16,13 @@ pub struct GpuReport {
     /// The report of each GPU shard.
     pub devices: Vec<GpuShardReport>,
     /// The slower paths that open GPUs use, and why.
+    #[doc(hidden)]
     pub fallbacks: Vec<GpuProblem>,
     /// The host memory that is pinned for GPUs, in bytes.
+    #[doc(hidden)]
     pub pinned_bytes: u64,
     /// The host memory that has yet to be pinned in the background, in bytes.
+    #[doc(hidden)]
     pub unpinned_bytes: u64,
 }
 
@@ -64,6 +67,7 @@ pub struct GpuShardReport {
     /// The number of allocations that the GPU driver refused for lack of memory.
     pub out_of_memory: u64,
     /// The bytes that the node has copied through a staging buffer, because their host memory was not pinned.
+    #[doc(hidden)]
     pub staged_bytes: u64,
 }
 

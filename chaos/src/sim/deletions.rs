@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use ultrakv_actors::BootId;
 use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_cluster::metadata::internal::{
-    ABSENCE_MAX_DAYS, Backlog, Cursor, MemberStores, Store, key_prefix, unnamed_salt, user_of,
+    ABSENCE_MAX_DAYS, Backlog, Cursor, MemberStores, StoreKind, key_prefix, unnamed_salt, user_of,
 };
 use ultrakv_cluster::metadata::{
     COMMANDS_VERSION, Command, Found, Keyring, MemberState, Rebuild, Secret, ServiceSet, Sharing,
@@ -73,7 +73,7 @@ struct Folder {
 
 impl Folder {
     /// Returns an error if a deleted block remains, or another is lost.
-    fn replay(&mut self, view: &View, node: NodeId, store: Store) -> Result<(), String> {
+    fn replay(&mut self, view: &View, node: NodeId, store: StoreKind) -> Result<(), String> {
         let after = view.replay_after(node, self.cursor);
         let until = view.deletions_due(node);
         let backlog = after.map(|after| view.backlog(node, store, after, until));
@@ -248,8 +248,8 @@ impl Simulation {
                     .commands,
             ),
             _ => {
-                self.commit(view.record_deletion(domain, &addresses, &absent, Store::Any));
-                self.commit(view.record_deletion(domain, &addresses, &slow, Store::DiskFiles));
+                self.commit(view.record_deletion(domain, &addresses, &absent, StoreKind::Any));
+                self.commit(view.record_deletion(domain, &addresses, &slow, StoreKind::DiskFiles));
             }
         }
         Ok(())
@@ -319,8 +319,8 @@ impl Simulation {
 
     fn replay(&self, member: &mut Member, node: NodeId) -> Result<(), String> {
         let view = self.state.view();
-        member.memory.replay(&view, node, Store::Any)?;
-        member.disk.replay(&view, node, Store::DiskFiles)?;
+        member.memory.replay(&view, node, StoreKind::Any)?;
+        member.disk.replay(&view, node, StoreKind::DiskFiles)?;
         let position = view.replay_after(node, member.disk.cursor);
         member.disk.cursor = view.cursor(node, position.unwrap_or(view.deletions_due(node)));
         Ok(())

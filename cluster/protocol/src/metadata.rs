@@ -55,7 +55,7 @@ pub use view::View;
 pub mod internal {
     pub use super::deletion_log::{
         ABSENCE_MAX_DAYS, Backlog, Cursor, DiskState, ErasureCommands, IN_MEMORY_SUFFIX, KeyPrefix,
-        MemberStores, RevokedTokens, Store, UserErasures, key_prefix, user_of,
+        MemberStores, RevokedTokens, StoreKind, UserErasures, key_prefix, user_of,
     };
     pub use super::salts::unnamed_salt;
 }

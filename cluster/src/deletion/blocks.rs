@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ultrakv_actors::{Deadline, Domain, DomainTag, RequestError};
 use ultrakv_cache::BlockAddress;
-use ultrakv_cluster_protocol::metadata::internal::Store;
+use ultrakv_cluster_protocol::metadata::internal::StoreKind;
 use ultrakv_cluster_protocol::metadata::{MemberState, Outcome, View};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
@@ -44,7 +44,7 @@ impl ClusterHandle {
         let removed = blocks
             .remove_also_at(&running, domain, addresses, deadline)
             .await?;
-        let commands = view.record_deletion(domain.tag, addresses, &absent, Store::Any);
+        let commands = view.record_deletion(domain.tag, addresses, &absent, StoreKind::Any);
         if absent.iter().any(|node| view.may_have_files(*node)) {
             let committed = consensus.propose(commands, deadline).await;
             committed.map_err(|_| RequestError::Stopped)?;
@@ -69,7 +69,7 @@ pub(crate) async fn defer(
     if !view.may_defer(me, addresses.len()) {
         return false;
     }
-    let commands = view.record_deletion(domain, addresses, &[me], Store::DiskFiles);
+    let commands = view.record_deletion(domain, addresses, &[me], StoreKind::DiskFiles);
     let outcomes = consensus.propose(commands, deadline).await;
     outcomes.is_ok_and(|outcomes| outcomes.iter().all(Outcome::is_applied))
 }

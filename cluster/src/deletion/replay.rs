@@ -15,7 +15,7 @@ use futures::future::{BoxFuture, Shared};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
 use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, LostStore, RequestError};
-use ultrakv_cluster_protocol::metadata::internal::{Backlog, Store};
+use ultrakv_cluster_protocol::metadata::internal::{Backlog, StoreKind};
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, View};
 use ultrakv_wire::NodeId;
 
@@ -157,17 +157,17 @@ impl Stores {
     async fn records(
         &self,
         view: &Arc<View>,
-        store: Store,
+        store: StoreKind,
         after: u64,
         until: u64,
     ) -> Result<Records, RequestError> {
         let view = Arc::clone(view);
         let me = self.local.me;
         let listed = match store {
-            Store::Any if !view.has_deletion_log() => {
+            StoreKind::Any if !view.has_deletion_log() => {
                 self.replay.forgotten_items.load(Ordering::SeqCst)
             }
-            Store::Any | Store::DiskFiles => 0,
+            StoreKind::Any | StoreKind::DiskFiles => 0,
         };
         let read = move || {
             Records::new(
@@ -193,7 +193,7 @@ impl Stores {
         let until = view.deletions_due(self.local.me);
         let after = self.replay_after(&view, self.memory.cursor());
         let records = self
-            .records(&view, Store::Any, after.unwrap_or(applied), until)
+            .records(&view, StoreKind::Any, after.unwrap_or(applied), until)
             .await;
         let records = records
             .ok()
@@ -231,7 +231,7 @@ impl Stores {
         let until = view.deletions_due(self.local.me);
         let after = self.replay_after(view, self.disk.cursor);
         let records = self
-            .records(view, Store::DiskFiles, after.unwrap_or(until), until)
+            .records(view, StoreKind::DiskFiles, after.unwrap_or(until), until)
             .await?;
         let is_known = after.is_some() && !records.backlog.is_unknown;
         let is_kept = is_known && self.disk.is_from_last_run();
@@ -277,7 +277,8 @@ impl Stores {
         let with_disk = self.replay.has_disk_indexes.load(Ordering::SeqCst);
         let after = self.replay.forgotten();
         let until = view.deletions_due(self.local.me).max(after);
-        let Records { backlog, deletions } = self.records(&view, Store::Any, after, until).await?;
+        let Records { backlog, deletions } =
+            self.records(&view, StoreKind::Any, after, until).await?;
         if backlog.is_unknown {
             self.local.cache.note_missed_deletions();
         }
@@ -347,7 +348,7 @@ impl Stores {
     async fn finish(&self, view: &Arc<View>, after: u64, until: u64) -> Result<(), RequestError> {
         // With the later records, because one of those may have replaced the erasure of a user whose blocks are forgotten.
         let due = view.deletions_due(self.local.me).max(until);
-        let records = self.records(view, Store::DiskFiles, after, due).await?;
+        let records = self.records(view, StoreKind::DiskFiles, after, due).await?;
         // Side by side, so that the entry log reports a main folder on which both hang.
         let (erased, is_compacted) = tokio::join!(
             self.erase_in_files(&records),

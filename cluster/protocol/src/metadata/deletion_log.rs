@@ -17,7 +17,7 @@ mod revoked;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use backlog::{Backlog, Store};
+pub use backlog::{Backlog, StoreKind};
 pub(super) use blocks::BlockDeletion;
 pub use blocks::{KeyPrefix, key_prefix};
 pub use commands::ErasureCommands;
@@ -129,7 +129,8 @@ impl Core {
         while let Some(dropped) = log.erasures.make_room() {
             let behind = log.readers.behind(log.readers.nodes(), dropped.position);
             let domain = dropped.domain(&self.services);
-            log.blocks.cut(domain, behind, Store::Any, dropped.position);
+            log.blocks
+                .cut(domain, behind, StoreKind::Any, dropped.position);
         }
     }
 

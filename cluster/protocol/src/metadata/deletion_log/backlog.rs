@@ -12,14 +12,14 @@ use crate::metadata::{Erasure, Keyring, MissedDeletions, View};
 
 /// Which of a member's stores are meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Store {
+pub enum StoreKind {
     /// Any of them.
     Any,
     /// The files of the disk tier. A member that logs a deletion for those has made its blocks unreadable already.
     DiskFiles,
 }
 
-impl Store {
+impl StoreKind {
     pub(super) fn includes(self, other: Self) -> bool {
         self == Self::Any || self == other
     }
@@ -74,7 +74,7 @@ impl Backlog {
 impl View {
     /// The deletions after one position and up to another that a store of this node must apply. It may take a second.
     #[must_use]
-    pub fn backlog(&self, node: NodeId, store: Store, after: u64, until: u64) -> Backlog {
+    pub fn backlog(&self, node: NodeId, store: StoreKind, after: u64, until: u64) -> Backlog {
         self.backlog_skipping(0, node, store, after, until)
     }
 
@@ -84,7 +84,7 @@ impl View {
         &self,
         listed: usize,
         node: NodeId,
-        store: Store,
+        store: StoreKind,
         after: u64,
         until: u64,
     ) -> Backlog {

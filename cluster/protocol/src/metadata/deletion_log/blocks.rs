@@ -9,7 +9,7 @@ use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::BlockKey;
 use ultrakv_wire::{DomainTag, NodeId};
 
-use super::backlog::{Backlog, Store};
+use super::backlog::{Backlog, StoreKind};
 use super::readers::Readers;
 use crate::metadata::packed::{self, Packed};
 
@@ -36,7 +36,7 @@ pub(in crate::metadata) struct BlockDeletion {
     #[serde(with = "packed")]
     pub(super) missed_by: Vec<NodeId>,
     /// Which of their stores has missed it.
-    pub(super) store: Store,
+    pub(super) store: StoreKind,
     #[serde(with = "packed")]
     pub(super) keys: Vec<KeyPrefix>,
 }
@@ -87,7 +87,7 @@ struct PartKey {
     /// `None` stands for all domains, in a part that only has a cut.
     domain: Option<DomainTag>,
     readers: Arc<[NodeId]>,
-    store: Store,
+    store: StoreKind,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ impl DeletedBlocks {
             return;
         };
         // One part remains for each kind of store, with the readers that still needed a record.
-        let mut cuts = BTreeMap::<Store, (BTreeSet<NodeId>, u64)>::new();
+        let mut cuts = BTreeMap::<StoreKind, (BTreeSet<NodeId>, u64)>::new();
         for (key, part) in self.0.extract_if(.., |key, _| key.domain == domain) {
             let (behind, position) = cuts.entry(key.store).or_default();
             behind.extend(readers.behind(key.readers.iter().copied(), part.last_position()));
@@ -182,7 +182,7 @@ impl DeletedBlocks {
         &mut self,
         domain: Option<DomainTag>,
         readers: Vec<NodeId>,
-        store: Store,
+        store: StoreKind,
         position: u64,
     ) {
         if readers.is_empty() {
@@ -219,7 +219,7 @@ impl DeletedBlocks {
     pub(super) fn collect(
         &self,
         node: NodeId,
-        store: Store,
+        store: StoreKind,
         positions: &RangeInclusive<u64>,
         backlog: &mut Backlog,
     ) {

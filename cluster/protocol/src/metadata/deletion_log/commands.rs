@@ -3,7 +3,7 @@
 use ultrakv_cache::{BlockAddress, EffectiveDomain, UserId};
 use ultrakv_wire::{DomainTag, Incarnation, NodeId};
 
-use super::backlog::Store;
+use super::backlog::StoreKind;
 use super::blocks::{BlockDeletion, key_prefix};
 use super::erasures::{ErasedUser, GENERATIONS_MAX, SALT_BYTES_MAX, erasures, names};
 use super::readers::MemberStores;
@@ -37,7 +37,7 @@ impl View {
         domain: DomainTag,
         addresses: &[BlockAddress],
         missed_by: &[NodeId],
-        store: Store,
+        store: StoreKind,
     ) -> Vec<Command> {
         if missed_by.is_empty() {
             return Vec::new();

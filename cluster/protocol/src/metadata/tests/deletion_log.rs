@@ -77,7 +77,7 @@ impl Rig {
     ) -> Vec<Command> {
         let addresses = Vec::from_iter(numbers.map(address));
         let view = self.state.view();
-        view.record_deletion(self.domain(service), &addresses, missed_by, Store::Any)
+        view.record_deletion(self.domain(service), &addresses, missed_by, StoreKind::Any)
     }
 
     fn erasure(&self, service: &str, salt: &str, at_unix_ms: u64) -> Vec<Command> {
@@ -89,7 +89,7 @@ impl Rig {
     fn backlog(&self, number: u128) -> Backlog {
         let (view, node) = (self.state.view(), node(number));
         let after = view.deletions_applied(node);
-        view.backlog(node, Store::Any, after, view.deletions_due(node))
+        view.backlog(node, StoreKind::Any, after, view.deletions_due(node))
     }
 
     fn confirm(&mut self, number: u128) {
