@@ -1,11 +1,8 @@
 # Shared by .ci/run and .ci/full: the environment, the build folder, and a table of steps with their durations.
-export CI=true CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
-# Line tables cost compile and link time; a panic names its file and line without them.
-export CARGO_PROFILE_DEV_DEBUG=false
-# As in the release profile: one unit for each crate takes less CPU time, and the crates keep all cores busy.
-export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
-# With the same wrapper, the slow checks reuse the gate's build.
-export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/clippy-wrapper
+export CI=true CARGO_TERM_COLOR=never
+# Everything is linted. With the same wrapper and features, the slow checks reuse the gate's build.
+export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/clippy-wrapper TEST_FEATURES=--all-features
+source tests/build-settings
 # Every run tests the same cases, so that a failed property can be reproduced. A plain `cargo test` draws new ones.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 

@@ -24,7 +24,7 @@ jobs:
       - uses: actions/cache@v5
         with:
           path: ~/.cache/ultrakv
-          key: gate-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/common.sh') }}
+          key: gate-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/common.sh', 'tests/build-settings') }}
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
       - name: Make the build folder readable for the cache
         run: sudo chown -R "$USER" ~/.cache/ultrakv
