@@ -38,27 +38,7 @@ pub(crate) use storage::StorageCommand;
 pub(crate) use token::{TokenCommand, TokenCreateArguments, TokenUserArguments};
 pub(crate) use trust::TrustArguments;
 
-/// The help text on exit statuses; scripts depend on them.
-const EXIT_STATUS: &str = "\
-Exit status:
-  0  done
-  1  the operation failed
-  2  wrong usage or settings
-  3  cannot connect, or timed out
-  4  not authorized (token missing or wrong)
-  5  reached, but unhealthy";
-
-/// A distributed KV cache for transformer inference.
-///
-/// Data goes to stdout; progress and logs go to stderr.
-#[derive(Debug, Parser)]
-#[command(
-    name = "ultrakv",
-    version = crate::version::DISPLAYED,
-    arg_required_else_help = true,
-    subcommand_required = true,
-    after_long_help = EXIT_STATUS,
-    after_help = "\
+const EXAMPLES: &str = "\
 Examples:
   ultrakv demo                                   watch a cluster reuse a prefix, lose a node and grow
   ultrakv demo --services                        try the business services
@@ -71,7 +51,33 @@ Examples:
   ultrakv lab replay trace.jsonl                 compare eviction policies on a trace
   ultrakv start --certs node-1 --data data --found    the first node of a cluster
   ultrakv cluster layout                         slots per member
-  ultrakv token create ci --scope default:write  create a token for a client"
+  ultrakv token create ci --scope default:write  create a token for a client";
+
+const VLLM: &str = r#"To connect vLLM, install the Python package `ultrakv` beside it, start a node, and run:
+  vllm serve MODEL --shutdown-timeout 20 --kv-transfer-config '{"kv_connector": "UltraKVConnector",
+    "kv_connector_module_path": "ultrakv.vllm", "kv_role": "kv_both"}'"#;
+
+/// The help text on exit statuses; scripts depend on them.
+const EXIT_STATUS: &str = "\
+Exit status:
+  0  done
+  1  the operation failed
+  2  wrong usage or settings
+  3  cannot connect, or timed out
+  4  not authorized (token missing or wrong)
+  5  reached, but unhealthy";
+
+/// A distributed KV cache for transformer inference, as in vLLM and SGLang.
+///
+/// Data goes to stdout; progress and logs go to stderr.
+#[derive(Debug, Parser)]
+#[command(
+    name = "ultrakv",
+    version = crate::version::DISPLAYED,
+    arg_required_else_help = true,
+    subcommand_required = true,
+    after_long_help = format!("{EXAMPLES}\n\n{VLLM}\n\n{EXIT_STATUS}"),
+    after_help = EXAMPLES
 )]
 pub(crate) struct Arguments {
     /// The command to run.

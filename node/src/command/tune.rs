@@ -148,7 +148,10 @@ fn strategy_summary(report: &Value) -> String {
     };
     let service = field("service");
     let strategy = field("strategy");
-    let form = field("stored");
+    let form = match field("stored") {
+        "late" => "raw, and compressed when memory runs short,",
+        form => form,
+    };
     let ahead = match number(report, "prefetch_blocks") {
         0 => String::new(),
         blocks => format!("; read-ahead up to {blocks} blocks"),

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::Findings;
 use super::cluster::DemoCluster;
-use super::outcome::{FIRST_PROMPT, Kill, NodeTally, Outcome, Window, median_ms};
+use super::outcome::{Kill, NodeTally, Outcome, Window, median_ms};
 use super::script::{Layouts, owned};
 use crate::exit::{Failure, Status};
 use crate::{format, output};
@@ -203,10 +203,6 @@ impl Findings for Report {
         output::print_number_table(&[], &self.summary_rows())?;
         output::data("")?;
         output::data(&self.kill_line())?;
-        output::data(&format!(
-            "the response to {FIRST_PROMPT:?} began: {:?}",
-            self.said
-        ))?;
         output::data(if self.right {
             "every response was correct, nothing was lost, and all nodes reused the prefix that one computed"
         } else {
