@@ -59,6 +59,33 @@ def avoid_mamba_checkpoints():
         MambaMixer2.get_kv_cache_spec = super(MambaMixer2, MambaMixer2).get_kv_cache_spec
 
 
+def run_only_the_encoder():
+    """The CPU's worker would run the absent language model of an encoding instance. A GPU's takes this runner."""
+    from vllm.v1.worker import cpu_worker
+    from vllm.v1.worker.cpu import model_runner
+    from vllm.v1.worker.mm_encoder_model_runner import MMEncoderModelRunner
+
+    class Runner(MMEncoderModelRunner):
+        input_tensor_semaphore = staticmethod(contextlib.nullcontext)
+
+        def warming_up_model(self):
+            pass
+
+    # Model runner V1, which earlier releases take on the CPU, needs no other.
+    if cpu_worker.CPUModelRunner is model_runner.CPUModelRunner:
+        cpu_worker.CPUModelRunner = Runner
+
+
+def skip_unmapped_adapters():
+    """On the CPU, the warm-up of an encoder with adapters reads indices that nothing has set."""
+    from vllm.lora.punica_wrapper.punica_cpu import PunicaWrapperCPU
+
+    def add(self, *arguments, original=PunicaWrapperCPU.add_lora_linear, **options):
+        return None if self.indices_len[0] is None else original(self, *arguments, **options)
+
+    PunicaWrapperCPU.add_lora_linear = add
+
+
 def start(model, connector=None, **options):
     from vllm import LLM
     from vllm.model_executor.models import registry
@@ -76,6 +103,10 @@ def start(model, connector=None, **options):
     # From 0.36 on, vLLM would take this forked process for one that has used CUDA, and spawn its workers.
     system_utils._maybe_force_spawn = lambda: None
     avoid_mamba_checkpoints()
+    if options.get("ec_transfer_config", {}).get("ec_role") == "ec_producer":
+        run_only_the_encoder()
+    if options.get("enable_tower_connector_lora"):
+        skip_unmapped_adapters()
     current.llm = LLM(str(model), **DEFAULTS | options | ({"kv_transfer_config": connector} if connector else {}))
 
 

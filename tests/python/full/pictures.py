@@ -1,6 +1,7 @@
 """Real vLLM engines with small vision models, which count the items that their encoders compute."""
 
 import functools
+import math
 import random
 from typing import NamedTuple
 
@@ -72,6 +73,8 @@ def answer(llm, asks, **fields):
         prompts.append({"prompt_token_ids": tokens, "multi_modal_data": {ask.modality: media_of(ask)}})
     before = encoded(llm)
     result = generate(llm, prompts, **{"tokens": 6} | fields)
+    # Some processors give no numbers for these models in bfloat16, and any two such answers would differ.
+    assert not any(logprob and math.isnan(logprob) for logprob in result.logprobs)
     return Outcome(list(zip(result.tokens, result.logprobs, strict=True)), encoded(llm) - before)
 
 

@@ -124,7 +124,7 @@ def test_an_adapter_of_the_encoder_is_named_by_its_files(connector, model, tmp_p
         engine.forget()
         return engine.answer(FIRST, adapter={"lora_name": "tuned", "lora_int_id": number, "lora_path": str(tmp_path / str(number))})
 
-    options = {"enable_lora": True, "enable_tower_connector_lora": True, "dtype": "bfloat16", "mm_processor_cache_gb": 0}
+    options = {"enable_lora": True, "enable_tower_connector_lora": True, "dtype": "float16", "mm_processor_cache_gb": 0}
     with VisionEngine(model, connector(), **options) as engine:
         base, first, second = engine.answer(FIRST), ask(engine, 1, seed=1), ask(engine, 2, seed=2)
         assert [base.encoded, first.encoded, second.encoded] == [1, 1, 1]
