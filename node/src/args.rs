@@ -40,7 +40,7 @@ pub(crate) use trust::TrustArguments;
 
 const EXAMPLES: &str = "\
 Examples:
-  ultrakv demo                                   watch a cluster reuse a prefix, lose a node and grow
+  ultrakv demo                                   watch a cluster reuse a prefix and lose a node
   ultrakv demo --services                        try the business services
   ultrakv start                                  a node on 127.0.0.1:7800, admin on 127.0.0.1:7801
   ultrakv start --config kv.yaml --model ./llama serve a Hugging Face model directory
