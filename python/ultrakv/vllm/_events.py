@@ -31,6 +31,7 @@ from ._components import Components
 from ._lookups import OpenCache
 from ._names import Division, Scope
 from ._requests import RequestState
+from ._types import CacheManager, Request
 
 # The keys that are looked up each second, and the keys that a lookup's fixed cost is worth.
 _KEYS_PER_SECOND = 100_000
@@ -43,7 +44,7 @@ class Events:
     def __init__(
         self,
         components: Components,
-        manager: Any,
+        manager: CacheManager,
         catalog: Catalog,
         open_cache: OpenCache,
         timeout: float,
@@ -177,7 +178,7 @@ class Events:
 
 
 def _stored_events(
-    components: Components, manager: Any, request: Any, start: int, end: int
+    components: Components, manager: CacheManager, request: Request, start: int, end: int
 ) -> Iterator[Any]:
     """An event for each group of full attention, about the blocks `start` to `end`."""
     adapter = request.lora_request

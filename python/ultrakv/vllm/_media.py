@@ -14,6 +14,8 @@ from typing import Any
 
 import torch
 
+from ._types import Feature
+
 # More than vLLM's prefix cache can hold, so that the pages of one of its identifiers never get two
 # names.
 _NAMES_MAX = 1 << 17
@@ -79,7 +81,7 @@ class Media:
         # hashed.
         self._names: dict[str, tuple[Future[str], Callable[[], Any]]] = {}
 
-    def name(self, feature: Any) -> Future[str]:
+    def name(self, feature: Feature) -> Future[str]:
         item = None if getattr(feature, "is_metadata_only", False) else feature.data
         name, hashed = self._names.pop(feature.identifier, (None, lambda: None))
         # vLLM's media cache passes the same object again.

@@ -32,7 +32,15 @@ from ._queue import Queue
 from ._requests import Prompt, RequestState, Skip, save_options, scope_of
 from ._saves import Saves
 from ._stats import Counters
-from ._types import Allocation, PagePool, Request, SchedulerOutput, Tables, WorkerOutput
+from ._types import (
+    Allocation,
+    CacheManager,
+    EngineCore,
+    Request,
+    SchedulerOutput,
+    Tables,
+    WorkerOutput,
+)
 from ._weights import name_version
 
 # When pages run out, this share of the running requests, and at least this many, are taken to be
@@ -48,8 +56,8 @@ class Scheduler:
         self,
         config: Any,
         options: Options,
-        core: Any,
-        manager: Any,
+        core: EngineCore | None,
+        manager: CacheManager,
         components: Components,
         open_cache: OpenCache,
         end_holds: Callable[[], None],
@@ -58,7 +66,7 @@ class Scheduler:
     ) -> None:
         self._options = options
         self._core = core
-        self._pool: PagePool = manager.block_pool
+        self._pool = manager.block_pool
         self._components = components
         self._counters = counters
         self._size = components.block_tokens
@@ -554,6 +562,7 @@ class Scheduler:
 
     def on_weight_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
         set_version(weight_version)
+        assert self._core is not None, "only a core calls this"
         name_version(self._core, weight_version)
         self._forget_names()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -22,13 +22,37 @@ class Adapter(Protocol):
     load_inplace: bool
 
 
+class Position(Protocol):
+    """vLLM's `PlaceholderRange`."""
+
+    offset: int
+    length: int
+
+    def get_num_embeds(self) -> int: ...
+
+
+class Field(Protocol):
+    # Tensors or numbers, possibly in nested lists.
+    data: Any
+
+
+class Feature(Protocol):
+    """vLLM's `MultiModalFeatureSpec`: one picture, video or sound of a prompt."""
+
+    # A client can choose it, so it names the item only within one engine.
+    identifier: str
+    modality: str
+    mm_position: Position
+    data: Mapping[str, Field] | None
+
+
 class Request(Protocol):
     request_id: str
     priority: int
     max_tokens: int
     kv_transfer_params: dict[str, Any] | None
     lora_request: Adapter | None
-    mm_features: list[Any]
+    mm_features: list[Feature]
     all_token_ids: Sequence[int]
     block_hashes: list[bytes]
     num_tokens: int
@@ -102,3 +126,23 @@ class PagePool(Protocol):
     def free_blocks(self, blocks: Iterable[Page]) -> None: ...
 
     def get_num_free_blocks(self) -> int: ...
+
+
+class CacheConfig(Protocol):
+    """vLLM's `KVCacheConfig`."""
+
+    prefix_cache_retention_interval: int | None
+
+
+class CacheManager(Protocol):
+    """vLLM's `KVCacheManager`."""
+
+    block_pool: PagePool
+    kv_cache_config: CacheConfig
+    enable_kv_cache_events: bool
+    # For each cache group, its kind and its window.
+    kv_cache_event_metadata: Sequence[tuple[str, int | None]]
+
+
+class EngineCore(Protocol):
+    def collective_rpc(self, method: str, *, args: tuple[object, ...] = ()) -> list[Any]: ...

@@ -19,7 +19,7 @@ from .._tensors import tensor_digest
 from . import _hooks
 from ._messages import adapter_id
 from ._release import draft_config
-from ._types import Adapter
+from ._types import Adapter, EngineCore
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -60,7 +60,7 @@ class _Sample(NamedTuple):
     balanced: str
 
 
-def name_version(core: Any, version: str) -> None:
+def name_version(core: EngineCore, version: str) -> None:
     """Names the weights of an engine's workers.
 
     Two runs may use the same versions, so the name also covers a sample of each rank.

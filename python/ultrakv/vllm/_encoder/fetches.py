@@ -16,9 +16,9 @@ from .._breaker import OUTAGES, SLOW_INTERVAL_SECONDS, Breaker
 from .._media import content_digest, leaves_of
 from .._names import Scope
 from .._stats import Counters
+from .._types import Feature
 from .limits import Budget, wait_seconds
 from .store import PIECE_ROWS, Item, Key, Store, StoredItem
-from .types import Feature
 
 _THREADS = 4
 # Beyond this, requests wait for their turn, so that a long queue does not fill the buffer with

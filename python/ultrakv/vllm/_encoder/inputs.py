@@ -8,7 +8,8 @@ from typing import Any
 
 from vllm.distributed.ec_transfer.ec_connector.utils import PlaceholderMetadataResolver
 
-from .types import Feature, Request, Scheduler
+from .._types import Feature
+from .types import Request, Scheduler
 
 logger = logging.getLogger("vllm.ultrakv")
 

@@ -11,13 +11,13 @@ from typing import Any
 from .._names import Scope
 from .._requests import save_options, scope_of
 from .._stats import Counters
-from .._types import Adapter
+from .._types import Adapter, Feature
 from .fetches import Fetch, Fetches
 from .inputs import InputCheck, is_embedded
 from .messages import Load, Save, Step
 from .names import Names
 from .store import Key
-from .types import Feature, Request, SchedulerOutput
+from .types import Request, SchedulerOutput
 from .types import Scheduler as EngineScheduler
 
 # An idle engine polls in a tight loop, which would take the GIL from the loads.

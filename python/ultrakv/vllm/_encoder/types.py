@@ -3,36 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from .. import _types
 
 if TYPE_CHECKING:
     from .messages import Report
-
-
-class Position(Protocol):
-    """vLLM's `PlaceholderRange`."""
-
-    offset: int
-    length: int
-
-    def get_num_embeds(self) -> int: ...
-
-
-class Field(Protocol):
-    # Tensors or numbers, possibly in nested lists.
-    data: Any
-
-
-class Feature(Protocol):
-    """vLLM's `MultiModalFeatureSpec`: one picture, video or sound of a prompt."""
-
-    # A client can choose it, so it names the item only within one engine.
-    identifier: str
-    modality: str
-    mm_position: Position
-    data: Mapping[str, Field] | None
 
 
 class Request(_types.Request, Protocol):
