@@ -23,6 +23,7 @@ from ..errors import UltraKVError
 from . import _hooks, _reserve
 from ._config import Options
 from ._siblings import siblings
+from ._vllm_config import VllmConfig
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -58,7 +59,7 @@ def _disabled_by(options: Options) -> str | None:
     return None
 
 
-def staging_reason(config: Any, options: Options) -> str | None:
+def staging_reason(config: VllmConfig, options: Options) -> str | None:
     """Why no node may map the pages, if that is so."""
     if reason := _disabled_by(options):
         return reason
@@ -75,7 +76,7 @@ def staging_reason(config: Any, options: Options) -> str | None:
     return None
 
 
-def _keeps_handles(config: Any, options: Options) -> bool:
+def _keeps_handles(config: VllmConfig, options: Options) -> bool:
     """Whether to have vLLM turn its extensible cache off."""
     if config.device_config.device_type != "cuda":
         return False
@@ -96,7 +97,7 @@ def _keeps_handles(config: Any, options: Options) -> bool:
     return bool(reason)
 
 
-def _may_not_start(config: Any) -> str | None:
+def _may_not_start(config: VllmConfig) -> str | None:
     """Why the extensible cache could stop an engine that starts without it."""
     for sibling in siblings(config):
         if not sibling.declares_access():
@@ -106,7 +107,7 @@ def _may_not_start(config: Any) -> str | None:
     return None
 
 
-def _lacks_descriptors(config: Any, options: Options) -> str | None:
+def _lacks_descriptors(config: VllmConfig, options: Options) -> str | None:
     """Why the node could not map the extensible cache, or only at another connector's cost."""
     for sibling in siblings(config):
         # Beside NIXL that cache has FABRIC handles only, or slows NIXL down. Mooncake refuses it

@@ -16,7 +16,8 @@ from ..errors import RequestError
 from ..keys import KEYS_MAX
 from ._messages import Run
 from ._release import cache_groups, dropped_blocks, lookahead_tokens
-from ._types import Request, Tables
+from ._types import KVCacheConfig, Request, Tables
+from ._vllm_config import VllmConfig
 
 _ATTACHMENTS_MAX = 64
 
@@ -47,7 +48,7 @@ class Component(NamedTuple):
 class Components:
     """The components of a model's blocks, chains first."""
 
-    def __init__(self, config: Any, kv_cache_config: Any) -> None:
+    def __init__(self, config: VllmConfig, kv_cache_config: KVCacheConfig) -> None:
         self.groups = cache_groups(config, kv_cache_config)
         self.block_tokens = math.lcm(*(group.page_tokens for group in self.groups))
         self.lookahead = lookahead_tokens(config)

@@ -17,6 +17,7 @@ from .._options import EngineOptions
 from ..errors import RequestError
 from ._pages import Pages
 from ._release import Group, draft_config, lookahead_tokens
+from ._vllm_config import ModelConfig, VllmConfig
 
 # The GPU backends whose tensors are ``[pages][heads][tokens][K, V][head_size]``.
 _PLAIN_BACKENDS = {"FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
@@ -69,7 +70,7 @@ class Options(EngineOptions):
         return self.lookup_timeout / 2
 
 
-def preferred_layout(config: Any) -> str | None:
+def preferred_layout(config: VllmConfig) -> str | None:
     """On a GPU, a layout in which a page is one piece.
 
     vLLM ignores it if a backend does not support it.
@@ -84,7 +85,7 @@ def preferred_layout(config: Any) -> str | None:
     return (None if model.use_mla else "LBHNC") if may_split else "BLHNC"
 
 
-def hashes_cover_media(config: Any) -> bool:
+def hashes_cover_media(config: VllmConfig) -> bool:
     """With both of its caches off, vLLM names media by a counter that restarts with it."""
     media = config.model_config.multimodal_config
     return not media or bool(
@@ -92,11 +93,11 @@ def hashes_cover_media(config: Any) -> bool:
     )
 
 
-def _backends(config: Any, layers: list[str] | None = None) -> list[str]:
+def _backends(config: VllmConfig, layers: list[str] | None = None) -> list[str]:
     return sorted(backend.get_name() for backend in get_current_attn_backends(config, layers))
 
 
-def has_plain_heads(config: Any, specs: dict[str, Any]) -> bool:
+def has_plain_heads(config: VllmConfig, specs: dict[str, Any]) -> bool:
     """Whether each head of these layers has its keys and values, and nothing else, in its own
     part of a page.
     """
@@ -108,7 +109,7 @@ def has_plain_heads(config: Any, specs: dict[str, Any]) -> bool:
     return is_plain and (_PLAIN_BACKENDS | {"CPU_ATTN"}).issuperset(_backends(config, list(specs)))
 
 
-def with_layout(config: Any, pages: Pages, group: Group) -> Pages:
+def with_layout(config: VllmConfig, pages: Pages, group: Group) -> Pages:
     """The pages with a declared layout, if it is known how their kernel packs them."""
     specs = group.specs
     if (
@@ -130,7 +131,7 @@ def with_layout(config: Any, pages: Pages, group: Group) -> Pages:
     )
 
 
-def model_attributes(model: Any) -> list[Any]:
+def model_attributes(model: ModelConfig) -> list[Any]:
     """The settings of a model, besides its weights, that determine what it computes."""
     media = model.multimodal_config
     hf_config = model.hf_config.to_json_string()
@@ -151,7 +152,7 @@ def model_attributes(model: Any) -> list[Any]:
     ]
 
 
-def page_attributes(config: Any, groups: dict[int, Pages], share: Fraction) -> list[Any]:
+def page_attributes(config: VllmConfig, groups: dict[int, Pages], share: Fraction) -> list[Any]:
     """Everything but the weights and the tokens that determines the bytes of a range of heads."""
     cache = config.cache_config
     draft = draft_config(config)

@@ -27,7 +27,8 @@ from ._scheduler import Scheduler
 from ._shard import Shard
 from ._siblings import siblings
 from ._stats import SKIPS, Counters, Metrics, Stats
-from ._types import Allocation, Request, SchedulerOutput, WorkerOutput
+from ._types import Allocation, CacheManager, KVCacheConfig, Request, SchedulerOutput, WorkerOutput
+from ._vllm_config import KVTransferConfig, VllmConfig
 from ._weights import weights_of
 from ._worker import LOAD_THREADS, Worker
 
@@ -49,7 +50,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     _worker: Worker
 
     @_release.refusing()
-    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+    def __init__(self, vllm_config: VllmConfig, role: Any, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         # By default vLLM fails a request whose load misses. Its scheduler reads this setting after
         # it has created the connector, from the outermost one: a `MultiConnector` gives its
@@ -79,22 +80,22 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         return True
 
     @classmethod
-    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+    def kv_cache_access(cls, kv_transfer_config: KVTransferConfig) -> Any:
         options = Options.parse(kv_transfer_config.kv_connector_extra_config)
         with _release.refusing():
             return _access.cache_access(options)
 
     @classmethod
-    def supports_lookahead_block_hashes(cls, kv_transfer_config: Any) -> bool:
+    def supports_lookahead_block_hashes(cls, kv_transfer_config: KVTransferConfig) -> bool:
         return True
 
     @classmethod
-    def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
+    def only_restores_canonical_kv(cls, kv_transfer_config: KVTransferConfig) -> bool:
         """Only whole pages are stored, so no unwritten slot comes back."""
         return True
 
     @classmethod
-    def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
+    def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:
         with _release.refusing():
             layout = preferred_layout(vllm_config)
             # A `MultiConnector` refuses children that prefer different layouts.
@@ -212,7 +213,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         """
 
     @_release.refusing()
-    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+    def bind_kv_cache_manager(self, kv_cache_manager: CacheManager) -> None:
         manager = kv_cache_manager
         scheduler = _hooks.caller(
             "scheduler", lambda it: getattr(it, "kv_cache_manager", None) is manager

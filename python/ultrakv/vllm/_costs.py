@@ -8,12 +8,13 @@ import itertools
 import math
 from collections import deque
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ._components import Components
 from ._config import Options
 from ._messages import Report, Sample
 from ._release import polled_step_max
+from ._vllm_config import VllmConfig
 
 _STEP_SAMPLES = 32
 _LINK_SAMPLES = 3
@@ -59,7 +60,7 @@ class Situation(NamedTuple):
 
 
 class Costs:
-    def __init__(self, config: Any, options: Options, components: Components) -> None:
+    def __init__(self, config: VllmConfig, options: Options, components: Components) -> None:
         self._options = options
         self._components = components
         model = getattr(config.model_config, "hf_text_config", None)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from ._config import has_plain_heads
 from ._release import Group
+from ._vllm_config import VllmConfig
 
 # Blocks of engines with more distinct ranks than this are not looked for.
 _RANGES_MAX = 16
@@ -83,7 +84,7 @@ def _layer_heads(models: list[Any], ranks: int) -> dict[str, int]:
 
 
 def divide(
-    config: Any,
+    config: VllmConfig,
     groups: list[Group],
     tensors: dict[str, Any],
     models: list[Any],

@@ -1,7 +1,12 @@
 """Makes vLLM's own cache the first tier.
 
-A finished request's chain is *held*: a full node evicts it first. Shortly before vLLM would drop
-its pages, the chain is *released*, and what the node then lacks is saved *late*.
+A finished request's chain is *held*: the engine still has its pages, and *marks* it at the node,
+so that a full node evicts it first. Shortly before vLLM would drop those pages, the chain is
+*released*: the mark ends, and the node responds with what it still has. The rest is saved *late*.
+
+    add -> mark_saved -> _look_ahead -> _release -> _save_released -> _save -> _return_pages
+
+The *window* is the coldest part of vLLM's queue of free pages, which the next steps will take.
 """
 
 from __future__ import annotations
@@ -9,14 +14,13 @@ from __future__ import annotations
 import bisect
 import logging
 import math
-import operator
 import weakref
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ..client import Held
 from ._catalog import Catalog
@@ -31,6 +35,7 @@ from ._requests import Prompt, RequestState
 from ._saves import Saves
 from ._stats import Counters
 from ._types import Adapter, PagePool
+from ._vllm_config import VllmConfig
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -65,8 +70,9 @@ class _Chain:
     pages: list[int]
     # vLLM makes a new object whenever it caches a page, so an identical one proves the contents.
     hashes: list[bytes | None]
-    # The blocks that are not released yet, and the blocks of the prompt.
+    # The blocks before this one are not released yet.
     end: int
+    # The blocks after these are the response.
     prompt_blocks: int
     adapter: Adapter | None
     scope: Scope
@@ -76,17 +82,37 @@ class _Chain:
     is_marked: bool = False
 
 
+class _Unmarked(NamedTuple):
+    """A chain that is marked once its last save has ended."""
+
+    chain: _Chain
+    last_save: int | None
+    # The blocks that the request found in the engine's own cache.
+    local_blocks: int
+
+
 class _Release(NamedTuple):
+    """The blocks of a chain from `start` to `end`, whose release has been sent."""
+
     chain: _Chain
     start: int
     end: int
     response: Future[Held | None]
 
+    def overlaps(self, blocks: range) -> bool:
+        """Whether blocks to save, which never pass `end`, include any of the released ones."""
+        return bool(blocks) and blocks.stop > self.start
+
+
+class _LateSave(NamedTuple):
+    pages: set[int]
+    deadline: float
+
 
 class Holds:
     def __init__(
         self,
-        config: Any,
+        config: VllmConfig,
         pool: PagePool,
         components: Components,
         catalog: Catalog,
@@ -117,15 +143,20 @@ class Holds:
 
         # By page. A page keeps its release until the node has responded to that.
         self._owners: dict[int, _Chain | _Release] = {}
+        # The blocks of all live chains, weighted by their memory.
         self._blocks = 0
-        # Chains that are marked once their last save has ended, with its number and their hit.
-        self._unmarked: deque[tuple[_Chain, int | None, int]] = deque()
+        self._unmarked: deque[_Unmarked] = deque()
         self._releases: deque[_Release] = deque()
-        # The pages and the deadline of each late save, by its number.
-        self._saving: dict[int, tuple[set[int], float]] = {}
+        # By the save's number.
+        self._saving: dict[int, _LateSave] = {}
+        # The late saves whose pages a request is waiting for.
         self._in_the_way: set[int] = set()
+        # The free pages before this step, and those that vLLM took since the window was read.
         self._free_pages = 0
-        self._taken_pages = math.inf
+        self._taken_pages = 0
+        # Whether the window must be read again, however few pages were taken.
+        self._is_window_stale = True
+        # The end of the time in which an engine that stops may save.
         self._stop_at = math.inf
 
     # A request runs, and finishes.
@@ -133,11 +164,15 @@ class Holds:
     def can_hold(self, state: RequestState) -> bool:
         """Other engines wait for a prefill's blocks, and a late save would renew a time to live."""
         is_plain = not (state.is_prefill or state.scope.will_keep or state.ttl)
+        # For events, the chain would keep the request's pictures in memory.
         is_small = not (self._events.is_on and state.request.mm_features)
         return is_plain and is_small and self._blocks < _BLOCKS_MAX and self._is_on()
 
     def _is_on(self) -> bool:
         return self._marks.is_on() and self._costs.carries_late_saves()
+
+    def _is_stopping(self) -> bool:
+        return self._stop_at < math.inf
 
     def saves_head_late(self, state: RequestState) -> bool:
         """Whether a head that the nodes lack can wait. A full node would evict it again at once."""
@@ -169,13 +204,13 @@ class Holds:
         self._blocks += weight
         weakref.finalize(chain, self._drop_blocks, weight)
         self._owners.update(dict.fromkeys(chain.pages, chain))
-        self._unmarked.append((chain, state.last_save, state.local))
+        self._unmarked.append(_Unmarked(chain, state.last_save, state.local))
         self.mark_saved()
         if self._must_warn and self._marks.is_full():
             self._must_warn = False
             logger.warning(_NO_TIME_TO_STOP)
         if self._pool.get_num_free_blocks() < self._window:
-            self._taken_pages = math.inf
+            self._is_window_stale = True
 
     def _drop_blocks(self, count: int) -> None:
         self._blocks -= count
@@ -183,14 +218,14 @@ class Holds:
     def mark_saved(self) -> None:
         """A mark must follow the chain's saves, whose parents it would have evicted."""
         while self._unmarked:
-            chain, last_save, hit = self._unmarked[0]
+            chain, last_save, local_blocks = self._unmarked[0]
             if last_save is not None and self._saves.is_running(last_save):
                 return
             self._unmarked.popleft()
             is_whole = chain.end >= len(chain.pages)
             if is_whole and self._marks.is_needed() and not self._marks.is_busy():
                 chain.is_marked = True
-                scope = chain.scope._replace(local_blocks=hit)
+                scope = chain.scope._replace(local_blocks=local_blocks)
                 self._marks.send(chain.names, scope, chain.keys[: chain.end], chain.end)
 
     # vLLM takes pages.
@@ -202,15 +237,15 @@ class Holds:
         if not self._owners and not self._releases and not self._saving:
             return
         now = monotonic()
-        if any(deadline < now for _, deadline in self._saving.values()):
+        if any(save.deadline < now for save in self._saving.values()):
             self._marks.pause("a late save ran out of time")
         if not self._is_on() or now > self._stop_at:
             self.forget()
             return
         self._taken_pages += max(self._free_pages - self._pool.get_num_free_blocks(), 0)
-        if self._stop_at < math.inf:
+        if self._is_stopping():
             self._release_hottest()
-        elif self._taken_pages > self._step_pages:
+        elif self._is_window_stale or self._taken_pages > self._step_pages:
             self._look_ahead(0)
         self._save_released()
         self.note_free_pages()
@@ -230,77 +265,92 @@ class Holds:
     def _look_ahead(self, pages: int) -> None:
         """Releases the chains of the window, which follows these coldest pages."""
         self._taken_pages = 0
+        self._is_window_stale = False
         # The pages that are being saved will return to the cold end.
-        self._release_all(self._order.coldest(max(pages + self._window - self._saving_pages(), 0)))
+        count = max(pages + self._window - self._saving_pages(), 0)
+        self._release_all(self._order.coldest(count))
 
     def _release_hottest(self) -> None:
+        """Releases all chains. The time may run out, so the most recently used go first."""
         pages = self._order.coldest(len(self._pool.blocks))
+        # Running requests have the remaining pages, and the stop does not wait for those.
         if self._owners.keys().isdisjoint(pages) and not self._releases and not self._saves:
             self._owners.clear()
         self._release_all(pages[::-1])
 
     def _release_all(self, pages: list[int]) -> None:
-        for page in filter(self._owners.__contains__, pages):
-            owner = self._owners[page]
-            if isinstance(owner, _Release):
+        for page in pages:
+            owner = self._owners.get(page)
+            if not isinstance(owner, _Chain):
                 continue
             if self._marks.is_busy(len(self._releases)):
-                self._taken_pages = math.inf
+                self._is_window_stale = True
                 return
             self._release(owner, page)
 
     def _release(self, chain: _Chain, cold_page: int) -> None:
         """Releases the end of a chain, from its first page that no other request needs."""
 
-        def goes(page: int) -> bool:
+        def is_unneeded(page: int) -> bool:
             owner = self._owners.get(page)
             has_later_owner = isinstance(owner, _Chain) and owner is not chain
             return not has_later_owner and not self._pool.blocks[page].ref_cnt
 
-        start = bisect.bisect(chain.pages, False, hi=chain.pages.index(cold_page), key=goes)
+        # Other requests share only a head, so all the needed pages precede the unneeded ones.
+        cold_block = chain.pages.index(cold_page)
+        start = bisect.bisect_left(chain.pages, True, hi=cold_block, key=is_unneeded)
         end = chain.end
         chain.end = start
         pages = [page for page in chain.pages[start:end] if self._owners.get(page) is chain]
-        if chain.is_marked or self._marks.is_needed() or self._stop_at < math.inf:
+        if chain.is_marked or self._marks.is_needed() or self._is_stopping():
             response = self._marks.send(chain.names, chain.scope, chain.keys[:end], start)
             release = _Release(chain, start, end, response)
             self._releases.append(release)
             self._owners.update(dict.fromkeys(pages, release))
         else:
+            # The nodes evict nothing, so they have the whole chain.
             for page in pages:
                 del self._owners[page]
 
     # The nodes have responded.
 
     def _saving_pages(self) -> int:
-        return sum(len(pages) for pages, _ in self._saving.values())
+        return sum(len(save.pages) for save in self._saving.values())
+
+    def _spare_pages(self) -> int:
+        """The pages that a late save may take. A step's stay free, so that computing goes on."""
+        return max(self._pool.get_num_free_blocks() - self._step_pages, 0)
 
     def _save_released(self) -> None:
         while self._releases and self._releases[0].response.done():
             release = self._releases[0]
             blocks = self._blocks_to_save(release)
-            # A step's pages stay free, so that computing does not wait.
-            room = self._pool.get_num_free_blocks() - self._step_pages
-            share = _SAVING_SHARE * len(self._pool.blocks) - self._saving_pages()
-            if self._saving and len(blocks) > max(min(room, share), 0):
-                return
-            # A page can return to its place only if one save has it.
-            pages = release.chain.pages[blocks.start : blocks.stop]
-            if not all(saving.isdisjoint(pages) for saving, _ in self._saving.values()):
+            if self._must_wait(release.chain.pages[blocks.start : blocks.stop]):
                 return
             self._releases.popleft()
             for page in release.chain.pages[release.start : release.end]:
                 if self._owners.get(page) is release:
                     del self._owners[page]
-            if not blocks or blocks.stop <= release.start:
+            if not release.overlaps(blocks):
                 continue
-            blocks = blocks[: max(room, 0)]
-            if blocks and blocks.stop > release.start and not self._saves.is_full():
+            blocks = blocks[: self._spare_pages()]
+            if release.overlaps(blocks) and not self._saves.is_full():
                 self._save(release, blocks)
             else:
                 self._marks.count_save(is_lost=True)
 
+    def _must_wait(self, pages: list[int]) -> bool:
+        """Whether a save of these pages must wait for a running one."""
+        if not self._saving:
+            return False
+        share = _SAVING_SHARE * len(self._pool.blocks) - self._saving_pages()
+        if len(pages) > min(self._spare_pages(), max(share, 0)):
+            return True
+        # A page can return to its place only if one save has it.
+        return not all(save.pages.isdisjoint(pages) for save in self._saving.values())
+
     def _blocks_to_save(self, release: _Release) -> range:
+        """The blocks that the node lacks and wants, up to the first that vLLM has overwritten."""
         chain = release.chain
         held = release.response.result()
         if held is None:
@@ -308,10 +358,11 @@ class Holds:
         # The next turn has left this response out. It is not worth a head that stays held.
         if held.cached < release.start and release.start >= chain.prompt_blocks - 1:
             return range(0)
-        wanted = slice(held.cached, min(held.wanted, release.end))
-        hashes = [self._pool.blocks[page].block_hash for page in chain.pages[wanted]]
-        are_intact = [*map(operator.is_, hashes, chain.hashes[wanted]), False]
-        return range(held.cached, held.cached + are_intact.index(False))
+        end = min(held.wanted, release.end, len(chain.pages))
+        for block in range(held.cached, end):
+            if self._pool.blocks[chain.pages[block]].block_hash is not chain.hashes[block]:
+                return range(held.cached, block)
+        return range(held.cached, max(end, held.cached))
 
     def _save(self, release: _Release, blocks: range) -> None:
         chain = release.chain
@@ -347,17 +398,17 @@ class Holds:
         number = self._start_save(prompt, save, on_stored)
         # It may wait for those before it.
         seconds = self._costs.time_limit(0, self._saving_pages() + len(blocks))
-        self._saving[number] = (set(pages), monotonic() + seconds)
+        self._saving[number] = _LateSave(set(pages), monotonic() + seconds)
 
     def _return_pages(self, places: list[Place], owners: list[_Chain | _Release | None]) -> None:
         for place, owner in zip(places, owners, strict=True):
-            now = self._owners.get(place.pages[0])
-            if isinstance(now, _Chain) and now is not owner:
+            present_owner = self._owners.get(place.pages[0])
+            if isinstance(present_owner, _Chain) and present_owner is not owner:
                 # A request has used them meanwhile, so the hot end is right.
                 self._order.drop_place(place)
             else:
                 self._order.restore(place)
-        self._taken_pages = math.inf
+        self._is_window_stale = True
 
     # Holding ends.
 
@@ -388,4 +439,4 @@ class Holds:
         self._stop_at = min(self._stop_at, monotonic() + self._stop_seconds)
 
     def has_work(self) -> bool:
-        return bool(self._releases or (self._stop_at < math.inf and self._owners))
+        return bool(self._releases or (self._is_stopping() and self._owners))

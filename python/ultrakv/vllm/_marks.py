@@ -60,9 +60,10 @@ class Marks:
         )
 
     def is_full(self) -> bool:
-        return True in self._are_full
+        return any(self._are_full)
 
     def is_needed(self) -> bool:
+        """Whether to send a mark: the nodes are full, or it is time to ask them again."""
         return self.is_full() or monotonic() > self._sent_at + _PROBE_INTERVAL_SECONDS
 
     def is_busy(self, unread: int = 0) -> bool:
@@ -74,7 +75,10 @@ class Marks:
     def send(
         self, names: list[Name], scope: Scope, keys: list[bytes], held: int
     ) -> Future[Held | None]:
-        """The result is what all chains of the prompt have in common, or `None` after a failure."""
+        """Marks the first `held` blocks, and releases the others.
+
+        The result is what all chains of the prompt have in common, or `None` after a failure.
+        """
         self._sent_at = monotonic()
         response = self._pool.submit(self._hold, names, scope, keys, held)
         self._pending.append(response)
@@ -83,11 +87,11 @@ class Marks:
     def _hold(self, names: list[Name], scope: Scope, keys: list[bytes], held: int) -> Held | None:
         if not self.is_on():
             return None
-        size = self._pages * sum(name.part_bytes * name.parts for name in names)
+        cache_bytes = self._pages * sum(name.part_bytes * name.parts for name in names)
         try:
             chain = Keys(keys)
             caches = (self._open(name, scope) for name in names)
-            engine = (self._engine, size)
+            engine = (self._engine, cache_bytes)
             found = [it.hold(chain, held, engine=engine, timeout=self._timeout) for it in caches]
         except UltraKVError as error:
             self.pause(str(error))

@@ -50,7 +50,7 @@ class EvictionOrder:
     def restore(self, place: Place) -> None:
         """Moves the pages, which vLLM has just appended to the queue, back to their place."""
         self.drop_place(place)
-        blocks = map(self._pool.blocks.__getitem__, reversed(place.pages))
+        blocks = (self._pool.blocks[page] for page in reversed(place.pages))
         freed = [page for page in blocks if not page.ref_cnt and page.block_hash is not None]
         successor = self._successor(place)
         if not freed or successor.block_id in place.pages:

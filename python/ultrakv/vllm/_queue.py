@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 import math
 from time import monotonic
-from typing import Any
 
 from ._catalog import Catalog
 from ._components import Components
@@ -23,6 +22,7 @@ from ._release import skips_loads
 from ._requests import Awaited, RequestState, Skip, Waiting
 from ._saves import Saves
 from ._stats import Counters
+from ._vllm_config import VllmConfig
 
 # A step waits this long in total for lookups, and its spare time, before it defers their requests.
 _LOOKUP_WAIT_SECONDS = 0.003
@@ -41,7 +41,7 @@ _FRESH_HIT_SECONDS = 2.0
 class Queue:
     def __init__(
         self,
-        config: Any,
+        config: VllmConfig,
         timeout: float,
         components: Components,
         catalog: Catalog,

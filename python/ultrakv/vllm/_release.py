@@ -17,6 +17,8 @@ import numpy as np
 import vllm
 
 from ..errors import RequestError
+from ._types import KVCacheConfig
+from ._vllm_config import ModelConfig, VllmConfig
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -155,7 +157,7 @@ def _kind(policy: type) -> Kind:
     return kind
 
 
-def _group(group: Any, config: Any) -> Group:
+def _group(group: Any, config: VllmConfig) -> Group:
     if hasattr(group, "manager_config"):
         geometry = group
         specs = group.kv_cache_specs
@@ -192,7 +194,7 @@ def _group(group: Any, config: Any) -> Group:
     return Group(kinds[0] if kinds else None, geometry.block_size * ranks, specs)
 
 
-def cache_groups(config: Any, kv_cache_config: Any) -> list[Group]:
+def cache_groups(config: VllmConfig, kv_cache_config: KVCacheConfig) -> list[Group]:
     """Refuses what cannot be cached page by page."""
     groups = [_group(group, config) for group in kv_cache_config.kv_cache_groups]
     if not any(group.kind for group in groups):
@@ -200,7 +202,7 @@ def cache_groups(config: Any, kv_cache_config: Any) -> list[Group]:
     return groups
 
 
-def check_parallelism(config: Any) -> None:
+def check_parallelism(config: VllmConfig) -> None:
     parallel = config.parallel_config
     if parallel.prefill_context_parallel_size > 1:
         raise _unsupported("prefill context parallelism")
@@ -217,7 +219,7 @@ def check_parallelism(config: Any) -> None:
         raise _unsupported("speculative decoding with pipeline parallelism on model runner V1")
 
 
-def draft_config(config: Any) -> Any:
+def draft_config(config: VllmConfig) -> ModelConfig | None:
     """The configuration of a draft model that may have layers in the K/V cache."""
     speculative = config.speculative_config
     if not speculative:
@@ -235,7 +237,7 @@ def draft_config(config: Any) -> Any:
     )
 
 
-def lookahead_tokens(config: Any) -> int:
+def lookahead_tokens(config: VllmConfig) -> int:
     """With EAGLE or MTP, a block's last draft entry depends on the next tokens.
 
     From 0.34 on, its hash covers this many of them.
@@ -243,7 +245,7 @@ def lookahead_tokens(config: Any) -> int:
     return int(getattr(config, "num_hash_lookahead_tokens", 0))
 
 
-def dropped_blocks(config: Any) -> int:
+def dropped_blocks(config: VllmConfig) -> int:
     """Where the hash does not cover them, the last matched block is recomputed."""
     drops = getattr(config.speculative_config, "use_eagle_block_drop", None)
     return int(bool(drops and drops() and not lookahead_tokens(config)))
@@ -265,7 +267,7 @@ def orders_loads() -> bool:
     return _connector_has("has_unordered_loads")
 
 
-def polled_step_max(config: Any) -> float:
+def polled_step_max(config: VllmConfig) -> float:
     """The seconds of the longest step at whose end vLLM still asks for finished loads."""
     is_one_stage = getattr(config.parallel_config, "pipeline_parallel_size", 1) == 1
     return 1.0 if _connector_has("supports_transfer_polling") and is_one_stage else 0.0

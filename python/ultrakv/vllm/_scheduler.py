@@ -41,6 +41,7 @@ from ._types import (
     Tables,
     WorkerOutput,
 )
+from ._vllm_config import VllmConfig
 from ._weights import name_version
 
 # When pages run out, this share of the running requests, and at least this many, are taken to be
@@ -54,7 +55,7 @@ _SAVE_TOKENS_MIN = 1024
 class Scheduler:
     def __init__(
         self,
-        config: Any,
+        config: VllmConfig,
         options: Options,
         core: EngineCore | None,
         manager: CacheManager,
@@ -473,9 +474,7 @@ class Scheduler:
         state.last_save = number
         return number
 
-    def _start_late_save(
-        self, prompt: Prompt, save: Save, on_stored: Callable[[int], None]
-    ) -> int:
+    def _start_late_save(self, prompt: Prompt, save: Save, on_stored: Callable[[int], None]) -> int:
         self._step.keys.append(prompt.take_new_keys())
         self._step.ended.append(prompt.number)
         number = self.saves.add(save, prompt.keys, on_stored)

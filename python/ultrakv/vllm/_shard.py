@@ -29,7 +29,8 @@ from ._names import Division, Format, Naming, Site, chains_by_range, parts_withi
 from ._pages import Pages, pages_of
 from ._release import orders_loads
 from ._staging import Range, Stored
-from ._types import GpuEvent
+from ._types import GpuEvent, KVCacheConfig
+from ._vllm_config import VllmConfig
 from ._weights import Identity
 
 logger = logging.getLogger("vllm.ultrakv")
@@ -43,8 +44,8 @@ _PARTS_MAX = 16
 class Shard:
     def __init__(
         self,
-        config: Any,
-        cache_config: Any,
+        config: VllmConfig,
+        cache_config: KVCacheConfig,
         tensors: dict[str, Any],
         models: list[Any],
         components: Components,
@@ -102,7 +103,7 @@ class Shard:
             settings[:16],
         )
 
-    def _digests(self, config: Any, ranges: int) -> tuple[str, ...]:
+    def _digests(self, config: VllmConfig, ranges: int) -> tuple[str, ...]:
         """The `Format.settings` of so many ranges."""
         parallel = config.parallel_config
         pipeline = get_pp_group()

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
+from ._vllm_config import VllmConfig
+
 # These pass the cache's raw memory to other engines or to kernels of their own. Even where they
 # ask for no layout, they may refuse pages that span layers, or have a peer with vLLM's default.
 _LAYOUT_BOUND = re.compile("nixl|mooncake|moriio|lmcache|flexkv|umbp")
@@ -18,7 +20,7 @@ _LAYOUT_BOUND = re.compile("nixl|mooncake|moriio|lmcache|flexkv|umbp")
 class Sibling(NamedTuple):
     connector: Any
     # vLLM's configuration, with this connector's transfer settings.
-    config: Any
+    config: VllmConfig
 
     def accepts_layout(self, layout: str | None) -> bool:
         wanted = self.connector.get_required_kvcache_layout(self.config)
@@ -37,7 +39,7 @@ class Sibling(NamedTuple):
         return bool(owner.__name__ != "KVConnectorBase_V1")
 
 
-def siblings(config: Any) -> Iterator[Sibling]:
+def siblings(config: VllmConfig) -> Iterator[Sibling]:
     """The connectors other than UltraKV's, also those in a nested `MultiConnector`."""
     transfer = config.kv_transfer_config
     for settings in transfer.kv_connector_extra_config.get("connectors", ()):

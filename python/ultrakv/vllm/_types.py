@@ -128,17 +128,26 @@ class PagePool(Protocol):
     def get_num_free_blocks(self) -> int: ...
 
 
-class CacheConfig(Protocol):
-    """vLLM's `KVCacheConfig`."""
-
+class KVCacheConfig(Protocol):
+    num_blocks: int
+    hash_block_size: int
+    kv_tp_replicas: int
+    # Their class differs between releases.
+    kv_cache_groups: Sequence[Any]
     prefix_cache_retention_interval: int | None
+
+
+class Coordinator(Protocol):
+    # One for each cache group. Their classes differ between releases.
+    single_type_managers: Sequence[Any]
 
 
 class CacheManager(Protocol):
     """vLLM's `KVCacheManager`."""
 
+    coordinator: Coordinator
     block_pool: PagePool
-    kv_cache_config: CacheConfig
+    kv_cache_config: KVCacheConfig
     enable_kv_cache_events: bool
     # For each cache group, its kind and its window.
     kv_cache_event_metadata: Sequence[tuple[str, int | None]]

@@ -16,6 +16,7 @@ from ..._checkpoint import without_origin
 from ..._options import EngineOptions
 from ...errors import RequestError
 from .._config import model_attributes
+from .._vllm_config import MediaConfig, ModelConfig, VllmConfig
 
 _CREDENTIALS = ("token", "token_file")
 # These options of the K/V connector do not go to another cluster.
@@ -33,11 +34,13 @@ def _kv_options(name: str | None, extra: dict[str, Any]) -> dict[str, Any] | Non
     return None
 
 
-def parse_options(config: Any) -> EngineOptions:
+def parse_options(config: VllmConfig) -> EngineOptions:
     """`ec_connector_extra_config`, with the K/V connector's options as defaults."""
     own = config.ec_transfer_config.ec_connector_extra_config
     transfer = config.kv_transfer_config
-    given = transfer and _kv_options(transfer.kv_connector, transfer.kv_connector_extra_config)
+    given = None
+    if transfer:
+        given = _kv_options(transfer.kv_connector, transfer.kv_connector_extra_config)
     if given is None:
         return EngineOptions.parse(own, "ec_connector_extra_config")
     if own.get("revision", given.get("revision")) != given.get("revision"):
@@ -54,14 +57,20 @@ def parse_options(config: Any) -> EngineOptions:
     return EngineOptions.parse(defaults | own, "ec_connector_extra_config")
 
 
-def buffer_bytes(config: Any) -> int:
+def buffer_bytes(config: VllmConfig) -> int:
     size = config.ec_transfer_config.ec_buffer_size
     if not 1 <= size < math.inf:
         raise RequestError("option_invalid", "ec_buffer_size is a positive number of bytes")
     return int(size)
 
 
-def _unsupported(config: Any) -> str | None:
+def media_config(config: VllmConfig) -> MediaConfig:
+    media = config.model_config.multimodal_config
+    assert media is not None, "check_supported refuses a model that takes only text"
+    return media
+
+
+def _unsupported(config: VllmConfig) -> str | None:
     if config.model_config.multimodal_config is None:
         return "a model that takes only text"
     # vLLM does not keep their encoder's output by item.
@@ -74,27 +83,27 @@ def _unsupported(config: Any) -> str | None:
     return None if device in ("cpu", "cuda") else f"the device {device}"
 
 
-def check_supported(config: Any) -> None:
+def check_supported(config: VllmConfig) -> None:
     if what := _unsupported(config):
         raise RequestError("model_unsupported", f"UltraKVEncoderConnector does not support {what}")
 
 
-def _normalization(model: Any) -> Any:
+def _normalization(model: ModelConfig, media: MediaConfig) -> object:
     """The settings by which the device normalizes pixels, if the processor leaves that to it."""
-    if not model.multimodal_config.mm_device_do_normalize:
+    if not media.mm_device_do_normalize:
         return None
     processor = get_processor_config(model.model, revision=model.revision)
     return without_origin(json.dumps([processor, model.hf_image_processor_config], default=str))
 
 
-def encoder_attributes(config: Any) -> list[Any]:
+def encoder_attributes(config: VllmConfig) -> list[Any]:
     """Everything but the weights and the processed input that determines an item's numbers.
 
     The hardware and the parallel sizes change only their rounding, and an encoding instance often
     has others than its consumers.
     """
     model = config.model_config
-    media = model.multimodal_config
+    media = media_config(config)
     scales = media.mm_encoder_fp8_scale_path and Path(media.mm_encoder_fp8_scale_path).read_text()
-    settings = [_normalization(model), media.mm_encoder_attn_dtype, scales]
+    settings = [_normalization(model, media), media.mm_encoder_attn_dtype, scales]
     return [vllm.__version__, model_attributes(model), model.model_impl, settings]

@@ -12,7 +12,8 @@ from vllm.v1.worker.worker_base import WorkerBase
 from .. import _hooks, _release
 from .._breaker import outage_breaker
 from .._stats import Counters
-from .config import buffer_bytes, check_supported, parse_options
+from .._vllm_config import VllmConfig
+from .config import buffer_bytes, check_supported, media_config, parse_options
 from .fetches import Fetches
 from .messages import Report, Step
 from .names import COUNTS_CALL, Names
@@ -33,7 +34,7 @@ class UltraKVEncoderConnector(ECConnectorBase):
     _worker: Worker
 
     @_release.refusing()
-    def __init__(self, vllm_config: Any, role: ECConnectorRole) -> None:
+    def __init__(self, vllm_config: VllmConfig, role: ECConnectorRole) -> None:
         super().__init__(vllm_config, role)
         check_supported(vllm_config)
         self._options = parse_options(vllm_config)
@@ -44,7 +45,7 @@ class UltraKVEncoderConnector(ECConnectorBase):
         if role is ECConnectorRole.SCHEDULER:
             self._start_scheduler(vllm_config)
 
-    def _start_scheduler(self, config: Any) -> None:
+    def _start_scheduler(self, config: VllmConfig) -> None:
         self._core = _hooks.caller("core", lambda it: isinstance(it, _release.engine_core()))
         engine = _hooks.caller("scheduler", lambda it: hasattr(it, "ec_connector"))
         names = Names(config, self._core, engine)
@@ -56,7 +57,7 @@ class UltraKVEncoderConnector(ECConnectorBase):
             buffer_bytes(config),
             outage_breaker(engine, self._options),
             self._counters,
-            prunes_video=bool(config.model_config.multimodal_config.video_pruning_rate),
+            prunes_video=bool(media_config(config).video_pruning_rate),
         )
         self._scheduler = Scheduler(config, engine, names, self._fetches, self._counters)
         self._must_collect = False

@@ -4,11 +4,11 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
 
 from vllm.distributed.ec_transfer.ec_connector.utils import PlaceholderMetadataResolver
 
 from .._types import Feature
+from .._vllm_config import VllmConfig
 from .types import Request, Scheduler
 
 logger = logging.getLogger("vllm.ultrakv")
@@ -27,7 +27,7 @@ class InputCheck:
     request. Earlier releases would run the encoder without an input, which ends the engine.
     """
 
-    def __init__(self, config: Any, engine: Scheduler) -> None:
+    def __init__(self, config: VllmConfig, engine: Scheduler) -> None:
         self._is_needed = not hasattr(engine, "_reject_on_missing_encoder_input")
         self._layouts = PlaceholderMetadataResolver(config.model_config)
 

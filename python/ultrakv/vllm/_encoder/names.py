@@ -15,6 +15,7 @@ from typing import Any
 from .. import _hooks
 from .._messages import adapter_id
 from .._types import Adapter
+from .._vllm_config import VllmConfig
 from .._weights import name_version
 from .types import Scheduler
 
@@ -34,7 +35,7 @@ _RETRY_SECONDS = 1.0
 
 
 class Names:
-    def __init__(self, config: Any, core: Any, engine: Scheduler) -> None:
+    def __init__(self, config: VllmConfig, core: Any, engine: Scheduler) -> None:
         self._core = core
         # Code in this process can change such a worker's weights directly, and a call is cheap.
         self._is_in_process = config.parallel_config.distributed_executor_backend == "uni"

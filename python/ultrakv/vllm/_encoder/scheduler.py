@@ -6,12 +6,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any
 
 from .._names import Scope
 from .._requests import save_options, scope_of
 from .._stats import Counters
 from .._types import Adapter, Feature
+from .._vllm_config import VllmConfig
 from .fetches import Fetch, Fetches
 from .inputs import InputCheck, is_embedded
 from .messages import Load, Save, Step
@@ -47,7 +47,7 @@ def _end(feature: Feature) -> int:
 class Scheduler:
     def __init__(
         self,
-        config: Any,
+        config: VllmConfig,
         engine: EngineScheduler,
         names: Names,
         fetches: Fetches,
