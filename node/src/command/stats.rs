@@ -5,7 +5,7 @@ mod recent;
 use serde_json::Value;
 use ultrakv_cluster::prompt::MissCount;
 
-use super::monitor::miss_cells;
+use super::monitor::{float, miss_cells};
 use crate::args::{ClientArguments, StatsArguments};
 use crate::client::{NodeClient, read_token};
 use crate::exit::{Failure, Status};
@@ -27,8 +27,8 @@ enum Unit {
 const STATS: &[(&str, &str, Unit)] = &[
     ("total requests", "/total_requests", Unit::Count),
     ("cached requests", "/cached_requests", Unit::Count),
-    ("hit rate", "/hit_rate", Unit::Share),
-    ("miss rate", "/miss_rate", Unit::Share),
+    ("inference hit rate", "/hit_rate", Unit::Share),
+    ("inference miss rate", "/miss_rate", Unit::Share),
     ("average latency", "/average_latency_ms", Unit::Milliseconds),
     ("P50 latency", "/p50_latency_ms", Unit::Milliseconds),
     ("P95 latency", "/p95_latency_ms", Unit::Milliseconds),
@@ -67,12 +67,6 @@ const STATS: &[(&str, &str, Unit)] = &[
     ("memory used", "/memory/used_bytes", Unit::Bytes),
     ("memory budget", "/memory/limit_bytes", Unit::Bytes),
     ("memory resident", "/memory/resident_bytes", Unit::Bytes),
-];
-
-/// The stats of each model that engines look up.
-const MODEL_STATS: &[(&str, &str, Unit)] = &[
-    ("hit tokens", "/hit_tokens", Unit::Count),
-    ("missed tokens", "/missed_tokens", Unit::Count),
 ];
 
 /// The stats of each GPU.
@@ -134,9 +128,7 @@ fn rows(body: &Value) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     let models = body.get("models").and_then(Value::as_array);
     for model in models.into_iter().flatten() {
-        let name = model.get("model").and_then(Value::as_str);
-        let prefix = format!("{}: ", name.unwrap_or_default());
-        rows.extend(rows_of(model, &prefix, MODEL_STATS));
+        rows.extend(model_rows(model));
     }
     rows.extend(rows_of(body, "", STATS));
     let gpus = body.get("gpus").and_then(Value::as_array);
@@ -145,6 +137,22 @@ fn rows(body: &Value) -> Vec<Vec<String>> {
         rows.extend(rows_of(gpu, &prefix, GPU_STATS));
     }
     rows
+}
+
+/// The rows of a model that engines look up.
+fn model_rows(model: &Value) -> [Vec<String>; 3] {
+    let name = model["model"].as_str().unwrap_or_default();
+    let hit = model["hit_tokens"].as_u64().unwrap_or_default();
+    let missed = model["missed_tokens"].as_u64().unwrap_or_default();
+    let hit_rate = match hit.saturating_add(missed) {
+        0 => "-".to_owned(),
+        all => format::share(float(hit) / float(all)),
+    };
+    [
+        vec![format!("{name}: hit rate"), hit_rate],
+        vec![format!("{name}: hit tokens"), format::count(hit)],
+        vec![format!("{name}: missed tokens"), format::count(missed)],
+    ]
 }
 
 fn rows_of(body: &Value, prefix: &str, stats: &[(&str, &str, Unit)]) -> Vec<Vec<String>> {
@@ -187,11 +195,20 @@ mod tests {
             rows,
             [
                 ["total requests", "1 200"],
-                ["hit rate", "50.0 %"],
+                ["inference hit rate", "50.0 %"],
                 ["P50 latency", "3.2 ms"],
                 ["P99 latency", "-"],
                 ["memory used", "1.0 KiB"]
             ]
         );
+    }
+
+    #[test]
+    fn each_model_has_the_hit_rate_of_its_engines() {
+        let used = json!({"model": "used", "hit_tokens": 300, "missed_tokens": 900});
+        let unused = json!({"model": "unused", "hit_tokens": 0, "missed_tokens": 0});
+        let rows = rows(&json!({"models": [used, unused], "hit_rate": 0.0}));
+        assert_eq!(rows[0], ["used: hit rate", "25.0 %"]);
+        assert_eq!(rows[3], ["unused: hit rate", "-"]);
     }
 }
