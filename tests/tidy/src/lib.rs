@@ -226,7 +226,8 @@ fn files(extension: &str) -> Vec<PathBuf> {
                 .to_string_lossy()
                 .into_owned();
             if path.is_dir() {
-                if name != "target" && (!name.starts_with('.') || name == ".ci") {
+                let is_build_output = name == "target" && folder.join("Cargo.toml").exists();
+                if !is_build_output && (!name.starts_with('.') || name == ".ci") {
                     walk(&path, extension, found);
                 }
             } else if path.extension().is_some_and(|found| found == extension) {

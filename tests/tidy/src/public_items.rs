@@ -1,6 +1,7 @@
 //! Lists the public Rust items that a release promises to keep, so that a new one shows in a diff.
 //!
-//! It relies on rustfmt's layout, and on the lint `unreachable_pub`: every `pub` item can be reached from another crate.
+//! It relies on rustfmt's layout, and on the lint `unreachable_pub`: every `pub` item can be reached from another crate. It
+//! knows an item by its crate and its name alone, and leaves out `chaos/`. `.ci/compatibility api` compares paths and signatures.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -80,14 +81,15 @@ impl Surface {
             has_hidden_attribute |= matches!(code, "#[doc(hidden)]" | "#[cfg(test)]");
             // An earlier name is hidden from the documentation, and promised all the same.
             has_hidden_attribute &= !code.starts_with("#[deprecated");
-            if !code.starts_with(char::is_alphabetic) || code.starts_with("reason =") {
+            let is_continuation = code.starts_with("reason =") || code == "where";
+            if !code.starts_with(char::is_alphabetic) || is_continuation {
                 continue;
             }
             let indent = line.len() - code.len();
             let is_public = code.starts_with("pub ");
             let is_hidden = has_hidden_attribute || indent > 0 && block.is_hidden;
             has_hidden_attribute = false;
-            if indent == 0 && code != "where" {
+            if indent == 0 {
                 block = Block::begun_by(code, is_hidden);
             }
             if code.starts_with("pub use ") {
@@ -186,18 +188,21 @@ fn the_list_has_exactly_the_public_items() {
         }
     }
     let items = surface.promised();
+    let list = fs::read_to_string(root().join(LIST)).expect("the list");
+    let mut listed = BTreeSet::from_iter(list.lines().map(str::to_owned));
     if std::env::var_os("ULTRAKV_WRITE_GOLDEN").is_some() {
-        let text = String::from_iter(items.iter().map(|item| format!("{item}\n")));
+        // Only additions, so that a released item cannot be dropped along with another change.
+        listed.extend(items.iter().cloned());
+        let text = String::from_iter(listed.iter().map(|item| format!("{item}\n")));
         fs::write(root().join(LIST), text).expect("the list is writable");
     }
-    let list = fs::read_to_string(root().join(LIST)).expect("the list");
-    let listed = BTreeSet::from_iter(list.lines().map(str::to_owned));
     let removed = Vec::from_iter(listed.difference(&items).cloned());
     let added = Vec::from_iter(items.difference(&listed).cloned());
-    let advice = format!("if that is meant, write {LIST} with ULTRAKV_WRITE_GOLDEN=1");
-    assert_none(
-        &format!("items that are no longer public; {advice}"),
-        &removed,
+    let problem = format!(
+        "items that are no longer public; remove one from {LIST} only if it was never released"
     );
-    assert_none(&format!("new public items, not hidden; {advice}"), &added);
+    assert_none(&problem, &removed);
+    let problem =
+        format!("new public items; hide them, or add them to {LIST} with ULTRAKV_WRITE_GOLDEN=1");
+    assert_none(&problem, &added);
 }
