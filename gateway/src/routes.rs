@@ -13,7 +13,6 @@ use ultrakv_gateway_business::{BusinessState, webhook};
 use ultrakv_gateway_core::auth::ListenerKind;
 use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_inference::api::{openai, process};
-use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_kv::KvState;
 
 use crate::admin::{
@@ -56,8 +55,8 @@ impl Routes {
         } else {
             openapi::described(listener)
                 .merge(index::router())
-                .merge(process::router())
-                .merge(openai::router::<Processor>().with_state(self.app.processor.clone()))
+                .merge(process::processor_router().with_state(self.app.processor.clone()))
+                .merge(openai::processor_router().with_state(self.app.processor.clone()))
                 .merge(cache::router())
                 .merge(webhook::routes::router().with_state(self.business.clone()))
                 .merge(login::router())
@@ -71,7 +70,8 @@ impl Routes {
         let listener = ListenerKind::Service(service.name);
         let mut shared = openapi::beginning(listener);
         if service.profile.kv_cache {
-            shared = shared.merge(process::router()).merge(cache::cache());
+            let process = process::processor_router().with_state(self.app.processor.clone());
+            shared = shared.merge(process).merge(cache::cache());
         }
         if service.profile.webhooks {
             shared = shared.merge(webhook::routes::router().with_state(self.business.clone()));

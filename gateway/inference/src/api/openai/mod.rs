@@ -44,6 +44,13 @@ where
         .merge(pass_through::router())
 }
 
+/// As [`router`]. It is not generic, so the handlers are compiled in this crate, which is optimised for speed.
+#[doc(hidden)]
+#[must_use]
+pub fn processor_router() -> OpenApiRouter<Processor> {
+    router()
+}
+
 /// Refuses a model other than the embedded one.
 ///
 /// # Errors

@@ -40,6 +40,13 @@ where
         .routes(routes!(batch::process_batch))
 }
 
+/// As [`router`]. It is not generic, so the handlers are compiled in this crate, which is optimised for speed.
+#[doc(hidden)]
+#[must_use]
+pub fn processor_router() -> OpenApiRouter<Processor> {
+    router()
+}
+
 /// A piece of a streamed response: the data of a `token` event.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct TokenEvent {
