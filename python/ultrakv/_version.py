@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 
 # For a copy of the Python folder alone, as in an engine's Dockerfile. A test compares it with Cargo.toml.
-_VERSION_WITHOUT_CHECKOUT = "0.2.0"
+_VERSION_WITHOUT_CHECKOUT = "0.3.0"
 
 
 def _checkout() -> Path | None:
