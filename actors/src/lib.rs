@@ -62,8 +62,6 @@ pub use handle::{
     Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, LentPages, NEXT_MAX, PutError,
     Stored,
 };
-#[doc(hidden)]
-pub use handle::{LossReason, LostCache, LostStore};
 pub use memory_folder::{MemoryFolder, MemoryFolderError};
 pub use node::{Node, StartError, StopReason};
 pub use persistence::Disk;
@@ -94,3 +92,9 @@ pub use self::{
     PrefetchLocation as Whereabouts, ProgressTimeout as Patience,
     ProgressTimeoutError as OutOfPatience, ShardExtension as ShardGuest,
 };
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::handle::{LossReason, LostCache, LostStore};
+}

@@ -134,14 +134,10 @@ pub use policy::{
     PolicyKind, PolicyStats, Rank, Setup,
 };
 pub use quota::{DomainLocation, DomainUse, EntryOwner, Quota};
-#[doc(hidden)]
-pub use sample::Sample;
 pub use shard::{
     BLOCKS_MAX, BlockStatus, Demoted, Demotion, EntryTable, Paging, RankedBlock, SavedBlock, Shard,
     ShardConfig, ShardStats,
 };
-#[doc(hidden)]
-pub use shard::{CHUNK_BYTES, Hold, Holder};
 pub use simulation::{NotStored, Simulation};
 pub use time::Now;
 pub use tips::{Tip, Tips};
@@ -154,3 +150,11 @@ pub use self::{
     DomainLocation as DomainPlace, IncomingBlock as Newcomer, PolicyDescriptor as Recipe,
     PolicyStats as Figures,
 };
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::sample::Sample;
+    pub use super::shard::chunks::CHUNK_BYTES;
+    pub use super::shard::holds::{Hold, Holder};
+}

@@ -34,11 +34,11 @@ use crate::time::Now;
 
 mod adopt;
 mod capacity;
-mod chunks;
+pub(crate) mod chunks;
 mod demote;
 mod entries;
 mod files;
-mod holds;
+pub(crate) mod holds;
 mod limits;
 mod listing;
 mod lookup;
@@ -54,12 +54,8 @@ mod status;
 mod store;
 mod upkeep;
 
-#[doc(hidden)]
-pub use chunks::CHUNK_BYTES;
 pub use demote::{Demoted, Demotion};
 pub use entries::EntryTable;
-#[doc(hidden)]
-pub use holds::{Hold, Holder};
 pub use paging::Paging;
 pub use ranking::RankedBlock;
 pub use restart::SavedBlock;

@@ -18,9 +18,10 @@ use cudarc::driver::sys::{self, CUresult};
 use thiserror::Error;
 use ultrakv_base::{to_u64, to_usize};
 
+use crate::internal::Fallback;
 use crate::rectangle::{Direction, Rectangle};
 use crate::step::Move;
-use crate::{Fallback, GpuInfo, Unavailable, Uuid};
+use crate::{GpuInfo, Unavailable, Uuid};
 
 /// Imports CUDA driver functions from cudarc and lists their names, so that [`discover`] can check that the library has them all: cudarc
 /// panics at the first call of a missing one.

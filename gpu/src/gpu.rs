@@ -15,14 +15,14 @@ use ultrakv_base::to_usize;
 use crate::NearCores;
 use crate::driver::{Context, Failure};
 use crate::host::{self, Span, Target};
+use crate::internal::Fallback;
 use crate::pinner::Pinner;
 use crate::pool::Taken;
 use crate::step::{self, Step};
 use crate::transfer_queue::Job;
 use crate::worker::{self, Command, Shared, Track};
 use crate::{
-    Buffer, DeviceRanges, Fallback, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import,
-    Unavailable,
+    Buffer, DeviceRanges, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import, Unavailable,
 };
 
 /// The most bytes of one download from the GPU, or of a block to encode or decode.

@@ -23,11 +23,7 @@ mod worker;
 
 pub use driver::{HANDLE_BYTES, discover, is_exclusive};
 pub use error::{GpuError, Unavailable};
-#[doc(hidden)]
-pub use fallback::Fallback;
 pub use gpu::{Gpu, TRANSFER_BYTES_MAX};
-#[doc(hidden)]
-pub use host::Pinning;
 pub use host::{HostArena, HostChunk, PIN_BYTES, Target};
 pub use info::{GpuInfo, Uuid};
 pub use memory::{Buffer, DeviceRanges, IMPORTS_MAX, Import, PIECES_MAX};
@@ -38,3 +34,10 @@ pub use step::STEP_BYTES;
 #[doc(hidden)]
 #[deprecated = "use `DeviceRanges`"]
 pub use self::DeviceRanges as Place;
+
+/// Items for the other crates of this workspace. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::fallback::Fallback;
+    pub use super::host::Pinning;
+}

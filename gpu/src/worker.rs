@@ -10,9 +10,10 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::driver::{Context, Failure};
+use crate::internal::Fallback;
 use crate::pool::Pool;
 use crate::transfer_queue::{Job, TransferQueue};
-use crate::{Fallback, GpuError, GpuInfo, Unavailable};
+use crate::{GpuError, GpuInfo, Unavailable};
 
 /// The pause between polls of unfinished work doubles from `POLL_MIN` to `POLL_MAX`.
 const POLL_MIN: Duration = Duration::from_micros(20);

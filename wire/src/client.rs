@@ -9,8 +9,13 @@ use bytes::{Buf as _, BufMut as _};
 use thiserror::Error;
 use ultrakv_base::to_usize;
 
+use self::gpu_step::GPU_PAGES_VERSION;
+
+/// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
-pub use self::gpu_step::{GPU_PAGES_VERSION, GpuStep};
+pub mod internal {
+    pub use super::gpu_step::{GPU_PAGES_VERSION, GpuStep};
+}
 
 /// The first version of the binary client protocol, which every build supports.
 pub const VERSION: u32 = 1;

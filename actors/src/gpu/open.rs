@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 use ultrakv_config::CacheSettings;
-use ultrakv_gpu::{Gpu, GpuInfo, Pinning, Unavailable};
+use ultrakv_gpu::internal::Pinning;
+use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
 
 /// What a context and the node's scratch buffers are taken to need. It has not been measured.
 const CONTEXT_BYTES: u64 = 640 << 20;

@@ -1,7 +1,7 @@
 //! Status reports of the GPU tier.
 
 use serde::Serialize;
-use ultrakv_gpu::{Fallback, Pinning};
+use ultrakv_gpu::internal::{Fallback, Pinning};
 
 use super::{GpuProblem, GpuTier};
 

@@ -1,6 +1,7 @@
 //! What engines report about their own caches: their hits, the chains that they hold, and whether a late save is still allowed.
 
-use ultrakv_cache::{BlockAddress, Hold};
+use ultrakv_cache::BlockAddress;
+use ultrakv_cache::internal::Hold;
 
 use super::CacheHandle;
 use crate::clock::Deadline;

@@ -1,6 +1,7 @@
 //! The checks of blocks that GPUs load: a sample at once, and a full hash later.
 
-use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Sample};
+use ultrakv_cache::internal::Sample;
+use ultrakv_cache::{ArenaId, BlockAddress, BlockKey};
 
 use super::CacheHandle;
 use crate::RequestError;

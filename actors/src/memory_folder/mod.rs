@@ -25,7 +25,8 @@ use ultrakv_disk::memory_index::{IndexError, IndexReader, IndexWriter};
 
 use self::files::Files;
 use crate::device::{FileAppender, FileMemory, Memory, Region};
-use crate::{BlockWatcher, Clock, DomainTag, LossReason};
+use crate::internal::LossReason;
+use crate::{BlockWatcher, Clock, DomainTag};
 
 /// The bytes that are mapped at a time in the background. The process cannot change its mappings meanwhile.
 const TOUCH_BYTES: u64 = 2 << 20;

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use ultrakv_base::to_u64;
-use ultrakv_cache::CHUNK_BYTES;
+use ultrakv_cache::internal::CHUNK_BYTES;
 use ultrakv_disk::memory_index::{FILE_NAME, IndexError, IndexReader};
 
 use super::files::Files;
 use super::{Inner, MemoryFolder, MemoryFolderError, Phase, Summary};
 use crate::device::FileMemory;
-use crate::{Gpus, LossReason, NodePlan};
+use crate::internal::LossReason;
+use crate::{Gpus, NodePlan};
 
 /// The budget divided by this is set aside for the index, which is enough for blocks of 48 KiB. It grows if the folder has space.
 const INDEX_SHARE_DIVISOR: u64 = 256;

@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use ultrakv_cache::{
-    BlockHeader, BlockKey, Checksum, Extents, LeaseId, Lent, ReservationId, Sample,
-};
+use ultrakv_cache::internal::Sample;
+use ultrakv_cache::{BlockHeader, BlockKey, Checksum, Extents, LeaseId, Lent, ReservationId};
 
 use super::message::{Commit, Committed, Condition, ShardMsg};
 use super::port::Incarnation;

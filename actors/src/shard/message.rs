@@ -5,10 +5,11 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use ultrakv_cache::internal::{Hold, Sample};
 use ultrakv_cache::{
-    ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Hold,
-    Listed, Paging, Pin, PinOutcome, PutRefusal, RankedBlock, Recast, ReservationId, ReserveBlock,
-    Sample, SavedBlock, Shrink,
+    ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Listed,
+    Paging, Pin, PinOutcome, PutRefusal, RankedBlock, Recast, ReservationId, ReserveBlock,
+    SavedBlock, Shrink,
 };
 
 use super::capacity::Capacity;

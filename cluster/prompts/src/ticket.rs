@@ -141,7 +141,9 @@ impl Prompts {
     pub fn read_ticket(&self, ticket: &str) -> Option<Ticket> {
         let (signature, fields) = ticket.split_once('.')?;
         // Signatures of both are compared, so that the time tells nothing about the right one.
-        (self.signature(signature)? == self.signature(&self.signature(fields)?)?).then_some(())?;
+        if self.signature(signature)? != self.signature(&self.signature(fields)?)? {
+            return None;
+        }
         let mut fields = fields.splitn(5, '.');
         Some(Ticket {
             node: NodeId::parse(fields.next()?)?,

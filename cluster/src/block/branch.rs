@@ -19,6 +19,8 @@ use ultrakv_wire::NodeId;
 use super::loads::Load;
 use super::local::Listing;
 use super::message::Code;
+use super::options::Ack;
+use super::recent::Copies;
 use super::router::Inner;
 use super::serve::code_of;
 use super::survey::{PROBE_TIMEOUT, Survey};
@@ -27,6 +29,26 @@ use super::write::count_offered;
 
 /// The time within which the directory lists a newly stored block.
 const LISTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// Whether a lookup that follows the directory's records of the earlier blocks arrives at a branch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Route {
+    /// Those records lead to the branch's nodes and to no others, so the branch needs no record of its own.
+    Direct,
+    /// They do now, but the parent has other children. Other nodes are likely to copy it, and its record then no longer leads here.
+    Forked,
+    /// They lead to other nodes.
+    Elsewhere,
+}
+
+/// How a branch's blocks are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    /// As a part of their chain.
+    ByChain,
+    /// Each by its name, so that they are of use on any node. The writer gets this acknowledgement of the next one.
+    ByName(Ack),
+}
 
 /// The new blocks of a chain, which are stored on one node and on the nodes that hold their extra copies.
 pub(crate) struct Branch {
@@ -40,14 +62,8 @@ pub(crate) struct Branch {
     span: Range<usize>,
     /// Whether the next block's parent is on the first of the branch's nodes.
     has_parent: bool,
-    /// Whether the records before the first block lead to the branch's nodes and to no others.
-    is_found: bool,
-    /// Whether the parent has other children. Other nodes are then likely to copy it, and its record no longer leads here.
-    pub(super) is_fork: bool,
-    /// Whether the blocks are read by name, and so are of use on any node.
-    pub(super) is_named: bool,
-    /// Whether each write waits until its record is committed.
-    pub(super) is_committed: bool,
+    route: Route,
+    pub(super) access: Access,
     /// Whether the previous block was on the branch's node already.
     follows_known: bool,
     announcements: Vec<JoinHandle<()>>,
@@ -91,12 +107,12 @@ impl Branch {
         };
         if let Some(parent) = first.checked_sub(1)
             && let Some(address) = chain.get(parent)
-            && let Some((nodes, until)) = router.parts.reports.copied.lock().node(&address.key)
-            && !until.passed(clock.now())
+            && let Some(copies) = router.parts.reports.copied.lock().get(&address.key)
+            && !copies.until.passed(clock.now())
         {
-            nodes
-                .into_iter()
-                .for_each(|node| survey.set(node, parent, true));
+            for node in copies.nodes {
+                survey.set(node, parent, true);
+            }
         }
         let ranked = router
             .choose(domain, chain, first, &mut survey, affinity, deadline)
@@ -117,10 +133,8 @@ impl Branch {
             nodes,
             span: 0..0,
             has_parent: false,
-            is_found: true,
-            is_fork: false,
-            is_named: false,
-            is_committed: false,
+            route: Route::Direct,
+            access: Access::ByChain,
             follows_known: false,
             announcements: Vec::new(),
         }
@@ -154,20 +168,42 @@ impl Branch {
         self.has_parent &= self.is_local();
         let listed = &survey.listed_before;
         let is_holder = |node: &NodeId| holders.contains(node) && listed.contains(node);
-        self.is_found = listed.len() == self.nodes.len() && self.nodes.iter().all(is_holder);
+        let is_found = listed.len() == self.nodes.len() && self.nodes.iter().all(is_holder);
         let children = first.checked_sub(1).and_then(|at| survey.children.get(&at));
-        self.is_fork = children.is_some_and(|children| *children > 0);
-        if !self.is_found || survey.is_listed_late {
+        self.route = if !is_found {
+            Route::Elsewhere
+        } else if children.is_some_and(|children| *children > 0) {
+            Route::Forked
+        } else {
+            Route::Direct
+        };
+        if !is_found || survey.is_own_record_uncommitted {
             self.announce();
         }
+    }
+
+    /// An attachment is no fork of its chain.
+    pub(super) const fn ignore_fork(&mut self) {
+        if matches!(self.route, Route::Forked) {
+            self.route = Route::Direct;
+        }
+    }
+
+    fn is_named(&self) -> bool {
+        self.access != Access::ByChain
+    }
+
+    /// Whether the next write waits until its record is committed.
+    fn is_committed(&self) -> bool {
+        self.access == Access::ByName(Ack::Committed)
     }
 
     /// What the directory must do for a run.
     fn listing(&self, run: &[BlockPut]) -> Listing {
         let is_first = run.first().map(|put| put.address) == self.first;
-        if self.is_committed {
+        if self.is_committed() {
             Listing::Committed
-        } else if is_first && (self.is_fork || !self.is_found) {
+        } else if is_first && self.route != Route::Direct {
             Listing::Required
         } else {
             Listing::Optional
@@ -189,12 +225,12 @@ impl Branch {
             self.follows_known = is_known;
         }
         // Neither needs a record: each named block has one, and a standalone node has no directory.
-        if self.is_named || self.router.is_alone() {
+        if self.is_named() || self.router.is_alone() {
             return None;
         }
         let fork = fork?;
         self.first = Some(fork.address);
-        self.is_fork = true;
+        self.route = Route::Forked;
         self.announce();
         Some(fork)
     }
@@ -293,7 +329,7 @@ impl Branch {
     ) -> Result<Option<Vec<Admission>>, PutError> {
         // Only a put pins a block that is in another tier.
         let is_pinned = run.iter().any(|put| put.pin != Pin::None);
-        if !self.is_local() || self.is_committed || is_pinned {
+        if !self.is_local() || self.is_committed() || is_pinned {
             return Ok(None);
         }
         let cache = &self.router.parts.cache;
@@ -311,14 +347,17 @@ impl Branch {
         deadline: Deadline,
     ) -> Result<Vec<Stored>, PutError> {
         let mut writers = Vec::with_capacity(admissions.len());
-        let settled = admissions.into_iter().map(|admission| match admission {
-            Admission::Pages(writer) => {
-                writers.push(*writer);
-                None
+        // For each block, its outcome if it needs no commit.
+        let mut settled = Vec::with_capacity(admissions.len());
+        for admission in admissions {
+            match admission {
+                Admission::Pages(writer) => {
+                    writers.push(*writer);
+                    settled.push(None);
+                }
+                Admission::Settled(stored) => settled.push(Some(stored)),
             }
-            Admission::Settled(stored) => Some(stored),
-        });
-        let settled: Vec<Option<Stored>> = settled.collect();
+        }
         let listed = match self.listing(run) {
             Listing::Optional => None,
             Listing::Required | Listing::Committed => run.first().map(|put| &put.address),
@@ -327,44 +366,22 @@ impl Branch {
         let commit = BlockWriter::commit_run(writers, deadline);
         let committed = local.listing(&self.domain, listed, commit, deadline);
         let mut committed = committed.await?.into_iter();
-        let outcomes = settled
-            .into_iter()
-            .map(|settled| settled.or_else(|| committed.next()?.ok()));
-        let outcomes = outcomes.map_while(|stored| stored.filter(|it| *it != Stored::NotAdmitted));
-        let mut outcomes: Vec<Stored> = outcomes.collect();
+        let mut outcomes = Vec::with_capacity(run.len());
+        for settled in settled {
+            match settled.or_else(|| committed.next()?.ok()) {
+                None | Some(Stored::NotAdmitted) => break,
+                Some(stored) => outcomes.push(stored),
+            }
+        }
         self.has_parent = true;
-        if let Some((_, others @ [_, ..])) = self.nodes.clone().split_first() {
-            let addresses: Vec<_> = run
-                .iter()
-                .take(outcomes.len())
-                .map(|put| put.address)
-                .collect();
-            let blocks = self
-                .router
-                .parts
-                .cache
-                .peek(&self.domain, &addresses, deadline)
-                .await
-                // The blocks are stored, and a repair makes the copies that are missing.
-                .unwrap_or_else(|_| {
-                    self.nodes.truncate(1);
-                    Vec::new()
-                });
-            let copies = run.iter().zip(blocks).map_while(|(put, block)| {
-                block.map(|block| BlockPut {
-                    header: block.header,
-                    payload: block.payload,
-                    ..put.clone()
-                })
-            });
-            self.write_all(others, &copies.collect::<Vec<_>>(), deadline)
-                .await;
+        if self.nodes.len() > 1 {
+            let stored = &run[..outcomes.len().min(run.len())];
+            self.send_further_copies(stored, deadline).await;
         }
         // A repair has the further copies listed.
         if let Some(fork) = self.find_fork(run, outcomes.iter().map(|it| *it == Stored::Known)) {
             let local = &self.router.writer.local;
-            let fork = Some(&fork.address);
-            local.listing(&self.domain, fork, async {}, deadline).await;
+            local.list(&self.domain, &fork.address, deadline).await;
         }
         for stored in &mut outcomes {
             if let Stored::Copies(copies) = stored {
@@ -373,6 +390,27 @@ impl Branch {
         }
         outcomes.resize(run.len(), Stored::NotAdmitted);
         Ok(outcomes)
+    }
+
+    /// Sends blocks that this node has just stored to the branch's other nodes.
+    async fn send_further_copies(&mut self, stored: &[BlockPut], deadline: Deadline) {
+        let others = self.nodes[1..].to_vec();
+        let addresses = Vec::from_iter(stored.iter().map(|put| put.address));
+        let cache = &self.router.parts.cache;
+        let Ok(blocks) = cache.peek(&self.domain, &addresses, deadline).await else {
+            // The blocks are stored, and a repair makes the copies that are missing.
+            self.nodes.truncate(1);
+            return;
+        };
+        let copies = stored.iter().zip(blocks).map_while(|(put, block)| {
+            block.map(|block| BlockPut {
+                header: block.header,
+                payload: block.payload,
+                ..put.clone()
+            })
+        });
+        self.write_all(&others, &Vec::from_iter(copies), deadline)
+            .await;
     }
 
     /// Adds to this node's load the bytes that it was offered, including blocks that were skipped because it declined an earlier one.
@@ -396,13 +434,13 @@ impl Branch {
             // The caller may try again.
             self.nodes.clone_from(&nodes);
             let may_stay = |code: &Code| match code {
-                Code::NoCapacity | Code::Quota => self.is_named,
+                Code::NoCapacity | Code::Quota => self.is_named(),
                 code => *code == Code::Unsure,
             };
             if !nodes.contains(&me) && codes.iter().all(may_stay) {
                 self.nodes = vec![me];
                 self.first = run.first().map(|put| put.address);
-                self.is_found = false;
+                self.route = Route::Elsewhere;
                 self.announce();
                 codes = self.write(me, run, self.listing(run), deadline).await;
                 let stored = codes.iter().filter(|code| **code == Code::Done).count();
@@ -417,6 +455,7 @@ impl Branch {
             Box::pin(join_all(self.nodes.iter().map(list))).await;
         }
         let copies = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
+        // A lack of capacity is an error only for the first block. For a later one, it ends the stored prefix.
         let outcomes = (0..).zip(codes).map(|(index, code)| match code {
             Code::Done => Ok(Stored::Copies(copies)),
             Code::Known => Ok(Stored::Known),
@@ -449,7 +488,10 @@ impl Branch {
             && let Some(last) = run.last()
         {
             let parts = &self.router.parts;
-            let copies = (self.nodes.clone(), parts.clock.deadline(LISTED_WITHIN));
+            let copies = Copies {
+                nodes: self.nodes.clone(),
+                until: parts.clock.deadline(LISTED_WITHIN),
+            };
             parts.reports.copied.lock().record(last.address.key, copies);
         }
         // Of equal ones, `max_by_key` returns the last, and the first node should speak for the branch.

@@ -14,7 +14,7 @@ use ultrakv_wire::NodeId;
 use super::branch::Branch;
 use super::router::{BlockRouter, Inner};
 use super::serve::domain_of;
-use super::survey::{HOLDER_TIMEOUT, Survey};
+use super::survey::{Probe, Survey};
 
 /// The nodes that hold a chain's blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,37 +46,6 @@ pub struct ChainWriter {
 }
 
 impl Inner {
-    pub(super) async fn locate_chain(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        start: usize,
-        affinity: Affinity,
-        deadline: Deadline,
-    ) -> Result<ChainLocation, RequestError> {
-        let mut survey = self.survey(domain, chain, start, deadline).await?;
-        let mut location = ChainLocation {
-            holders: self.fewest_holders(&survey, start),
-            target: (survey.end < chain.len()).then_some(self.parts.me),
-            silent: survey.silent(),
-        };
-        if location.target.is_some() && !self.is_alone() {
-            let ranked = self
-                .choose(domain, chain, survey.end, &mut survey, affinity, deadline)
-                .await?;
-            if let Some((node, load)) = ranked.first() {
-                let blocks = to_u64(chain.len() - survey.end);
-                self.parts.reports.loads.lock().expect(
-                    *node,
-                    domain,
-                    blocks.saturating_mul(load.block_bytes),
-                );
-                location.target = Some(*node);
-            }
-        }
-        Ok(location)
-    }
-
     /// Chooses a holder for each block from `start` to the survey's end. Works backwards, and keeps the best holder for as long as
     /// it has the blocks.
     fn fewest_holders(&self, survey: &Survey, start: usize) -> Vec<NodeId> {
@@ -131,9 +100,28 @@ impl BlockRouter {
         affinity: Affinity,
         deadline: Deadline,
     ) -> Result<ChainLocation, RequestError> {
-        self.inner
-            .locate_chain(domain, chain, start, affinity, deadline)
-            .await
+        let router = &self.inner;
+        let mut survey = router.survey(domain, chain, start, deadline).await?;
+        let mut location = ChainLocation {
+            holders: router.fewest_holders(&survey, start),
+            target: (survey.end < chain.len()).then_some(router.parts.me),
+            silent: survey.silent(),
+        };
+        if location.target.is_some() && !router.is_alone() {
+            let ranked = router
+                .choose(domain, chain, survey.end, &mut survey, affinity, deadline)
+                .await?;
+            if let Some((node, load)) = ranked.first() {
+                let blocks = to_u64(chain.len() - survey.end);
+                router.parts.reports.loads.lock().expect(
+                    *node,
+                    domain,
+                    blocks.saturating_mul(load.block_bytes),
+                );
+                location.target = Some(*node);
+            }
+        }
+        Ok(location)
     }
 
     /// Stores `puts`, the last blocks of a chain, as a [`ChainWriter`] does but without encoding them.
@@ -203,7 +191,7 @@ impl BlockRouter {
         };
         nodes.retain(|node| router.is_available(*node));
         let mut survey = Survey::of(&chain);
-        let probes = nodes.iter().map(|it| (*it, 0..chain.len(), HOLDER_TIMEOUT));
+        let probes = nodes.iter().map(|it| Probe::of_holder(*it, 0..chain.len()));
         let domain = domain_of(tag, arena);
         router
             .send_probes(&domain, &chain, &mut survey, probes.collect(), deadline)
@@ -231,8 +219,10 @@ impl BlockRouter {
     pub(crate) async fn write_chain(
         &self,
         domain: &Domain,
-        (chain, first): (&[BlockAddress], usize),
-        (block_bytes, affinity): (u64, Affinity),
+        chain: &[BlockAddress],
+        first: usize,
+        block_bytes: u64,
+        affinity: Affinity,
         deadline: Deadline,
     ) -> Result<ChainWriter, RequestError> {
         let router = &self.inner;
@@ -266,7 +256,7 @@ impl ChainWriter {
 
     /// Says that the block to store is an attachment. It needs no directory record if it stays with its chain.
     pub const fn for_attachment(&mut self) {
-        self.branch.is_fork = false;
+        self.branch.ignore_fork();
     }
 
     /// Reserves pages for the leading blocks of a run, as [`ultrakv_actors::CacheHandle::reserve_run`] does. It returns none for

@@ -12,9 +12,10 @@ use ultrakv_cache::{BlockAddress, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_wire::NodeId;
 
-use super::loads::Load;
+use super::holders::ListedBlock;
+use super::loads::{Load, PeerLoad};
 use super::router::Inner;
-use super::survey::{PROBE_TIMEOUT, Survey};
+use super::survey::{PROBE_TIMEOUT, Probe, Survey};
 
 /// Randomly drawn candidates, in addition to this node and the parent's holders. Sampling a few keeps writers that see the same
 /// loads from all choosing one node.
@@ -52,7 +53,7 @@ impl Inner {
     ) -> Result<Vec<(NodeId, Load)>, RequestError> {
         let me = self.parts.me;
         let own = self.own_load(domain, 0, deadline).await?;
-        let announced = |first: &BlockAddress| self.parts.reports.announced.lock().node(&first.key);
+        let announced = |first: &BlockAddress| self.parts.reports.announced.lock().get(&first.key);
         let former = survey.announced.get(&first).copied();
         let former = former.or_else(|| chain.get(first).and_then(announced));
         let nodes = self
@@ -114,7 +115,8 @@ impl Inner {
             .iter()
             .filter_map(|node| match loads.peer(*node, domain, now) {
                 _ if *node == me => Some((me, own)),
-                (Some(_), false) if self.parts.options.copies <= 1 => {
+                // With more copies, nodes behind this one are chosen too, so their loads must be fresh.
+                PeerLoad::Stale if self.parts.options.copies <= 1 => {
                     Some((*node, loads.at_least(*node, domain, now)?))
                 }
                 _ => None,
@@ -134,8 +136,11 @@ impl Inner {
         deadline: Deadline,
     ) -> Vec<NodeId> {
         let listed = self.recently_deepest_listed(chain.get(..first).debug_unwrap_or_default());
-        let (depth, listed) = listed.unwrap_or_default();
-        survey.is_listed_late = chain.get(depth).is_some_and(|address| {
+        let ListedBlock {
+            depth,
+            holders: listed,
+        } = listed.unwrap_or_default();
+        survey.is_own_record_uncommitted = chain.get(depth).is_some_and(|address| {
             let holders = (self.parts.directory)().holders(RecordLocation::of(address));
             listed.contains(&self.parts.me) && holders.iter().all(|it| it.node() != self.parts.me)
         });
@@ -151,7 +156,7 @@ impl Inner {
             **node != self.parts.me && listed.contains(node) && !is_known
         };
         let unknown = nodes.iter().filter(is_unknown);
-        let probes = unknown.map(|node| (*node, parent..first, PROBE_TIMEOUT));
+        let probes = unknown.map(|node| Probe::brief(*node, parent..first));
         let probes = probes.collect();
         self.send_probes(domain, chain, survey, probes, deadline)
             .await;
@@ -199,8 +204,9 @@ impl Inner {
             .lock()
             .peer(node, domain, self.parts.clock.now());
         match known {
-            (load, true) => load,
-            (_, false) => {
+            PeerLoad::Fresh(load) => Some(load),
+            PeerLoad::Silent => None,
+            PeerLoad::Stale | PeerLoad::Unknown => {
                 let deadline = deadline.min(self.parts.clock.deadline(PROBE_TIMEOUT));
                 let response = self.probe(node, domain, &[], None, deadline).await;
                 response.ok().map(|response| response.load)

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use ultrakv_actors::clock::{Deadline, Now};
+use ultrakv_actors::clock::Now;
 use ultrakv_actors::{BlockWatcher, BootId};
 use ultrakv_cache::{BlockKey, Codec};
 use ultrakv_cluster_protocol::directory::{
@@ -24,7 +24,7 @@ use ultrakv_wire::NodeId;
 use super::listed::ListedBlocks;
 use super::loads::{Loads, machine_id};
 use super::message::ShardMark;
-use super::recent::RecentWrites;
+use super::recent::{Copies, RecentWrites};
 use super::telemetry;
 
 /// The shard that holds a node's blocks in host memory.
@@ -69,7 +69,7 @@ pub struct BlockReports {
     /// Where recent stores went, by their first block, until the directory lists them.
     pub(super) announced: Mutex<RecentWrites>,
     /// For the last block of each recent write with several copies: the nodes that got it, and until when the directory may lack them.
-    pub(super) copied: Mutex<RecentWrites<(Vec<NodeId>, Deadline)>>,
+    pub(super) copied: Mutex<RecentWrites<Copies>>,
     pub(super) loads: Mutex<Loads>,
 }
 

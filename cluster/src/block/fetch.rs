@@ -247,7 +247,7 @@ impl Fetcher {
     /// Returns the nodes to try, best first: reachable before suspect, then fast tiers before slow ones. Ties are broken by a hash
     /// of reader and run, to spread reads of a hot run over its holders.
     fn candidates(&self, want: &WantedBlock) -> VecDeque<NodeId> {
-        let seed = u64::try_from(self.me.to_u128() & u128::from(u64::MAX)).debug_unwrap_or(0);
+        let seed = low(self.me);
         let mut ranked: Vec<_> = want
             .holders
             .iter()
@@ -270,7 +270,8 @@ impl Fetcher {
     }
 
     /// Requests blocks from one node. Signals when it gets its permit, and again when the request is sent. It releases the permit
-    /// as soon as the response is no longer needed, so that an unresponsive holder does not block other requests.
+    /// as soon as the response is no longer needed, so that an unresponsive holder does not block other requests. `unneeded`
+    /// resolves then, because its sender is dropped.
     async fn request_blocks(
         self: Arc<Self>,
         node: NodeId,
@@ -281,7 +282,7 @@ impl Fetcher {
         }: Terms,
         addresses: Vec<BlockAddress>,
         admitted: oneshot::Sender<oneshot::Receiver<()>>,
-        mut need: oneshot::Receiver<()>,
+        mut unneeded: oneshot::Receiver<()>,
     ) -> Result<VerifiedResponse, PeerError> {
         let (sent, is_sent) = oneshot::channel();
         let entered = async {
@@ -291,7 +292,7 @@ impl Fetcher {
         };
         let permit = tokio::select! {
             biased;
-            _ = &mut need => return Err(PeerError::Busy { peer: node }),
+            _ = &mut unneeded => return Err(PeerError::Busy { peer: node }),
             permit = entered => permit,
         };
         let within = self.clock.remaining(deadline).as_millis();
@@ -312,9 +313,9 @@ impl Fetcher {
         let response = tokio::select! {
             biased;
             response = &mut call => response?,
-            _ = &mut need => {
-                let indices = (self.peer_limits.try_acquire_overdue(node), self.overdue.try_acquire());
-                let (Some(_peer_permit), Ok(_overdue)) = indices else {
+            _ = &mut unneeded => {
+                let overdue_permits = (self.peer_limits.try_acquire_overdue(node), self.overdue.try_acquire());
+                let (Some(_peer_permit), Ok(_overdue)) = overdue_permits else {
                     // The request is cancelled first, and its permit is released after that.
                     return Err(PeerError::Busy { peer: node });
                 };
@@ -627,11 +628,11 @@ impl FetchTask {
         let has_any = results
             .iter()
             .any(|result| matches!(result, BlockResult::Block(_)));
-        for (index, results) in indices.iter().zip(results) {
+        for (index, result) in indices.iter().zip(results) {
             let Some(block) = self.blocks.get_mut(*index) else {
                 continue;
             };
-            match results {
+            match result {
                 BlockResult::Block(found) => {
                     if let Some(guard) = block.guard.take() {
                         telemetry::count(telemetry::FETCHED, 1);

@@ -14,7 +14,7 @@ use ultrakv_wire::NodeId;
 use super::message::{BlockAction, Code, CodesResponse, NAMES_MAX, pin_number};
 use super::router::{BlockRouter, Inner, has_runs};
 use super::serve::{act_here, held_here};
-use super::survey::{HOLDER_TIMEOUT, PROBE_TIMEOUT, Probe, Survey};
+use super::survey::{PROBE_TIMEOUT, Probe, Survey};
 use super::write::request_error;
 
 /// Which blocks are cached on any node, and the leases that keep them.
@@ -214,7 +214,7 @@ impl Inner {
         }
         let ranges = ranges.into_iter();
         ranges
-            .map(|(node, range)| (node, range, HOLDER_TIMEOUT))
+            .map(|(node, range)| Probe::of_holder(node, range))
             .collect()
     }
 

@@ -27,13 +27,18 @@ pub(super) struct Search {
     valid_until: Deadline,
 }
 
+/// A block of a chain that the directory lists.
+#[derive(Debug, Default)]
+pub(super) struct ListedBlock {
+    pub(super) depth: usize,
+    /// Those that are available, in the order in which they reported the block.
+    pub(super) holders: Vec<NodeId>,
+}
+
 impl Inner {
     /// As [`Self::deepest_listed`], but skips the blocks that a recent search of a shorter chain found unlisted. Each piece of a
     /// transfer thus searches only its own blocks. It may overlook a new record, so a lookup must not use it.
-    pub(super) fn recently_deepest_listed(
-        &self,
-        chain: &[BlockAddress],
-    ) -> Option<(usize, Vec<NodeId>)> {
+    pub(super) fn recently_deepest_listed(&self, chain: &[BlockAddress]) -> Option<ListedBlock> {
         if self.is_alone() {
             return None;
         }
@@ -45,10 +50,10 @@ impl Inner {
             let Some((address, before)) = rest.split_last() else {
                 break None;
             };
-            if let Some((_, holders)) = self.deepest_listed(std::slice::from_ref(address)) {
-                break Some(holders);
+            if let Some(listed) = self.deepest_listed(std::slice::from_ref(address)) {
+                break Some(listed.holders);
             }
-            let known = self.searches.lock().node(&address.key);
+            let known = self.searches.lock().get(&address.key);
             rest = match known.filter(|it| address != last && !it.valid_until.passed(now)) {
                 Some(search) => {
                     valid_until = valid_until.min(search.valid_until);
@@ -66,11 +71,14 @@ impl Inner {
                 },
             );
         }
-        holders.map(|holders| (rest.len() - 1, holders))
+        holders.map(|holders| ListedBlock {
+            depth: rest.len() - 1,
+            holders,
+        })
     }
 
-    /// The depth of a chain's deepest listed block that has available holders, and those in the order in which they reported it.
-    pub(super) fn deepest_listed(&self, chain: &[BlockAddress]) -> Option<(usize, Vec<NodeId>)> {
+    /// A chain's deepest listed block that has available holders.
+    pub(super) fn deepest_listed(&self, chain: &[BlockAddress]) -> Option<ListedBlock> {
         if self.is_alone() {
             return None;
         }
@@ -86,13 +94,16 @@ impl Inner {
                     nodes.push(node);
                 }
             }
-            (!nodes.is_empty()).then_some((depth, nodes))
+            (!nodes.is_empty()).then_some(ListedBlock {
+                depth,
+                holders: nodes,
+            })
         })
     }
 
     /// The peers to ask for the blocks near the end of `chain`.
     pub(super) fn sampled_holders(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
-        let holders = self.deepest_listed(chain).map(|(_, holders)| holders);
+        let holders = self.deepest_listed(chain).map(|listed| listed.holders);
         self.sample(holders.unwrap_or_default(), chain)
     }
 
@@ -101,19 +112,26 @@ impl Inner {
         let (before, after) = chain.split_at(depth.min(chain.len()));
         let next = after.chunks(1).find_map(|block| self.deepest_listed(block));
         let listed = self.deepest_listed(before).into_iter().chain(next);
-        let holders = listed.flat_map(|(_, holders)| holders.into_iter().take(AROUND_HOLDERS_MAX));
+        let holders = listed.flat_map(|listed| listed.holders.into_iter().take(AROUND_HOLDERS_MAX));
         holders.filter(|node| !self.is_slow(*node)).collect()
     }
 
     /// As [`Self::sampled_holders`], and then those of the part before, if the chain changes its node near its end. A copy of a head
     /// has no attachments, and the parts of a chain that outgrew its node do not overlap.
     pub(super) fn holders_near_end(&self, chain: &[BlockAddress]) -> Vec<NodeId> {
-        let Some((depth, last)) = self.deepest_listed(chain) else {
+        let Some(ListedBlock {
+            depth,
+            holders: last,
+        }) = self.deepest_listed(chain)
+        else {
             return Vec::new();
         };
         let mut nodes = self.sample(last.clone(), chain);
         let mut before = &chain[..depth];
-        while let Some((earlier, holders)) = self.deepest_listed(before)
+        while let Some(ListedBlock {
+            depth: earlier,
+            holders,
+        }) = self.deepest_listed(before)
             && depth - before.len() < NEAR_BLOCKS
         {
             if holders.iter().any(|node| !last.contains(node)) {

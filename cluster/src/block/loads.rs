@@ -52,6 +52,17 @@ pub(super) struct Loads {
     reported: BTreeMap<(NodeId, DomainTag), (Load, Now)>,
 }
 
+/// What this node knows of a peer's load.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PeerLoad {
+    Fresh(Load),
+    /// Its last report is too old, or blocks of an unknown size have been sent to it since.
+    Stale,
+    /// It has just failed to report.
+    Silent,
+    Unknown,
+}
+
 impl Loads {
     fn turnover(&mut self, domain: &Domain, capacity: &Capacity) -> &mut f64 {
         if self.turnovers.len() > ROWS_MAX {
@@ -86,10 +97,13 @@ impl Loads {
         }
     }
 
-    /// A peer's load report, and whether it is still fresh.
-    pub(super) fn peer(&self, node: NodeId, domain: &Domain, now: Now) -> (Option<Load>, bool) {
-        let known = self.peers.get(&(node, domain.tag));
-        known.map_or((None, false), |(load, until)| (*load, now < *until))
+    pub(super) fn peer(&self, node: NodeId, domain: &Domain, now: Now) -> PeerLoad {
+        match self.peers.get(&(node, domain.tag)) {
+            Some((Some(load), until)) if now < *until => PeerLoad::Fresh(*load),
+            Some((Some(_), _)) => PeerLoad::Stale,
+            Some((None, until)) if now < *until => PeerLoad::Silent,
+            _ => PeerLoad::Unknown,
+        }
     }
 
     /// A load that a peer has at least.

@@ -91,7 +91,8 @@ impl LocalWriter {
         deadline: Deadline,
     ) -> T {
         let listed = &self.reports.listed;
-        let address = address.filter(|_| listed.is_sparse());
+        // Unless the directory is sparse, it lists every block anyway.
+        let address = if listed.is_sparse() { address } else { None };
         let _mark = address.map(|address| listed.mark(&address.key));
         let stored = store.await;
         // A block that was here already did not appear again.
@@ -108,6 +109,12 @@ impl LocalWriter {
         stored
     }
 
+    /// Has a block listed if this node holds it.
+    pub(super) async fn list(&self, domain: &Domain, address: &BlockAddress, deadline: Deadline) {
+        self.listing(domain, Some(address), async {}, deadline)
+            .await;
+    }
+
     /// Waits until this node's directory lists a block at one of this node's shards, which means that its record is committed.
     async fn committed(
         &self,
@@ -121,8 +128,9 @@ impl LocalWriter {
             let mut here = holders.iter().filter(|holder| holder.node() == self.me);
             here.any(|holder| self.reports.is_present(holder.life.boot))
         });
-        let listed = tokio::time::timeout(self.clock.remaining(deadline), listed).await;
-        let is_listed = listed.is_ok_and(|listed| listed.is_ok());
-        is_listed.then_some(()).ok_or(RequestError::Deadline)
+        match tokio::time::timeout(self.clock.remaining(deadline), listed).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(RequestError::Deadline),
+        }
     }
 }

@@ -9,7 +9,7 @@ use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_wire::NodeId;
 
-use super::branch::Branch;
+use super::branch::{Access, Branch};
 use super::chains::ChainWriter;
 use super::message::{AncestorsResponse, BlockAction, NAMES_MAX, unpack_addresses};
 use super::options::Ack;
@@ -37,7 +37,7 @@ impl NamedChain {
     /// Returns the writer for the chain's next block, which is acknowledged as `ack` says or later.
     pub fn next_block(&mut self, ack: Ack) -> &mut ChainWriter {
         self.depth += 1;
-        self.writer.branch.is_committed = ack == Ack::Committed;
+        self.writer.branch.access = Access::ByName(ack);
         &mut self.writer
     }
 }
@@ -86,7 +86,7 @@ impl BlockRouter {
         } else {
             (Branch::at(router, domain, holders), 0)
         };
-        branch.is_named = true;
+        branch.access = Access::ByName(Ack::One);
         let writer = ChainWriter { branch };
         Ok(Some(NamedChain { writer, depth }))
     }

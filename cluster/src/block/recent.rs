@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::{ArenaId, BlockKey};
 use ultrakv_wire::NodeId;
 
@@ -38,6 +39,13 @@ impl SeenOnce {
 /// The number of recent writes to other nodes that are remembered. Their directory records are committed within a few milliseconds.
 const RECENT_WRITES_MAX: usize = 8_192;
 
+/// The nodes that got the copies of a block, until the directory is sure to list them.
+#[derive(Clone, Debug)]
+pub(super) struct Copies {
+    pub(super) nodes: Vec<NodeId>,
+    pub(super) until: Deadline,
+}
+
 /// The nodes that new blocks were recently written to; the oldest are forgotten first. Like the directory, only a hint.
 #[derive(Debug)]
 pub(super) struct RecentWrites<N = NodeId> {
@@ -68,7 +76,7 @@ impl<N: Clone> RecentWrites<N> {
     }
 
     /// Returns where a block was recently written.
-    pub(super) fn node(&self, key: &BlockKey) -> Option<N> {
+    pub(super) fn get(&self, key: &BlockKey) -> Option<N> {
         self.nodes.get(key).cloned()
     }
 }
@@ -101,10 +109,10 @@ mod tests {
         let node = |id| NodeId::from_u128(id);
         writes.record(key(1), node(7));
         writes.record(key(1), node(8));
-        assert_eq!(writes.node(&key(1)), Some(node(8)));
-        assert_eq!(writes.node(&key(2)), None);
+        assert_eq!(writes.get(&key(1)), Some(node(8)));
+        assert_eq!(writes.get(&key(2)), None);
         (10..10 + RECENT_WRITES_MAX).for_each(|number| writes.record(key(number), node(9)));
-        assert_eq!(writes.node(&key(1)), None);
+        assert_eq!(writes.get(&key(1)), None);
         assert_eq!(
             (writes.nodes.len(), writes.order.len()),
             (RECENT_WRITES_MAX, RECENT_WRITES_MAX)

@@ -37,13 +37,13 @@ pub(super) async fn remove_here(
     };
     // Only after the blocks are forgotten: the member may confirm the record at once.
     let defer = || layout.defer_deletion_in(domain.tag, addresses, deadline);
-    let patience = if layout.is_sick() {
+    let disk_wait = if layout.is_sick() {
         Duration::ZERO
     } else {
         DISK_WAIT
     };
 
-    let is_loaded = timeout(patience, disk.loaded(deadline)).await == Ok(Ok(()));
+    let is_loaded = timeout(disk_wait, disk.loaded(deadline)).await == Ok(Ok(()));
     let mut found = forget().await?;
     if !is_loaded {
         if defer().await {
@@ -55,13 +55,17 @@ pub(super) async fn remove_here(
         }
     }
     let mut erase = pin!(disk.erase_in(Some(domain.tag), keys(), deadline));
-    let early = timeout(patience, &mut erase).await;
-    if early == Ok(Ok(())) || defer().await {
+    let first_result = timeout(disk_wait, &mut erase).await.ok();
+    if first_result == Some(Ok(())) {
         return Ok(found);
     }
-    match early {
-        Ok(failed) => failed?,
-        Err(_) => erase.await?,
+    if defer().await {
+        return Ok(found);
+    }
+    // The deletion could not be logged, so the disk must finish it.
+    match first_result {
+        Some(failure) => failure?,
+        None => erase.await?,
     }
     Ok(found)
 }

@@ -326,7 +326,7 @@ impl Inner {
         let known = self.reports.announced.lock();
         let announced = (0..)
             .zip(addresses)
-            .filter_map(|(index, address)| Some((index, known.node(&address.key)?)));
+            .filter_map(|(index, address)| Some((index, known.get(&address.key)?)));
         Ok(ProbeResponse {
             held: Packed(held.into_iter().map(u8::from).collect()),
             children,

@@ -17,6 +17,7 @@ use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_transport::peer::PeerError;
 use ultrakv_wire::NodeId;
 
+use super::holders::ListedBlock;
 use super::message::{BlockAction, NAMES_MAX, ProbeResponse};
 use super::router::Inner;
 
@@ -43,8 +44,32 @@ pub(super) enum ProbeFailure {
     NoResponse,
 }
 
-/// A probe to send: the node, the depths and the timeout.
-pub(super) type Probe = (NodeId, Range<usize>, Duration);
+/// A request to a node for which of a chain's blocks it holds.
+pub(super) struct Probe {
+    node: NodeId,
+    depths: Range<usize>,
+    timeout: Duration,
+}
+
+impl Probe {
+    /// A probe whose blocks are missed without a response.
+    pub(super) const fn of_holder(node: NodeId, depths: Range<usize>) -> Self {
+        Self {
+            node,
+            depths,
+            timeout: HOLDER_TIMEOUT,
+        }
+    }
+
+    /// A probe that is not worth a long wait.
+    pub(super) const fn brief(node: NodeId, depths: Range<usize>) -> Self {
+        Self {
+            node,
+            depths,
+            timeout: PROBE_TIMEOUT,
+        }
+    }
+}
 
 /// Which nodes hold which blocks of a chain.
 #[derive(Debug, Default)]
@@ -61,7 +86,7 @@ pub(super) struct Survey {
     /// The holders of the deepest listed block before those that are being placed.
     pub(super) listed_before: Vec<NodeId>,
     /// Whether that block's record at this node is still to be committed.
-    pub(super) is_listed_late: bool,
+    pub(super) is_own_record_uncommitted: bool,
     /// The depth of the first block that no node holds, or the chain's length.
     pub(super) end: usize,
 }
@@ -131,7 +156,7 @@ impl Inner {
         let before = chain.get(..start).unwrap_or(chain);
         let first = match self.is_alone() {
             true => before.len().saturating_sub(1),
-            false => self.deepest_listed(before).map_or(0, |(depth, _)| depth),
+            false => self.deepest_listed(before).map_or(0, |listed| listed.depth),
         };
         self.survey_here(chain, first, &mut survey, deadline)
             .await?;
@@ -179,7 +204,7 @@ impl Inner {
             && !self.is_slow(node)
         {
             let mut survey = self.survey_parent(chain, first, false);
-            let probes = vec![(node, parent..first, PROBE_TIMEOUT)];
+            let probes = vec![Probe::brief(node, parent..first)];
             self.send_probes(domain, chain, &mut survey, probes, deadline)
                 .await;
             if survey.children.get(&parent) == Some(&0) {
@@ -242,7 +267,7 @@ impl Inner {
             // A load needs the last ones.
             let depths = survey.length.saturating_sub(ROUND_BLOCKS_MAX)..survey.length;
             let nodes = self.holders_near_end(chain).into_iter();
-            let probes = nodes.map(|node| (node, depths.clone(), HOLDER_TIMEOUT));
+            let probes = nodes.map(|node| Probe::of_holder(node, depths.clone()));
             self.send_probes(domain, attachments, &mut survey, probes.collect(), deadline)
                 .await;
         }
@@ -294,7 +319,7 @@ impl Inner {
         &self,
         chain: &[BlockAddress],
         survey: &Survey,
-        deepest: Option<&(usize, Vec<NodeId>)>,
+        deepest: Option<&ListedBlock>,
     ) -> Vec<Probe> {
         let end = survey.end;
         let Some((missing, before)) = chain.get(..=end).and_then(<[_]>::split_last) else {
@@ -305,38 +330,40 @@ impl Inner {
             *node != self.parts.me && !survey.was_probed(*node, end) && self.is_available(*node)
         };
         let of_holders = |nodes: BTreeSet<NodeId>| -> Vec<Probe> {
-            let reach = deepest.map_or(end, |(depth, _)| end.max(*depth));
+            let reach = deepest.map_or(end, |listed| end.max(listed.depth));
             let until = (reach + NAMES_MAX - WINDOW_BLOCKS).min(start + ROUND_BLOCKS_MAX);
             let nodes = nodes.into_iter().filter(is_new);
-            let probe = |node| (node, start..until.min(chain.len()), HOLDER_TIMEOUT);
+            let probe = |node| Probe::of_holder(node, start..until.min(chain.len()));
             nodes.map(probe).collect()
         };
         // The holders of a deeper block, or of one before the blocks found so far, most likely have this one too.
-        let sampled = deepest.map(|(_, holders)| self.sample(holders.clone(), chain));
+        let sampled = deepest.map(|listed| self.sample(listed.holders.clone(), chain));
         let probes = of_holders(sampled.into_iter().flatten().collect());
         let is_parent_here = end > 0 && survey.holds(self.parts.me, end - 1);
-        if !probes.is_empty() && (!is_parent_here || deepest.is_some_and(|it| it.0 > end)) {
+        if !probes.is_empty()
+            && (!is_parent_here || deepest.is_some_and(|listed| listed.depth > end))
+        {
             return probes;
         }
         let continuing = survey.parent_holders(end);
         let continuing = continuing.filter(|node| survey.was_probed(*node, end - 1));
-        let mut holders: BTreeSet<NodeId> = probes.iter().map(|(node, ..)| *node).collect();
+        let mut holders: BTreeSet<NodeId> = probes.iter().map(|probe| probe.node).collect();
         holders.extend(continuing);
-        if deepest.is_some_and(|(depth, _)| *depth >= end) {
+        if deepest.is_some_and(|listed| listed.depth >= end) {
             holders.extend(self.sampled_holders(before));
         }
         let others = [
             self.slot_owner(missing),
             survey.announced.get(&end).copied(),
             self.writer.recent_writes(&missing.key),
-            self.parts.reports.announced.lock().node(&missing.key),
+            self.parts.reports.announced.lock().get(&missing.key),
         ];
         let others: BTreeSet<NodeId> = others.into_iter().flatten().collect();
         let others = others.difference(&holders).copied();
         let others = others.filter(|node| is_new(node) && !self.is_slow(*node));
         let near = start..chain.len().min(end + WINDOW_BLOCKS);
         let mut probes: Vec<Probe> = others
-            .map(|node| (node, near.clone(), PROBE_TIMEOUT))
+            .map(|node| Probe::brief(node, near.clone()))
             .collect();
         probes.extend(of_holders(holders));
         // A gap before a record, or a chain that ends at a leaf, may be due to eviction. Other holders may have more.
@@ -344,7 +371,7 @@ impl Inner {
             .checked_sub(1)
             .and_then(|last| survey.children.get(&last))
             == Some(&0);
-        if probes.is_empty() && (is_leaf || deepest.is_some_and(|(depth, _)| *depth >= end)) {
+        if probes.is_empty() && (is_leaf || deepest.is_some_and(|listed| listed.depth >= end)) {
             return of_holders(self.holders_around(chain, end));
         }
         probes
@@ -361,7 +388,12 @@ impl Inner {
         deadline: Deadline,
     ) {
         let mut requests = Vec::new();
-        for (node, depths, timeout) in probes {
+        for Probe {
+            node,
+            depths,
+            timeout,
+        } in probes
+        {
             let deadline = deadline.min(self.parts.clock.deadline(timeout));
             let pieces = chain.get(depths.clone()).unwrap_or_default();
             for (first, blocks) in depths.step_by(NAMES_MAX).zip(pieces.chunks(NAMES_MAX)) {
@@ -378,7 +410,8 @@ impl Inner {
                     self.apply_probe(survey, node, response, blocks, first);
                     first..first + blocks.len()
                 }
-                // The directory's records for the node remain valid.
+                // The directory's records for the node remain valid. It counts as probed for the missing block, so that the next
+                // round does not ask it again.
                 Err(ProbeFailure::Refused) => survey.end..survey.end + 1,
                 Err(ProbeFailure::NoResponse) => {
                     silent.insert(node);

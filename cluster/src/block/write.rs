@@ -142,7 +142,7 @@ impl Writer {
 
     /// Returns the node that a block was recently written to.
     pub(super) fn recent_writes(&self, key: &BlockKey) -> Option<NodeId> {
-        self.recent_writes.lock().node(key)
+        self.recent_writes.lock().get(key)
     }
 
     /// Records that another node holds a block, which the directory may not list yet.

@@ -5,11 +5,10 @@
 
 use std::time::Duration;
 
-use ultrakv_actors::{Deadline, Domain, DomainTag, RequestError};
+use ultrakv_actors::{Deadline, Domain, RequestError};
 use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::metadata::internal::StoreKind;
-use ultrakv_cluster_protocol::metadata::{MemberState, Outcome, View};
-use ultrakv_cluster_raft::Consensus;
+use ultrakv_cluster_protocol::metadata::{MemberState, View};
 use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
@@ -46,6 +45,7 @@ impl ClusterHandle {
             .await?;
         let commands = view.record_deletion(domain.tag, addresses, &absent, StoreKind::Any);
         if absent.iter().any(|node| view.may_have_files(*node)) {
+            // Those files would bring the blocks back, so the deletion fails unless it is committed.
             let committed = consensus.propose(commands, deadline).await;
             committed.map_err(|_| RequestError::Stopped)?;
         } else if consensus.leader().is_some() {
@@ -55,21 +55,4 @@ impl ClusterHandle {
         }
         Ok(removed)
     }
-}
-
-/// Logs a deletion that this member has applied, except to the files of its disk tier. Returns whether it did.
-pub(crate) async fn defer(
-    consensus: &Consensus,
-    domain: DomainTag,
-    addresses: &[BlockAddress],
-    deadline: Deadline,
-) -> bool {
-    let view = consensus.view();
-    let me = consensus.node();
-    if !view.may_defer(me, addresses.len()) {
-        return false;
-    }
-    let commands = view.record_deletion(domain, addresses, &[me], StoreKind::DiskFiles);
-    let outcomes = consensus.propose(commands, deadline).await;
-    outcomes.is_ok_and(|outcomes| outcomes.iter().all(Outcome::is_applied))
 }

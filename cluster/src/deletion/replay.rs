@@ -14,7 +14,8 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
-use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, LostStore, RequestError};
+use ultrakv_actors::internal::LostStore;
+use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, RequestError};
 use ultrakv_cluster_protocol::metadata::internal::{Backlog, StoreKind};
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, View};
 use ultrakv_wire::NodeId;
@@ -163,7 +164,7 @@ impl Stores {
     ) -> Result<Records, RequestError> {
         let view = Arc::clone(view);
         let me = self.local.me;
-        let listed = match store {
+        let skipped_items = match store {
             StoreKind::Any if !view.has_deletion_log() => {
                 self.replay.forgotten_items.load(Ordering::SeqCst)
             }
@@ -172,7 +173,7 @@ impl Stores {
         let read = move || {
             Records::new(
                 &view,
-                view.backlog_skipping(listed, me, store, after, until),
+                view.backlog_skipping(skipped_items, me, store, after, until),
             )
         };
         let read = tokio::task::spawn_blocking(read).await;
@@ -235,10 +236,14 @@ impl Stores {
             .await?;
         let is_known = after.is_some() && !records.backlog.is_unknown;
         let is_kept = is_known && self.disk.is_from_last_run();
-        if is_kept {
+        let is_loaded = if is_kept {
             disk.leave_out(Arc::clone(&records.deletions)).await?;
-        }
-        if !disk.load(is_kept.then(Vec::new)).await {
+            disk.load(Some(Vec::new())).await
+        } else {
+            // Any block may have been deleted meanwhile, and `None` deletes them all.
+            disk.load(None).await
+        };
+        if !is_loaded {
             return Err(RequestError::Stopped);
         }
         if is_kept {

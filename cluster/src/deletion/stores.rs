@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use ultrakv_actors::{Disk, DomainTag, LossReason, LostStore};
+use ultrakv_actors::internal::{LossReason, LostStore};
+use ultrakv_actors::{Disk, DomainTag};
 use ultrakv_cluster_protocol::metadata::internal::{Cursor, DiskState, MemberStores};
 use ultrakv_cluster_protocol::metadata::{Command, View};
 

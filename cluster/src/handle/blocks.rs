@@ -370,7 +370,7 @@ impl ClusterHandle {
     ) -> Result<ChainWriter, RequestError> {
         let router = &self.inner.blocks;
         router
-            .write_chain(domain, (chain, first), (block_bytes, affinity), deadline)
+            .write_chain(domain, chain, first, block_bytes, affinity, deadline)
             .await
     }
 

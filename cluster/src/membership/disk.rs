@@ -11,7 +11,8 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{CacheHandle, Deadline, Disk, LossReason, MemoryFolder};
+use ultrakv_actors::internal::LossReason;
+use ultrakv_actors::{CacheHandle, Deadline, Disk, MemoryFolder};
 use ultrakv_cluster_protocol::metadata::internal::{Cursor, RevokedTokens, UserErasures};
 use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_wire::{BootId, DomainTag};

@@ -10,13 +10,13 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{ArenaId, BlockAddress};
-use ultrakv_cluster_protocol::metadata::MemberState;
+use ultrakv_cluster_protocol::metadata::internal::StoreKind;
+use ultrakv_cluster_protocol::metadata::{MemberState, Outcome};
 use ultrakv_cluster_protocol::placement::block_targets;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
 
 use crate::block::{BlockArenas, BlockLayout, NodeAvailability};
-use crate::deletion::blocks::defer;
 use crate::domains::Domains;
 use crate::network::dispatch::Transports;
 
@@ -93,9 +93,16 @@ impl BlockLayout for ClusterView {
         addresses: &'a [BlockAddress],
         deadline: Deadline,
     ) -> BoxFuture<'a, bool> {
-        // A standalone node's metadata ends with its process.
         Box::pin(async move {
-            !self.is_standalone() && defer(&self.consensus, domain, addresses, deadline).await
+            let view = self.consensus.view();
+            let me = self.consensus.node();
+            // A standalone node's metadata ends with its process.
+            if self.is_standalone() || !view.may_defer(me, addresses.len()) {
+                return false;
+            }
+            let commands = view.record_deletion(domain, addresses, &[me], StoreKind::DiskFiles);
+            let outcomes = self.consensus.propose(commands, deadline).await;
+            outcomes.is_ok_and(|outcomes| outcomes.iter().all(Outcome::is_applied))
         })
     }
 

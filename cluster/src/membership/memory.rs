@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{
-    BootId, CacheHandle, Deadline, Deletion, Disk, LossReason, LostStore, MemoryFolder,
-};
+use ultrakv_actors::internal::{LossReason, LostStore};
+use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, Disk, MemoryFolder};
 use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::metadata::internal::Cursor;
 

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::*;
+use crate::internal::{Hold, Holder};
 use crate::policy::BlockUses;
 
 const OLD: Range<usize> = 0..4;

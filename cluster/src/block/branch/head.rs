@@ -13,7 +13,7 @@ use super::Branch;
 use crate::block::fetch::WantedBlock;
 use crate::block::local::Listing;
 use crate::block::message::Code;
-use crate::block::survey::{HOLDER_TIMEOUT, Survey};
+use crate::block::survey::{Probe, Survey};
 use crate::block::telemetry;
 
 impl Branch {
@@ -44,7 +44,7 @@ impl Branch {
                 return false;
             }
         } else {
-            let probes = vec![(node, self.span.start..first, HOLDER_TIMEOUT)];
+            let probes = vec![Probe::of_holder(node, self.span.start..first)];
             router
                 .send_probes(&self.domain, chain, survey, probes, deadline)
                 .await;

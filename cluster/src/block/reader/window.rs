@@ -103,8 +103,8 @@ impl Inner {
             _ if is_complete(&blocks) => Vec::new(),
             Selection::Loose => self.wants(addresses, &blocks, &self.likely_holders(addresses)),
             Selection::OfChain(chain) => {
-                let (_, holders) = self.recently_deepest_listed(chain).unwrap_or_default();
-                tried = self.sample(holders, chain);
+                let listed = self.recently_deepest_listed(chain).unwrap_or_default();
+                tried = self.sample(listed.holders, chain);
                 self.wants(addresses, &blocks, &tried)
             }
             Selection::Prefix => self.wants_of_prefix(window, &mut blocks).await?,
@@ -191,6 +191,7 @@ impl Inner {
                     .lock()
                     .is_second(window.domain.arena, want.address.key)
             {
+                // The chain ends with the window's blocks.
                 let before =
                     chain.map(|chain| &chain[..chain.len() - window.addresses.len() + index]);
                 copies.push(copy_of(want.address, before.unwrap_or_default(), &block));

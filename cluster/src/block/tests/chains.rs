@@ -46,8 +46,9 @@ impl Fixture {
     }
 
     async fn locate(&self, at: usize, chain: &[BlockAddress], start: usize) -> ChainLocation {
-        let (router, domain) = (&self.members[at].router.inner, self.domain(at, 1));
-        let found = router.locate_chain(&domain, chain, start, Affinity::None, self.deadline(at));
+        let (router, domain) = (&self.members[at].router, self.domain(at, 1));
+        let found =
+            router.locate_chain_from(&domain, chain, start, Affinity::None, self.deadline(at));
         found.await.unwrap()
     }
 

@@ -508,7 +508,7 @@ impl Inner {
 /// Hashes a session id to eight bytes. A collision only makes two sessions be prefetched as one.
 fn digest(session: &str) -> u64 {
     let digest = blake3::hash(session.as_bytes());
-    let (low, _) = digest.as_bytes().split_at(8);
+    let low = &digest.as_bytes()[..8];
     low.iter()
         .rev()
         .fold(0, |sum, byte| sum << 8 | u64::from(*byte))

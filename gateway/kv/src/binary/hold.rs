@@ -3,7 +3,8 @@
 use serde::Deserialize;
 use serde_json::json;
 use ultrakv_actors::RequestError;
-use ultrakv_cache::{BlockAddress, Hold};
+use ultrakv_cache::BlockAddress;
+use ultrakv_cache::internal::Hold;
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_gateway_core::problem::Problem;
 
@@ -114,7 +115,7 @@ impl Request {
         if blocks == 0 {
             return Ok(());
         }
-        let (chain, _) = self.addresses().split_at(blocks * self.parts);
+        let chain = &self.addresses()[..blocks * self.parts];
         let mut used = chain.to_vec();
         let first = blocks.saturating_sub(ATTACHED_BLOCKS_MAX);
         for name in &self.attachments {

@@ -186,7 +186,7 @@ async fn follow(
             None => return Ok(vec![Outcome::NotStored]),
         };
         let mut upload = Upload::from_part(state, &request.domain, part, request.deadline);
-        let (run, _) = input.unread().split_at(upload.len());
+        let run = &input.unread()[..upload.len()];
         let filled = input.fill(&mut upload, run).await;
         filled.map_err(|incomplete| incomplete.problem)?;
         // Without a leader, the inbox is closed too.

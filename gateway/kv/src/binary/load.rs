@@ -84,14 +84,16 @@ impl Session {
             read.destination = Destination::Socket;
         }
         let bytes = request.items.iter().map(|item| item.length);
-        let is_streamed = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
+        let bypasses_cpu_cache = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
         let mut reader = cluster.read(read).await?;
         let mut items = request.items.iter().zip(&wanted);
         let mut loaded = 0;
         while let Some(blocks) = reader.next_window().await? {
             let end = loaded + blocks.len();
             let window = blocks.into_iter().zip(&mut items).collect();
-            loaded += self.send_window(request, window, is_streamed).await?;
+            loaded += self
+                .send_window(request, window, bypasses_cpu_cache)
+                .await?;
             if loaded < end {
                 // A block was damaged, and a prefix ends at its first gap.
                 break;
@@ -105,7 +107,7 @@ impl Session {
         &mut self,
         request: &Request,
         blocks: Vec<(ReadBlock, (&Item, &ReadItem))>,
-        is_streamed: bool,
+        bypasses_cpu_cache: bool,
     ) -> Result<usize, Problem> {
         let shared = Arc::clone(&self.shared);
         let mut sending = SendReservation::new(&shared.sending_bytes);
@@ -123,7 +125,8 @@ impl Session {
                 break;
             }
             if let Some(mut range) = self.regions.segments(item, &request.segments)? {
-                let copy = |chunk: &[u8], sum: &mut Checksum| range.write(chunk, sum, is_streamed);
+                let copy =
+                    |chunk: &[u8], sum: &mut Checksum| range.write(chunk, sum, bypasses_cpu_cache);
                 if !verify_with(&address.key, &block, copy).await {
                     break;
                 }

@@ -31,6 +31,14 @@ pub(super) struct Placement {
     handle: Arc<Mutex<u64>>,
 }
 
+/// What an engine can use of a chain's cached blocks.
+struct Hit {
+    /// One byte for each attachment and cached block: 1 if that attachment of the block is cached too.
+    attachment_flags: Vec<u8>,
+    /// The blocks up to the last that has all attachments.
+    usable: usize,
+}
+
 impl Placement {
     async fn find(
         cluster: &ClusterHandle,
@@ -83,7 +91,10 @@ impl Session {
             // A busy prefetcher only costs time.
             let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
         }
-        let (attached, usable) = self.describe_hit(&request, found.cached()).await?;
+        let Hit {
+            attachment_flags,
+            usable,
+        } = self.describe_hit(&request, found.cached()).await?;
         request.count_lookup(cluster, unresolved, &found, usable);
         if !request.will_load(request.start + usable) {
             // A use that is lost only makes eviction less accurate.
@@ -94,13 +105,20 @@ impl Session {
         if let Some(span) = span {
             span.set("ultrakv.hit_blocks", usable);
         }
-        let located = |is_cached| move |node| Location { node, is_cached };
+        let cached_at = |node| Location {
+            node,
+            is_cached: true,
+        };
+        let missing_at = |node| Location {
+            node,
+            is_cached: false,
+        };
         let holders = found.holders.into_iter();
         let holders = holders.flat_map(|(node, blocks)| std::iter::repeat_n(node, blocks));
-        let mut locations: Vec<Location> = holders.map(located(true)).collect();
+        let mut locations: Vec<Location> = holders.map(cached_at).collect();
         let mut body = Vec::new();
         if self.version > 1 {
-            locations.extend(found.target.map(located(false)));
+            locations.extend(found.target.map(missing_at));
             let mut handle = found.handle.lock();
             if request.keep && !self.shared.handles.contains(*handle) {
                 *handle = self
@@ -115,7 +133,7 @@ impl Session {
                 .get(locations.len() + 1..)
                 .unwrap_or_default();
             let rest = cluster.locate(rest, request.deadline).await?.into_iter();
-            let missing = located(false)(target);
+            let missing = missing_at(target);
             locations.push(missing);
             locations.extend(rest.map(|it| if it.is_cached { it } else { missing }));
         }
@@ -134,7 +152,7 @@ impl Session {
                 number
             });
         }
-        body.extend(attached);
+        body.extend(attachment_flags);
         body.extend(to_json(&nodes));
         Ok(body)
     }
@@ -170,17 +188,10 @@ impl Session {
         }
     }
 
-    /// Returns one flag byte per attachment and cached block: 1 if that attachment of the block is cached too; and the blocks up to the
-    /// last that has them all. If requested, it also prefetches the hit from disk.
-    async fn describe_hit(
-        &self,
-        request: &Request,
-        cached: usize,
-    ) -> Result<(Vec<u8>, usize), Problem> {
+    /// Finds the attachments of the cached blocks. If requested, it also prefetches the hit from disk.
+    async fn describe_hit(&self, request: &Request, cached: usize) -> Result<Hit, Problem> {
         let cluster = &self.shared.state.cluster;
-        let (chain, _) = request
-            .addresses()
-            .split_at((request.start + cached) * request.parts);
+        let chain = &request.addresses()[..(request.start + cached) * request.parts];
         let hit = &chain[request.start * request.parts..];
         let mut wanted = request.prefetch.then(|| hit.to_vec());
         let mut flags = Vec::new();
@@ -204,7 +215,10 @@ impl Session {
         if let Some(wanted) = wanted {
             cluster.cache().prefetch_from_disk(request.domain, wanted);
         }
-        Ok((flags, usable))
+        Ok(Hit {
+            attachment_flags: flags,
+            usable,
+        })
     }
 }
 

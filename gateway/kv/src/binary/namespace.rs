@@ -101,7 +101,11 @@ impl Request {
         let (domain, namespace, space, shape) =
             options.namespace(state, caller, tenant.as_ref())?;
         // A layout describes the chain's own blocks.
-        let shape = shape.filter(|_| options.attachments.is_empty());
+        let shape = if options.attachments.is_empty() {
+            shape
+        } else {
+            None
+        };
         let tokens = options.tokens();
         let timeout = options.timeout().min(state.settings.limits.request_timeout);
         let has_handle = prefix != Prefix::default();

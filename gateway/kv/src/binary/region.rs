@@ -184,8 +184,13 @@ pub(super) struct Range<'a> {
 
 impl Range<'_> {
     /// Writes bytes to the shared memory range, as far as they fit, and adds them to the checksum.
-    /// See [`Checksum::copy_raw`] for `is_streamed`.
-    pub(super) fn write(&mut self, mut bytes: &[u8], checksum: &mut Checksum, is_streamed: bool) {
+    /// See [`Checksum::copy_raw`] for the last argument.
+    pub(super) fn write(
+        &mut self,
+        mut bytes: &[u8],
+        checksum: &mut Checksum,
+        bypasses_cpu_cache: bool,
+    ) {
         while !bytes.is_empty() {
             if self.position == self.end {
                 let Some((offset, length)) = self.segments.split_off_first() else {
@@ -199,7 +204,7 @@ impl Range<'_> {
             let to = unsafe { self.region.map.as_mut_ptr().add(self.position) };
             // SAFETY: the `length` bytes at `to` are mapped and writable, and stay so because the file cannot shrink. They do not
             // overlap `bytes`, since the node never shares its own memory. Concurrent writes can only garble the client's own data.
-            unsafe { checksum.copy_raw((bytes.as_ptr(), to), length, is_streamed) };
+            unsafe { checksum.copy_raw((bytes.as_ptr(), to), length, bypasses_cpu_cache) };
             self.position += length;
             bytes = &bytes[length..];
         }

@@ -35,14 +35,16 @@ impl Request {
         }
         let RetainedPrefix { blocks, limit, .. } =
             self.retain_blocks(cluster, prompt, affinity).await?;
-        let refusal = limit.filter(|_| blocks == 0 || !self.prompt.prefix);
-        let mut outcome = PromptOutcome::default();
+        let is_refused = blocks == 0 || !self.prompt.prefix;
+        let refusal = if is_refused { limit } else { None };
         // A client without `prefix` stops at the first chain that is cut, so its other chains are not retained.
-        match refusal.filter(|_| blocks == 0 || self.prompt.partial) {
+        let is_prompt_lost = blocks == 0 || self.prompt.partial;
+        let mut outcome = PromptOutcome::default();
+        match refusal {
             // A holder that takes no reservation may still keep the prompt.
-            Some(RetainError::Unavailable) if self.prompt.reserve.is_some() => {}
-            Some(refusal) => outcome.kept_tokens = Some(Err(refusal)),
-            None => {
+            Some(RetainError::Unavailable) if is_prompt_lost && self.prompt.reserve.is_some() => {}
+            Some(refusal) if is_prompt_lost => outcome.kept_tokens = Some(Err(refusal)),
+            _ => {
                 outcome.kept_tokens = (!self.prompt.partial).then(|| Ok(self.tokens_of(blocks)));
                 outcome.limit = limit;
             }

@@ -100,7 +100,7 @@ impl Socket {
         };
         // SAFETY: one valid structure, and no wait.
         let ready = unsafe { libc::poll(&raw mut socket, 1, 0) };
-        (ready == 0).then_some(()).ok_or_else(lost)
+        if ready == 0 { Ok(()) } else { Err(lost()) }
     }
 
     /// Whether a frame was only partly read, so that the next frame boundary is unknown.

@@ -171,8 +171,9 @@ impl<'a> Store<'a> {
     async fn open_branch(&mut self, first: &Item) -> Result<ChainWriter, RequestError> {
         let request = self.request;
         let is_attachment = !request.attachments.is_empty();
-        let chain = match request.block_of(first) {
+        let (chain, depth) = match request.block_of(first) {
             Some((address, before)) if is_attachment => {
+                // The chain is kept between calls: drop the previous attachment, and extend it to this one's block.
                 self.attached.pop();
                 self.attached
                     .extend(before.iter().skip(self.attached.len()));
@@ -181,10 +182,14 @@ impl<'a> Store<'a> {
             }
             _ => (request.addresses(), first.position()),
         };
-        let blocks = (first.length, Affinity::Node);
         let cluster = &self.state.cluster;
         let mut writer = cluster
-            .write_chain(&request.domain, chain, blocks, request.deadline)
+            .write_chain(
+                &request.domain,
+                (chain, depth),
+                (first.length, Affinity::Node),
+                request.deadline,
+            )
             .await?;
         if is_attachment {
             writer.for_attachment();
@@ -231,6 +236,7 @@ impl<'a> Store<'a> {
             let run = &items[..input.run_length(items)];
             let received = match uncommitted.take() {
                 Some(previous) => {
+                    // The writer is busy with the commit, so this run goes to buffers and reserves no pages.
                     let next = receive_run(self.state, self.request, input, None, run);
                     let (committed, next) =
                         Box::pin(join(self.commit(previous, writer), next)).await;

@@ -52,6 +52,14 @@ impl Pool {
     }
 }
 
+/// When an attempt failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Before any part of a response was taken for the client.
+    Opening,
+    Midway,
+}
+
 /// The attempts of one request.
 pub(super) struct Dispatch<'a> {
     job: &'a Job<'a>,
@@ -160,7 +168,7 @@ impl<'a> Dispatch<'a> {
                         return Ok((ticket, opened));
                     }
                     Err(error) => {
-                        let may_retry = self.failed(&ticket, error, false);
+                        let may_retry = self.failed(&ticket, error, Stage::Opening);
                         if running.is_empty() {
                             sink.report(UpstreamEvent::Failed);
                             may_retry?;
@@ -185,7 +193,11 @@ impl<'a> Dispatch<'a> {
             return Delivery::Paired;
         }
         // Only the first attempt refers to a prefiller's result.
-        let handed_over = payload.handed_over.as_deref().filter(|_| is_first);
+        let handed_over = if is_first {
+            payload.handed_over.as_deref()
+        } else {
+            None
+        };
         ticket.is_handed_over = handed_over.is_some();
         Delivery::Single(handed_over.unwrap_or(&payload.call))
     }
@@ -217,12 +229,13 @@ impl<'a> Dispatch<'a> {
         &mut self,
         ticket: &Ticket<'_>,
         error: AttemptError,
-        is_midway: bool,
+        stage: Stage,
     ) -> Result<(), Failure> {
         let server = &ticket.server;
         ticket.withdraw();
         // An earlier error in a stream must not stand for this one.
-        self.rejection.take_if(|it| it.is_event && is_midway);
+        self.rejection
+            .take_if(|it| it.is_event && stage == Stage::Midway);
         match error {
             AttemptError::Final(error) => return Err(Failure::Error(error)),
             AttemptError::Unpaired(failure) => return Err(failure),
@@ -241,7 +254,7 @@ impl<'a> Dispatch<'a> {
                 self.is_transient = true;
                 self.job.blame(server);
             }
-            AttemptError::Rejected(rejection) => self.rejected(server, rejection, is_midway)?,
+            AttemptError::Rejected(rejection) => self.rejected(server, rejection, stage)?,
         }
         if self.sent > 1 {
             self.job.servers.retries.lock().count_failed_retry();
@@ -253,7 +266,7 @@ impl<'a> Dispatch<'a> {
         &mut self,
         server: &Arc<Server>,
         rejection: Box<Rejection>,
-        is_midway: bool,
+        stage: Stage,
     ) -> Result<(), Failure> {
         let job = self.job;
         let status = rejection.status.as_u16();
@@ -261,7 +274,7 @@ impl<'a> Dispatch<'a> {
         match (status, rejection.retry_after_s()) {
             (429, seconds) | (503, seconds @ Some(_)) => {
                 let ms = seconds.unwrap_or(1).saturating_mul(1_000);
-                server.health().is_full_for(ms, job.now_ms());
+                server.health().mark_full_for(ms, job.now_ms());
             }
             (400 | 413, _) if context.is_some() && rejection.message().contains("context") => {
                 self.context_too_short = context.unwrap_or(0);
@@ -273,6 +286,7 @@ impl<'a> Dispatch<'a> {
             }
             // Another server may have this route.
             (404 | 501, _) if !job.api.has_choices() => {}
+            // The request's own fault. 401, 403, 404 and 408 count as the server's, so another is tried.
             (400 | 402 | 405..=407 | 409..=499, _) => return Err(Failure::Rejected(rejection)),
             _ => {
                 let reason = rejection.message();
@@ -284,7 +298,7 @@ impl<'a> Dispatch<'a> {
                     "a model server failed"
                 );
                 self.is_transient |= status >= 500;
-                if is_midway {
+                if stage == Stage::Midway {
                     job.blame(server);
                 } else {
                     job.penalize(server);
@@ -411,6 +425,7 @@ impl<'a> Dispatch<'a> {
             // The last attempt goes to a server that is known to work, because one that has just broken still looks idle.
             let now_ms = self.job.now_ms();
             let idle_s = |it: &Server| now_ms.saturating_sub(it.health().succeeded_ms) / 1_000;
+            // `Err` sorts last, whereas `None` would sort first.
             keep_best(&mut servers, |it| (it.status(now_ms).ok_or(()), idle_s(it)));
         }
         let mut ticket = self.job.route(servers)?;

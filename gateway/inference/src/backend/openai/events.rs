@@ -171,7 +171,9 @@ impl EventReader {
     }
 
     fn pass_unread(&mut self, bytes: &[u8], progress: &mut Progress) -> Result<(), AttemptError> {
-        self.is_passed().then_some(()).ok_or(AttemptError::Broken)?;
+        if !self.is_passed() {
+            return Err(AttemptError::Broken);
+        }
         progress.give_up();
         self.has_unread = true;
         self.pass(bytes);
@@ -196,9 +198,9 @@ impl EventReader {
             return Ok(());
         }
         let Some(fields) = Fields::parse(data) else {
-            (self.events > 0)
-                .then_some(())
-                .ok_or(AttemptError::Broken)?;
+            if self.events == 0 {
+                return Err(AttemptError::Broken);
+            }
             return self.pass_unread(event, progress);
         };
         if fields.is_error() {

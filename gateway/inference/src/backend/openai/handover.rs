@@ -11,7 +11,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::attempt::{AttemptError, Job, Opened, Ticket};
-use super::dispatch::{Dispatch, Pool};
+use super::dispatch::{Dispatch, Pool, Stage};
 use super::engine::Half;
 use super::fleet::Server;
 use super::object::{Object, json_text};
@@ -162,7 +162,7 @@ pub(super) async fn send_paired(
                 return decode.await;
             }
             Err(error) => prefillers
-                .failed(&prefiller, error, false)
+                .failed(&prefiller, error, Stage::Opening)
                 .map_err(AttemptError::Unpaired)?,
         }
         drop(decode);

@@ -97,7 +97,7 @@ impl Health {
     }
 
     /// Records that the server refused a request for lack of capacity.
-    pub(super) fn is_full_for(&mut self, ms: u64, now_ms: u64) {
+    pub(super) fn mark_full_for(&mut self, ms: u64, now_ms: u64) {
         self.busy_until_ms = now_ms + ms.min(BUSY_MS_MAX);
     }
 

@@ -50,7 +50,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub(crate) use self::api::Api;
 use self::attempt::Job;
 pub(crate) use self::chunks::events_of;
-use self::dispatch::{Dispatch, Pool, keep_best};
+use self::dispatch::{Dispatch, Pool, Stage, keep_best};
 pub(crate) use self::explain::Explanation;
 pub use self::fleet::ServerReport;
 use self::fleet::{Fleet, Overrides, Server};
@@ -405,11 +405,12 @@ async fn run(
             }
             Err(error) => {
                 transfer.sink.report(UpstreamEvent::Failed);
-                dispatch.failed(
-                    &ticket,
-                    error,
-                    transfer.has_head || transfer.progress.has_content(),
-                )?;
+                let stage = if transfer.has_head || transfer.progress.has_content() {
+                    Stage::Midway
+                } else {
+                    Stage::Opening
+                };
+                dispatch.failed(&ticket, error, stage)?;
             }
         }
         if !transfer.resume() {

@@ -137,9 +137,9 @@ impl Progress {
         }
         if self.bytes > self.form.buffer_bytes_max() {
             // Only a caller who gets the events can do without the copy.
-            matches!(self.form, Form::Events { .. })
-                .then_some(())
-                .ok_or(Diverged)?;
+            if !matches!(self.form, Form::Events { .. }) {
+                return Err(Diverged);
+            }
             self.give_up();
         }
         Ok((
@@ -151,9 +151,9 @@ impl Progress {
     /// Returns the text, or the merged response as JSON if there is one. Fails if the server that took over ended before it had
     /// repeated the text already sent to the client.
     pub(super) fn finish(&mut self) -> Result<String, Diverged> {
-        (self.read == self.text.len())
-            .then_some(())
-            .ok_or(Diverged)?;
+        if self.read != self.text.len() {
+            return Err(Diverged);
+        }
         Ok(match self.sum.take() {
             _ if self.form == Form::Text => std::mem::take(&mut self.text),
             Some(sum) => whole_of(sum).to_string(),

@@ -62,10 +62,9 @@ impl Transfer<'_> {
                     false,
                 ))));
             }
-            fields
-                .has_choices()
-                .then_some(())
-                .ok_or(AttemptError::Broken)?;
+            if !fields.has_choices() {
+                return Err(AttemptError::Broken);
+            }
             if self.form == Form::Whole {
                 return Ok(self.whole(ticket, &opened, Some(&fields)));
             }
@@ -215,7 +214,9 @@ impl Transfer<'_> {
                 }
                 () = &mut tick => {
                     tick.set(tokio::time::sleep(step));
-                    let paused = *pause.insert(pause.map_or(Duration::ZERO, |it: Duration| it + step));
+                    // Data does not reset the timer, so the first tick after it counts as no pause.
+                    let paused = pause.map_or(Duration::ZERO, |it: Duration| it + step);
+                    pause = Some(paused);
                     self.check_pause(ticket, &mut reader, paused)?;
                 }
             }

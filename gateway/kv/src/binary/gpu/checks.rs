@@ -6,7 +6,8 @@
 use tokio::task::JoinHandle;
 use ultrakv_actors::BlockLease;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cache::{BlockKey, Sample};
+use ultrakv_cache::BlockKey;
+use ultrakv_cache::internal::Sample;
 
 use crate::KvState;
 use crate::blocks::verify;
