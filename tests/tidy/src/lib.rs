@@ -600,3 +600,15 @@ fn the_chart_and_the_changelog_have_the_version() {
     )));
     assert!(changelog.contains(&format!("\n## {version}")));
 }
+
+#[test]
+fn the_benchmark_with_its_own_lock_file_has_the_version() {
+    let path = "tests/benches/forest/Cargo.lock";
+    let lock = fs::read_to_string(root().join(path)).expect("the lock file");
+    let version = env!("CARGO_PKG_VERSION");
+    let package = format!("name = \"ultrakv-cache\"\nversion = \"{version}\"\n");
+    assert!(
+        lock.contains(&package),
+        "run `cargo update --workspace` beside {path}"
+    );
+}
