@@ -19,18 +19,17 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use crate::binary::{BinaryProtocol, FallbackReason, Fallbacks};
 use crate::blocks::{HeldLeases, OpenChains};
-use crate::resp::Executor;
+use crate::resp::{Executor, RefusedCommands};
 pub use crate::resp::{RespProtocol, redis_entry};
 pub use crate::store::database_salt;
+use crate::upload::Pools;
+use crate::verifier::BackgroundVerifier;
 
 /// Items for the other crates of this workspace. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use super::resp::{RefusedCommand, RefusedCommands};
 }
-use crate::resp::RefusedCommands;
-use crate::upload::Pools;
-use crate::verifier::BackgroundVerifier;
 
 /// The state behind the storage APIs; cheap to clone.
 #[derive(Clone)]
