@@ -46,7 +46,8 @@ impl Fixture {
     }
 
     async fn locate(&self, at: usize, chain: &[BlockAddress], start: usize) -> ChainLocation {
-        let (router, domain) = (&self.members[at].router, self.domain(at, 1));
+        let router = &self.members[at].router;
+        let domain = self.domain(at, 1);
         let found =
             router.locate_chain_from(&domain, chain, start, Affinity::None, self.deadline(at));
         found.await.unwrap()
@@ -65,7 +66,8 @@ impl Fixture {
         first: usize,
         affinity: Affinity,
     ) {
-        let (router, domain) = (&self.members[at].router, self.domain(at, 1));
+        let router = &self.members[at].router;
+        let domain = self.domain(at, 1);
         let puts = (first..chain.len()).map(|depth| BlockPut {
             depth: u32::try_from(depth).unwrap(),
             ..block(
