@@ -53,7 +53,7 @@ def test_a_local_cluster_has_the_given_settings_outlives_a_node_and_leaves_nothi
             assert ended.returncode == 0, ended.stderr
             return json.loads(ended.stdout)["missed_blocks"] == 0
 
-        # A lookup waits only briefly for another node, so a starved one causes a miss.
+        # A lookup waits only briefly for another node, so a starved one can cause a miss.
         testbed.wait_until(misses_nothing, "a run without misses")
         os.kill(int(cluster.wait_for_log(r"node-2  pid (\d+)")[0]), signal.SIGKILL)
         cluster.wait_for_log("the other nodes stay up")
