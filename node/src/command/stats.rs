@@ -144,15 +144,20 @@ fn model_rows(model: &Value) -> [Vec<String>; 3] {
     let name = model["model"].as_str().unwrap_or_default();
     let hit = model["hit_tokens"].as_u64().unwrap_or_default();
     let missed = model["missed_tokens"].as_u64().unwrap_or_default();
-    let hit_rate = match hit.saturating_add(missed) {
-        0 => "-".to_owned(),
-        all => format::share(float(hit) / float(all)),
-    };
+    let hit_rate = hit_share(hit, missed).unwrap_or_else(|| "-".to_owned());
     [
         vec![format!("{name}: hit rate"), hit_rate],
         vec![format!("{name}: hit tokens"), format::count(hit)],
         vec![format!("{name}: missed tokens"), format::count(missed)],
     ]
+}
+
+/// Formats the share of tokens that hit. Returns `None` if no token was looked up.
+fn hit_share(hit: u64, missed: u64) -> Option<String> {
+    match hit.saturating_add(missed) {
+        0 => None,
+        all => Some(format::share(float(hit) / float(all))),
+    }
 }
 
 fn rows_of(body: &Value, prefix: &str, stats: &[(&str, &str, Unit)]) -> Vec<Vec<String>> {

@@ -3,7 +3,8 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::command::monitor::{float, printable};
+use super::hit_share;
+use crate::command::monitor::printable;
 use crate::exit::Failure;
 use crate::{format, output};
 
@@ -70,12 +71,9 @@ impl Traffic {
             Some(..30) => "now".to_owned(),
             Some(seconds) => format!("{} min ago", seconds.div_ceil(60)),
         };
-        let tokens = match self.hit_tokens.saturating_add(self.missed_tokens) {
-            0 => "-".to_owned(),
-            all => {
-                let share = format::share(float(self.hit_tokens) / float(all));
-                format!("{} ({share})", format::count(self.hit_tokens))
-            }
+        let tokens = match hit_share(self.hit_tokens, self.missed_tokens) {
+            None => "-".to_owned(),
+            Some(share) => format!("{} ({share})", format::count(self.hit_tokens)),
         };
         vec![
             name.to_owned(),
