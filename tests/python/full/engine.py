@@ -86,6 +86,17 @@ def skip_unmapped_adapters():
     PunicaWrapperCPU.add_lora_linear = add
 
 
+def prune_videos():
+    """On the CPU, model runner V1 never learns that the model prunes, and passes it the items with their positions."""
+    from vllm.v1.worker import cpu_worker
+
+    def load(self, *arguments, original=cpu_worker.CPUModelRunner.load_model, **options):
+        original(self, *arguments, **options)
+        self.is_multimodal_pruning_enabled = True
+
+    cpu_worker.CPUModelRunner.load_model = load
+
+
 def start(model, connector=None, **options):
     from vllm import LLM
     from vllm.model_executor.models import registry
@@ -107,6 +118,8 @@ def start(model, connector=None, **options):
         run_only_the_encoder()
     if options.get("enable_tower_connector_lora"):
         skip_unmapped_adapters()
+    if options.get("video_pruning_rate"):
+        prune_videos()
     current.llm = LLM(str(model), **DEFAULTS | options | ({"kv_transfer_config": connector} if connector else {}))
 
 
