@@ -124,8 +124,10 @@ def config(url, role, options):
     unset = ["mm_processor_kwargs", "video_pruning_rate", "mm_device_do_normalize", "mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"]
     vars(config.model_config).update(multimodal_config=Object(**dict.fromkeys(unset)), is_encoder_decoder=False, model_impl="auto")
     config.model_config.hf_image_processor_config = {}
+    config.model_config.runner_type = "generate"
     vars(config).update(kv_transfer_config=None, lora_config=None, is_mm_encoder_only=role == "ec_producer")
     config.parallel_config.distributed_executor_backend = "mp"
+    config.parallel_config.pipeline_parallel_size = 1
     config.scheduler_config.max_num_batched_tokens = STEP_TOKENS
     return config
 
@@ -170,6 +172,23 @@ class Scheduler:
         self.ec_connector = new_connector(config, Role.SCHEDULER)
 
 
+class Call:
+    """As the future of vLLM's executor, it is done once a later call has returned. A wait for it drains the engine's steps."""
+
+    def __init__(self, engine, responses):
+        self._engine = engine
+        self._responses = responses
+
+    def done(self):
+        return self not in self._engine.unread
+
+    def result(self):
+        if not self.done():
+            self._engine.calls["waits"] += 1
+            self._engine.unread.clear()
+        return self._responses
+
+
 class Engine(fake_vllm.EngineCore):
     """Schedules each prompt in one step, and calls the connectors as model runner V1 does."""
 
@@ -181,16 +200,27 @@ class Engine(fake_vllm.EngineCore):
             fake_vllm.tensor_group.rank_in_group = rank
             self.workers.append(Worker(self.config))
         fake_vllm.tensor_group.rank_in_group = 0
+        self.unread = []
         self.model_executor = Object(collective_rpc=self._call_workers)
         self.scheduler = Scheduler(self.config)
         self.connector, self.local = self.scheduler.ec_connector, self.scheduler.encoder_cache_manager.cached
 
-    def _call_workers(self, method, args=()):
+    def _call_workers(self, method, args=(), non_block=False):
         self.calls[method] += 1
-        return [getattr(worker, method)(*args) for worker in self.workers]
+        responses = [getattr(worker, method)(*args) for worker in self.workers]
+        if non_block:
+            self.unread.append(Call(self, responses))
+            return self.unread[-1]
+        self.unread.clear()
+        return responses
 
     def collective_rpc(self, method, args=()):
         return self.model_executor.collective_rpc(method, args)
+
+    def discards_reports(self):
+        config = self.config
+        samples = config.parallel_config.pipeline_parallel_size == 1 and config.model_config.runner_type == "generate"
+        return not getattr(config, "use_v2_model_runner", True) and (config.is_mm_encoder_only or not samples)
 
     def is_ready(self, request):
         return not request.mm_features or self.connector.ensure_cache_available(request, request.num_computed_tokens)
@@ -219,7 +249,8 @@ class Engine(fake_vllm.EngineCore):
         features = [request.mm_features[index] for request, indices in scheduled.values() for index in indices]
         self.encoded += len(features)
         for report in self.collective_rpc("execute_model", (pickle.dumps(step), features)) if scheduled else ():
-            self.connector.update_connector_output(Object(ec_connector_worker_meta=report))
+            if not self.discards_reports():
+                self.connector.update_connector_output(Object(ec_connector_worker_meta=report))
         self.counts.update(getattr(self.connector.get_ec_connector_stats(), "data", {}))
 
     def serve(self, *requests, is_checked=True):

@@ -183,6 +183,31 @@ def test_an_encoding_instance_on_model_runner_v1_has_its_counters_collected(engi
     assert (served.counts["encoder_saves"], served.calls[names.COUNTS_CALL]) == (1, 1)
 
 
+@pytest.mark.parametrize(("stages", "runner_type"), [(2, "generate"), (1, "pooling")])
+def test_model_runner_v1_has_the_counters_that_it_discards_collected_until_the_saves_end(engine, monkeypatch, stages, runner_type):
+    def change(config):
+        config.use_v2_model_runner = False
+        config.parallel_config.pipeline_parallel_size = stages
+        config.model_config.runner_type = runner_type
+
+    may_save = threading.Event()
+    save = store.StoredItem.save
+    monkeypatch.setattr(store.StoredItem, "save", lambda *arguments: may_save.wait(60) and save(*arguments))
+    with engine(change=change) as served:
+        served.serve(request(picture(1)))
+        assert served.count("saves") == 0
+        may_save.set()
+        await_count(served, "saves")
+
+        def steps_without_a_call():
+            calls = served.calls[names.COUNTS_CALL]
+            served.serve(request())
+            return served.calls[names.COUNTS_CALL] == calls
+
+        testbed.wait_until(steps_without_a_call, "the calls to end")
+    assert stages == 1 or served.calls["waits"] == 0
+
+
 @pytest.mark.parametrize("backend", ["mp", "uni"])
 def test_an_item_that_arrived_before_an_update_of_the_weights_is_not_promised(engine, backend):
     encodes(engine, request(picture(1)))

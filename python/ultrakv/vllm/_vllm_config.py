@@ -28,6 +28,7 @@ class ModelConfig(Protocol):
     revision: str | None
     served_model_name: str
     model_impl: str
+    runner_type: str
     dtype: object
     quantization: str | None
     max_model_len: int
@@ -78,6 +79,7 @@ class ECTransferConfig(Protocol):
     ec_connector_extra_config: dict[str, Any]
     ec_buffer_size: float
     is_ec_producer: bool
+    is_ec_consumer: bool
 
 
 class VllmConfig(Protocol):

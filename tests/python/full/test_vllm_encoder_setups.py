@@ -4,7 +4,7 @@ import pytest
 import small_models
 from engine import scheduler
 from harness import testbed, vllm_servers
-from pictures import END, IMAGE, START, Ask, VisionEngine, words, write_model
+from pictures import END, IMAGE, START, Ask, VisionEngine, encoded, media_of, words, write_model
 
 FIRST, LATER = Ask(1, 1), Ask(2, 1)
 
@@ -56,8 +56,8 @@ def test_beside_the_kv_connector_with_its_options_weights_and_breaker(own_node, 
 def test_from_an_encoding_instance_to_a_consumer(connector, model, alone):
     with VisionEngine(model, connector("ec_producer")) as encoder, VisionEngine(model, connector("ec_consumer")) as decoder:
         # The second user's item comes from the encoding instance's own cache.
-        for user, encoded in ("ann", 1), ("bob", 0):
-            assert encoder.answer(FIRST, tokens=1, cache_salt=user).encoded == encoded
+        for user, encodes in ("ann", 1), ("bob", 0):
+            assert encoder.answer(FIRST, tokens=1, cache_salt=user).encoded == encodes
             assert decoder.answer(LATER, cache_salt=user) == (expected(alone, LATER), 0)
             decoder.forget()
         encoder.forget()
@@ -77,6 +77,23 @@ def test_engines_of_other_sizes_exchange_items(connector, model, alone, parallel
             loaded = reader.answer(Ask(2, picture))
             assert (tokens(loaded.answers), loaded.encoded) == (tokens(expected(alone, Ask(2, picture))), 0)
         assert two.counters()["saves"] == 1
+
+
+def test_a_pooling_model_saves_loads_and_counts(connector, model):
+    def embed(llm):
+        prompt = {"prompt_token_ids": [*words(1), START, IMAGE, END], "multi_modal_data": {"image": media_of(FIRST)}}
+        (output,) = llm.embed(prompt, use_tqdm=False)
+        return output.outputs.embedding, encoded(llm)
+
+    def saves(llm):
+        llm.embed({"prompt_token_ids": words(0, 1)}, use_tqdm=False)
+        return next(it.value for it in llm.get_metrics() if it.name == "vllm:ultrakv_encoder_saves")
+
+    with VisionEngine(model, connector(), runner="pooling") as engine:
+        computed, _ = engine.run(embed)
+        testbed.wait_until(lambda: engine.run(saves) == 1, "the save")
+        engine.forget()
+        assert engine.run(embed) == (computed, 1)
 
 
 def test_requests_that_are_chunked_and_preempted_load_their_items_again(connector, model, alone):

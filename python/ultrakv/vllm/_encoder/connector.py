@@ -13,10 +13,11 @@ from .. import _hooks, _release
 from .._breaker import outage_breaker
 from .._stats import Counters
 from .._vllm_config import VllmConfig
+from .collector import Collector, lacks_reports
 from .config import buffer_bytes, check_supported, media_config, parse_options
 from .fetches import Fetches
 from .messages import Report, Step
-from .names import COUNTS_CALL, Names
+from .names import Names
 from .scheduler import Scheduler
 from .stats import SKIPS, Metrics, Stats
 from .types import Request, SchedulerOutput, WorkerOutput
@@ -31,6 +32,7 @@ class UltraKVEncoderConnector(ECConnectorBase):
 
     _scheduler: Scheduler
     _fetches: Fetches
+    _collector: Collector
     _worker: Worker
 
     @_release.refusing()
@@ -39,16 +41,14 @@ class UltraKVEncoderConnector(ECConnectorBase):
         check_supported(vllm_config)
         self._options = parse_options(vllm_config)
         self._counters = Counters(SKIPS)
-        # On an instance that only encodes, model runner V1 discards the workers' reports.
-        is_v1 = not getattr(vllm_config, "use_v2_model_runner", True)
-        self._lacks_reports = is_v1 and not self.is_consumer
+        self._lacks_reports = lacks_reports(vllm_config)
         if role is ECConnectorRole.SCHEDULER:
             self._start_scheduler(vllm_config)
 
     def _start_scheduler(self, config: VllmConfig) -> None:
-        self._core = _hooks.caller("core", lambda it: isinstance(it, _release.engine_core()))
+        core = _hooks.caller("core", lambda it: isinstance(it, _release.engine_core()))
         engine = _hooks.caller("scheduler", lambda it: hasattr(it, "ec_connector"))
-        names = Names(config, self._core, engine)
+        names = Names(config, core, engine)
         # The workers now begin to identify their weights.
         names.get(None)
         names.end_step()
@@ -60,7 +60,7 @@ class UltraKVEncoderConnector(ECConnectorBase):
             prunes_video=bool(media_config(config).video_pruning_rate),
         )
         self._scheduler = Scheduler(config, engine, names, self._fetches, self._counters)
-        self._must_collect = False
+        self._collector = Collector(config, core.model_executor)
 
     def shutdown(self) -> None:
         for half in ("_fetches", "_worker"):
@@ -70,10 +70,8 @@ class UltraKVEncoderConnector(ECConnectorBase):
     def get_ec_connector_stats(self) -> Stats | None:
         if self.role is not ECConnectorRole.SCHEDULER:
             return None
-        if self._must_collect:
-            self._must_collect = False
-            for counts in self._core.collective_rpc(COUNTS_CALL):
-                self._read(counts)
+        for reported in self._collector.poll():
+            self._read(reported)
         counts = self._counters.take()
         return Stats(counts) if counts else None
 
@@ -131,7 +129,8 @@ class UltraKVEncoderConnector(ECConnectorBase):
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> Step:
         step = self._scheduler.build_step(scheduler_output)
-        self._must_collect |= self._lacks_reports and bool(step.saves)
+        if self._lacks_reports and step.saves:
+            self._collector.note_saves()
         return step
 
     def update_connector_output(self, connector_output: WorkerOutput) -> None:

@@ -20,7 +20,12 @@ class Budget:
 
     def __init__(self, nbytes: int) -> None:
         self._lock = threading.Lock()
+        self._total = nbytes
         self._free = nbytes
+
+    def is_in_use(self) -> bool:
+        with self._lock:
+            return self._free < self._total
 
     def reserve(self, nbytes: int) -> bool:
         with self._lock:

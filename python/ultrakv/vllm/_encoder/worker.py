@@ -48,7 +48,7 @@ class Worker:
         self._step = Step()
         self._cache: dict[str, torch.Tensor] = {}
         setattr(worker, NAME_CALL, self.name)
-        setattr(worker, COUNTS_CALL, counters.take)
+        setattr(worker, COUNTS_CALL, self.take_counts)
 
     @functools.cached_property
     def _weights(self) -> Weights:
@@ -62,6 +62,12 @@ class Worker:
         self._weights.verify()
         weights = self._weights.target_identity(adapter).digest()
         return weights and digest_of([self._attributes, weights])
+
+    def take_counts(self) -> tuple[dict[str, float], bool]:
+        """Also returns whether a running save will add to them."""
+        # Read first: a save is counted before it releases its memory.
+        is_saving = self._budget.is_in_use()
+        return self._counters.take(), is_saving
 
     def begin(self, step: Step, cache: dict[str, torch.Tensor]) -> None:
         self._step = step
