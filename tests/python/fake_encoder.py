@@ -183,6 +183,7 @@ class Call:
         return self not in self._engine.unread
 
     def result(self):
+        assert self._engine.config.parallel_config.distributed_executor_backend != "ray", "the first Ray executor expects a step's output"
         if not self.done():
             self._engine.calls["waits"] += 1
             self._engine.unread.clear()

@@ -177,8 +177,13 @@ def test_an_encoding_instance_responds_after_the_save_also_from_its_own_cache(en
     assert encodes(engine, request(picture(1), cache_salt="ann"), role="ec_producer") == 0
 
 
-def test_an_encoding_instance_on_model_runner_v1_has_its_counters_collected(engine):
-    with engine("ec_producer", change=setting("use_v2_model_runner", False)) as served:
+@pytest.mark.parametrize("backend", ["mp", "ray"])
+def test_an_encoding_instance_on_model_runner_v1_has_its_counters_collected(engine, backend):
+    def change(config):
+        config.use_v2_model_runner = False
+        config.parallel_config.distributed_executor_backend = backend
+
+    with engine("ec_producer", change=change) as served:
         served.serve(request(picture(1)))
     assert (served.counts["encoder_saves"], served.calls[names.COUNTS_CALL]) == (1, 1)
 
@@ -201,6 +206,8 @@ def test_model_runner_v1_has_the_counters_that_it_discards_collected_until_the_s
 
         def steps_without_a_call():
             calls = served.calls[names.COUNTS_CALL]
+            # In a pipeline, one step sends a call and the next one reads it.
+            served.serve(request())
             served.serve(request())
             return served.calls[names.COUNTS_CALL] == calls
 

@@ -8,6 +8,9 @@ from typing import Any
 from .._vllm_config import VllmConfig
 from .names import COUNTS_CALL
 
+# Each worker's counts, and whether it is still saving.
+_Responses = list[tuple[dict[str, float], bool]]
+
 
 def _is_pipeline(config: VllmConfig) -> bool:
     return config.parallel_config.pipeline_parallel_size > 1
@@ -26,13 +29,13 @@ def lacks_reports(config: VllmConfig) -> bool:
 
 
 class Collector:
-    """Asks from a step with saves until those have ended, with one call at a time."""
+    """After a step with saves, asks until they have ended, with one call at a time."""
 
     def __init__(self, config: VllmConfig, executor: Any) -> None:
         self._executor = executor
         self._is_pipeline = _is_pipeline(config)
         self._must_ask = False
-        self._call: Future[list[tuple[dict[str, float], bool]]] | None = None
+        self._call: Future[_Responses] | None = None
 
     def note_saves(self) -> None:
         self._must_ask = True
@@ -41,14 +44,22 @@ class Collector:
         """Each worker's counts, if a call has returned."""
         if self._must_ask and self._call is None:
             self._must_ask = False
-            self._call = self._executor.collective_rpc(COUNTS_CALL, non_block=True)
-        if self._call is None:
-            return []
-        # A wait would drain a pipeline. The result of a later step completes the call.
-        if self._is_pipeline and not self._call.done():
+            self._call = self._ask()
+        if self._call is None or not self._call.done():
             return []
         responses = self._call.result()
         self._call = None
         if any(is_saving for _, is_saving in responses):
             self._must_ask = True
         return [counts for counts, _ in responses]
+
+    def _ask(self) -> Future[_Responses]:
+        call: Future[_Responses]
+        if self._is_pipeline:
+            # A wait would drain the pipeline. Reading a later step's result completes the call.
+            call = self._executor.collective_rpc(COUNTS_CALL, non_block=True)
+        else:
+            # The first Ray executor, which runs no pipelines with this connector, has futures only for a step's output.
+            call = Future()
+            call.set_result(self._executor.collective_rpc(COUNTS_CALL))
+        return call
