@@ -59,7 +59,8 @@ class Collector:
             # A wait would drain the pipeline. Reading a later step's result completes the call.
             call = self._executor.collective_rpc(COUNTS_CALL, non_block=True)
         else:
-            # The first Ray executor, which runs no pipelines with this connector, has futures only for a step's output.
+            # The first Ray executor has futures only for a step's output.
+            # It runs no pipeline with an encoder connector.
             call = Future()
             call.set_result(self._executor.collective_rpc(COUNTS_CALL))
         return call
