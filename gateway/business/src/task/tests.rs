@@ -454,6 +454,53 @@ async fn every_entry_of_a_task_lasts_for_its_own_retention() {
     }
 }
 
+#[tokio::test]
+async fn a_replaced_checkpoint_is_read_from_the_current_record() {
+    let fixture = fixture().await;
+    let tasks = &fixture.left;
+    let deadline = fixture.deadline();
+    let task = TaskRecord::new("steered", String::new());
+    tasks.put_new(SERVICE, &task, deadline).await.unwrap();
+    // These bytes are not text, so they are stored in chunks.
+    let save = |byte: u8| tasks.save(SERVICE, &task, vec![byte; 10].into(), 0.0, deadline);
+    save(0xfe).await.unwrap();
+    let outdated = fixture.record(task.id).await;
+    save(0xff).await.unwrap();
+    let saved = tasks.saved(SERVICE, &outdated, deadline).await;
+    assert_eq!(saved, Ok(Some(vec![0xff; 10].into())));
+
+    // Chunks that the current record names are really lost.
+    let lost = fixture.record(task.id).await.saved.unwrap();
+    tasks.records().discard(SERVICE, &lost, deadline).await;
+    let saved = tasks.saved(SERVICE, &outdated, deadline).await;
+    assert_eq!(saved, Err(TaskError::Unreadable));
+}
+
+#[tokio::test]
+async fn an_edited_file_is_read_from_the_current_record() {
+    let fixture = fixture().await;
+    let tasks = &fixture.left;
+    let deadline = fixture.deadline();
+    let task = TaskRecord::new("steered", String::new());
+    tasks.put_new(SERVICE, &task, deadline).await.unwrap();
+    let edit = async |byte: u8| {
+        let file = OutputFile {
+            name: "made.bin".to_owned(),
+            media_type: "application/octet-stream".to_owned(),
+            bytes: vec![byte; 10].into(),
+        };
+        let output = TaskOutput {
+            result: json!({}),
+            files: vec![file],
+        };
+        tasks.edit(SERVICE, &task, &output, deadline).await.unwrap()
+    };
+    let outdated = edit(0xfe).await;
+    edit(0xff).await;
+    let file = tasks.current_file(SERVICE, &outdated, <[_]>::last, deadline);
+    assert_eq!(file.await, Ok(vec![0xff; 10].into()));
+}
+
 #[test]
 fn a_task_keeps_its_retention_of_version_1() {
     let task: TaskRecord = serde_json::from_str(include_str!("golden/retention-v1.json")).unwrap();

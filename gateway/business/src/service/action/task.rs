@@ -188,7 +188,7 @@ async fn download(
         let bytes = call
             .state
             .tasks
-            .file(&call.caller.service, file, call.deadline)
+            .current_file(&call.caller.service, record, <[_]>::last, call.deadline)
             .await?;
         return view::attachment(
             &file.name,
@@ -248,11 +248,12 @@ async fn document_text(call: &Call, record: &TaskRecord) -> Result<String, TaskE
 /// Reads a task's first output file as a JSON string; null if there is none or its media type is not text.
 async fn content(tasks: &Tasks, call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
     let file = record.files.first();
-    let Some(file) = file.filter(|file| file.media_type.starts_with("text/")) else {
+    let is_text = file.is_some_and(|file| file.media_type.starts_with("text/"));
+    if !is_text {
         return Ok(Value::Null);
-    };
+    }
     let bytes = tasks
-        .file(&call.caller.service, file, call.deadline)
+        .current_file(&call.caller.service, record, <[_]>::first, call.deadline)
         .await?;
     Ok(Value::String(String::from_utf8_lossy(&bytes).into_owned()))
 }
