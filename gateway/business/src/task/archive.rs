@@ -118,6 +118,18 @@ impl Tasks {
             .await
     }
 
+    pub(super) async fn is_archived(
+        &self,
+        service: &str,
+        task: &TaskRecord,
+        deadline: Deadline,
+    ) -> Result<bool, TaskError> {
+        let name = entry_name(task)?;
+        let entry = RecordRef::of(service, &name);
+        let expires_ms: Option<u64> = self.records().read(entry, deadline).await?;
+        Ok(expires_ms.is_some())
+    }
+
     pub(super) async fn archived(
         &self,
         service: &str,

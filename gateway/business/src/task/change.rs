@@ -9,12 +9,9 @@ use super::error::TaskError;
 use super::id::TaskId;
 use super::index::{Row, TaskIndex};
 use super::records::{Decision, RecordRef};
-use super::task_record::{FileRecord, Payload, Status, TaskRecord};
+use super::task_record::{Status, TaskRecord};
 use super::work::TaskOutput;
 use super::{KEPT_FOR, Tasks, index};
-
-/// The maximum number of tries to read a payload that is being replaced.
-const READ_TRIES_MAX: u32 = 16;
 
 /// A task to be made.
 #[derive(Clone, Debug)]
@@ -210,95 +207,6 @@ impl Tasks {
             .records
             .read(RecordRef::of(service, &name), deadline);
         found.await?.ok_or(TaskError::Missing)
-    }
-
-    /// Reads a file that a task produced.
-    ///
-    /// # Errors
-    /// If the entry store is unavailable.
-    pub async fn file(
-        &self,
-        service: &str,
-        file: &FileRecord,
-        deadline: Deadline,
-    ) -> Result<Bytes, TaskError> {
-        match &file.payload {
-            Payload::Rendered { task, .. } => self.render(service, *task, deadline).await,
-            stored => self.records().unpack(service, stored, deadline).await,
-        }
-    }
-
-    /// Reads the file that `choose` takes from a task's files. If an edit has replaced it, reads the new one.
-    pub(crate) async fn current_file(
-        &self,
-        service: &str,
-        task: &TaskRecord,
-        choose: fn(&[FileRecord]) -> Option<&FileRecord>,
-        deadline: Deadline,
-    ) -> Result<Bytes, TaskError> {
-        let read = |task: TaskRecord| async move {
-            let file = choose(&task.files).ok_or(TaskError::FileMissing)?;
-            self.file(service, file, deadline).await
-        };
-        self.read_current(service, task, deadline, read).await
-    }
-
-    /// Reads a task's input.
-    pub(super) async fn input(
-        &self,
-        service: &str,
-        task: &TaskRecord,
-        deadline: Deadline,
-    ) -> Result<Bytes, TaskError> {
-        self.inner
-            .records
-            .unpack(service, &task.input, deadline)
-            .await
-    }
-
-    /// Reads the checkpoint of the task's last attempt, if any.
-    ///
-    /// # Errors
-    /// If the entry store is unavailable.
-    pub async fn saved(
-        &self,
-        service: &str,
-        task: &TaskRecord,
-        deadline: Deadline,
-    ) -> Result<Option<Bytes>, TaskError> {
-        let read = |task: TaskRecord| async move {
-            let Some(payload) = &task.saved else {
-                return Ok(None);
-            };
-            let saved = self.records().unpack(service, payload, deadline).await?;
-            Ok(Some(saved))
-        };
-        self.read_current(service, task, deadline, read).await
-    }
-
-    /// Reads a payload of a task with `read`, and repeats that on the current record if the payloads have changed.
-    ///
-    /// A checkpoint or an edit deletes the chunks that it replaces, so a record that was read just before can name missing ones.
-    async fn read_current<T, F: Future<Output = Result<T, TaskError>>>(
-        &self,
-        service: &str,
-        task: &TaskRecord,
-        deadline: Deadline,
-        read: impl Fn(TaskRecord) -> F,
-    ) -> Result<T, TaskError> {
-        let mut task = task.clone();
-        for _ in 0..READ_TRIES_MAX {
-            match read(task.clone()).await {
-                Err(TaskError::Unreadable) => {}
-                outcome => return outcome,
-            }
-            let current = self.read_record(service, task.id, deadline).await?;
-            if current.payloads().eq(task.payloads()) {
-                return Err(TaskError::Unreadable);
-            }
-            task = current;
-        }
-        Err(TaskError::Contended)
     }
 
     /// Cancels a task. Its runner stops within one poll interval.

@@ -188,6 +188,27 @@ impl Tasks {
         Ok((open.open().count(), over.totals().clone()))
     }
 
+    /// Whether a task is in the index, on the ended list or in the archive.
+    pub(super) async fn is_listed(
+        &self,
+        service: &str,
+        task: &TaskRecord,
+        deadline: Deadline,
+    ) -> Result<bool, TaskError> {
+        // A task joins the next list before it leaves one, so reads in this order cannot miss it.
+        let open = self.records().read::<TaskIndex>(index(service), deadline);
+        let open = open.await?.unwrap_or_default();
+        if open.open().any(|row| row.id == task.id) {
+            return Ok(true);
+        }
+        let over = self.records().read::<Ended>(ended(service), deadline);
+        let over = over.await?.unwrap_or_default();
+        if over.rows().iter().any(|row| row.id == task.id) {
+            return Ok(true);
+        }
+        self.is_archived(service, task, deadline).await
+    }
+
     async fn lists(
         &self,
         service: &str,

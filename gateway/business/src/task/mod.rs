@@ -26,6 +26,7 @@
 //! | `records` | storage in `kept` entries, with compare-and-set |
 //! | `admission` | refusing new work when the store is full |
 //! | `archive` | the tasks that have left the ended list |
+//! | `payload` | reading inputs, checkpoints and files |
 //! | `render` | files that are made when they are read |
 //! | `actor`, `attempt` | claiming and running tasks |
 //! | `work` | the interface that each kind of task implements |
@@ -45,6 +46,7 @@ mod id;
 mod index;
 mod list;
 mod log;
+mod payload;
 mod records;
 pub(crate) mod render;
 mod task_record;

@@ -17,7 +17,7 @@ use ultrakv_services::export::{
 use super::document::{DOCUMENT, document_type};
 use super::export::{EXPORT, Order};
 use super::task_record::Payload;
-use super::{Fault, OutputFile, TaskError, TaskId, TaskOutput, TaskRecord, Tasks};
+use super::{Fault, OutputFile, TaskError, TaskOutput, TaskRecord, Tasks};
 
 /// The characters of a document that its task record keeps as an excerpt.
 const EXCERPT_CHARACTERS: usize = 200;
@@ -153,14 +153,13 @@ impl Tasks {
     pub(super) async fn render(
         &self,
         service: &str,
-        id: TaskId,
+        task: &TaskRecord,
         deadline: Deadline,
     ) -> Result<Bytes, TaskError> {
-        let task = self.read_record(service, id, deadline).await?;
         let text = task.files.first().filter(|_| !task.needs_input());
         let payload = text.map_or(&task.input, |file| &file.payload);
         let stored = self.records().unpack(service, payload, deadline).await?;
-        render_stored(&task, &stored).await
+        render_stored(task, &stored).await
     }
 }
 

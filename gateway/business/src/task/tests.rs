@@ -13,8 +13,10 @@ use tokio::sync::Semaphore;
 use ultrakv_actors::NodePlan;
 use ultrakv_cluster::ClusterPlan;
 use ultrakv_config::{Devices, Settings};
+use ultrakv_services::export::Locale;
 
 use super::attempt::FINALIZE_TRIES_MAX;
+use super::task_record::Payload;
 use super::*;
 
 /// A timeout longer than any step of these tests takes; a test that reaches it has failed.
@@ -432,7 +434,7 @@ async fn every_entry_of_a_task_lasts_for_its_own_retention() {
     let payload = tasks
         .pack(SERVICE, &task, vec![0xff; 10].into(), deadline)
         .await;
-    let Ok(task_record::Payload::Pieces { stem, .. }) = payload else {
+    let Ok(Payload::Pieces { stem, .. }) = payload else {
         panic!("{payload:?}")
     };
     tasks.put_new(SERVICE, &task, deadline).await.unwrap();
@@ -459,46 +461,140 @@ async fn a_replaced_checkpoint_is_read_from_the_current_record() {
     let fixture = fixture().await;
     let tasks = &fixture.left;
     let deadline = fixture.deadline();
-    let task = TaskRecord::new("steered", String::new());
-    tasks.put_new(SERVICE, &task, deadline).await.unwrap();
+    let id = fixture.create("work", false).await;
+    fixture.until_began(1).await;
+    let task = fixture.record(id).await;
     // These bytes are not text, so they are stored in chunks.
     let save = |byte: u8| tasks.save(SERVICE, &task, vec![byte; 10].into(), 0.0, deadline);
-    save(0xfe).await.unwrap();
-    let outdated = fixture.record(task.id).await;
-    save(0xff).await.unwrap();
-    let saved = tasks.saved(SERVICE, &outdated, deadline).await;
-    assert_eq!(saved, Ok(Some(vec![0xff; 10].into())));
+    assert_eq!(save(0xfe).await, Ok(true));
+    let outdated = fixture.record(id).await;
+    assert_eq!(save(0xff).await, Ok(true));
+    let read = tasks.current_checkpoint(SERVICE, &outdated, deadline);
+    let (record, saved) = read.await.unwrap();
+    assert_ne!(record.saved, outdated.saved);
+    assert_eq!(saved, Some(vec![0xff; 10].into()));
 
     // Chunks that the current record names are really lost.
-    let lost = fixture.record(task.id).await.saved.unwrap();
+    let lost = fixture.record(id).await.saved.unwrap();
     tasks.records().discard(SERVICE, &lost, deadline).await;
     let saved = tasks.saved(SERVICE, &outdated, deadline).await;
     assert_eq!(saved, Err(TaskError::Unreadable));
 }
 
+/// An output with one file. A byte from 0x80 is not text, so the file is stored in chunks.
+fn output_of(byte: u8) -> TaskOutput {
+    let file = OutputFile {
+        name: format!("{byte}.bin"),
+        media_type: "application/octet-stream".to_owned(),
+        bytes: vec![byte; 10].into(),
+    };
+    TaskOutput {
+        result: json!({}),
+        files: vec![file],
+    }
+}
+
+async fn completed_task(fixture: &Fixture, output: TaskOutput) -> TaskRecord {
+    let new = NewTask {
+        kind: document::DOCUMENT,
+        input: Bytes::new(),
+        about: json!({}),
+        area: String::new(),
+        priority: 3,
+        is_once: false,
+    };
+    let done = (output, fixture.left.now_ms());
+    let task = fixture.left.record(SERVICE, new, done, fixture.deadline());
+    task.await.unwrap()
+}
+
 #[tokio::test]
-async fn an_edited_file_is_read_from_the_current_record() {
+async fn an_edited_file_is_read_with_its_current_record() {
     let fixture = fixture().await;
     let tasks = &fixture.left;
     let deadline = fixture.deadline();
-    let task = TaskRecord::new("steered", String::new());
-    tasks.put_new(SERVICE, &task, deadline).await.unwrap();
-    let edit = async |byte: u8| {
-        let file = OutputFile {
-            name: "made.bin".to_owned(),
-            media_type: "application/octet-stream".to_owned(),
-            bytes: vec![byte; 10].into(),
-        };
-        let output = TaskOutput {
-            result: json!({}),
-            files: vec![file],
-        };
-        tasks.edit(SERVICE, &task, &output, deadline).await.unwrap()
+    let outdated = completed_task(&fixture, output_of(0xfe)).await;
+    let edited = tasks
+        .edit(SERVICE, &outdated, &output_of(0xff), deadline)
+        .await
+        .unwrap();
+    let read = tasks.current_file(SERVICE, &outdated, <[_]>::last, deadline);
+    let (record, bytes) = read.await.unwrap();
+    assert_eq!(record.files, edited.files);
+    assert_eq!(bytes, vec![0xff; 10]);
+}
+
+#[tokio::test]
+async fn a_rendered_file_has_the_text_of_the_record_that_comes_with_it() {
+    let fixture = fixture().await;
+    let tasks = &fixture.left;
+    let deadline = fixture.deadline();
+    let rendering = render::Rendering::new(0, Locale::default());
+    let write = async |word: &str| {
+        let metadata = json!({ "title": word, "format": "txt" });
+        rendering
+            .document(metadata, word, Vec::new())
+            .await
+            .unwrap()
     };
-    let outdated = edit(0xfe).await;
-    edit(0xff).await;
-    let file = tasks.current_file(SERVICE, &outdated, <[_]>::last, deadline);
-    assert_eq!(file.await, Ok(vec![0xff; 10].into()));
+    let outdated = completed_task(&fixture, write("Draft").await).await;
+    assert!(matches!(
+        outdated.files[1].payload,
+        Payload::Rendered { .. }
+    ));
+    tasks
+        .edit(SERVICE, &outdated, &write("Offer").await, deadline)
+        .await
+        .unwrap();
+    let read = tasks.current_file(SERVICE, &outdated, <[_]>::last, deadline);
+    let (record, bytes) = read.await.unwrap();
+    let title = record.result["title"].as_str().unwrap();
+    let text = String::from_utf8_lossy(&bytes);
+    assert!(text.contains(title), "{title}: {text}");
+}
+
+#[tokio::test]
+async fn a_task_whose_chunks_have_expired_is_missing() {
+    let fixture = fixture().await;
+    let tasks = &fixture.left;
+    let deadline = fixture.deadline();
+    let task = completed_task(&fixture, output_of(0xff)).await;
+    let expired = tasks.change_record(SERVICE, task.id, deadline, |task| {
+        task.created_ms -= task.retention_ms();
+        Ok(true)
+    });
+    let expired = expired.await.unwrap();
+    tasks
+        .records()
+        .discard(SERVICE, &task.files[0].payload, deadline)
+        .await;
+    let read = tasks.current_file(SERVICE, &expired, <[_]>::last, deadline);
+    assert_eq!(read.await.unwrap_err(), TaskError::Missing);
+}
+
+#[tokio::test]
+async fn missing_chunks_are_damage_until_the_task_is_deleted() {
+    let fixture = fixture().await;
+    let tasks = &fixture.left;
+    let deadline = fixture.deadline();
+    let task = completed_task(&fixture, output_of(0xff)).await;
+    tasks
+        .records()
+        .discard(SERVICE, &task.files[0].payload, deadline)
+        .await;
+    let error = async || {
+        let read = tasks.current_file(SERVICE, &task, <[_]>::last, deadline);
+        read.await.unwrap_err()
+    };
+    assert_eq!(error().await, TaskError::Unreadable);
+
+    tasks.archive(SERVICE, &task, deadline).await.unwrap();
+    tasks.forget(SERVICE, &[task.id], deadline).await.unwrap();
+    assert_eq!(error().await, TaskError::Unreadable);
+
+    // A deletion has now done all but remove the record.
+    tasks.unarchive(SERVICE, &task, deadline).await.unwrap();
+    assert_eq!(error().await, TaskError::Missing);
 }
 
 #[test]

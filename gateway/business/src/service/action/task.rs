@@ -15,7 +15,7 @@ use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
 use crate::task::document::DOCUMENT;
 use crate::task::export::EXPORT;
 use crate::task::render::Rendering;
-use crate::task::{TaskError, TaskFilter, TaskRecord, Tasks};
+use crate::task::{TaskError, TaskFilter, TaskRecord};
 use crate::warning::{stored_warnings, text_warnings};
 use crate::workflow::WORKFLOW;
 
@@ -121,13 +121,11 @@ async fn perform(call: &Call, parameters: &Parameters) -> Result<Reply, Problem>
     let result = match parameters.r#do {
         Operation::Read => {
             let record = tasks.read_record(service, id()?, deadline).await?;
-            let mut result = view::task(&record, status_names, call);
-            if parameters.content
-                && let Some(result) = result.as_object_mut()
-            {
-                result.insert("content".to_owned(), content(tasks, call, &record).await?);
+            if parameters.content {
+                view_with_content(call, record, status_names).await?
+            } else {
+                view::task(&record, status_names, call)
             }
-            result
         }
         Operation::List => list(call, parameters).await?,
         Operation::End | Operation::Cancel => {
@@ -152,7 +150,7 @@ async fn perform(call: &Call, parameters: &Parameters) -> Result<Reply, Problem>
         }
         Operation::Download => {
             let record = tasks.read_record(service, id()?, deadline).await?;
-            return download(call, &record, parameters).await.map(Reply::Whole);
+            return download(call, record, parameters).await.map(Reply::Whole);
         }
         Operation::Edit => {
             let record = tasks.read_record(service, id()?, deadline).await?;
@@ -160,7 +158,7 @@ async fn perform(call: &Call, parameters: &Parameters) -> Result<Reply, Problem>
                 .text
                 .as_deref()
                 .ok_or_else(|| Problem::internal("profile_broken"))?;
-            view::task(&edit(call, &record, text).await?, status_names, call)
+            view::task(&edit(call, record, text).await?, status_names, call)
         }
         Operation::Totals => totals(call).await?,
         Operation::Start | Operation::Stop => {
@@ -175,7 +173,7 @@ async fn perform(call: &Call, parameters: &Parameters) -> Result<Reply, Problem>
 /// A task's file, or a written document in any format.
 async fn download(
     call: &Call,
-    record: &TaskRecord,
+    record: TaskRecord,
     parameters: &Parameters,
 ) -> Result<Response, Problem> {
     // Only a workbook depends on the locale.
@@ -184,12 +182,12 @@ async fn download(
         .format
         .or(is_workbook.then_some(FileFormat::Xlsx));
     let Some(format) = format.filter(|_| record.kind == DOCUMENT) else {
-        let file = record.files.last().ok_or(TaskError::FileMissing)?;
-        let bytes = call
+        let (record, bytes) = call
             .state
             .tasks
-            .current_file(&call.caller.service, record, <[_]>::last, call.deadline)
+            .current_file(&call.caller.service, &record, <[_]>::last, call.deadline)
             .await?;
+        let file = record.files.last().ok_or(TaskError::FileMissing)?;
         return view::attachment(
             &file.name,
             &file.media_type,
@@ -197,11 +195,12 @@ async fn download(
             &stored_warnings(&record.result, call.language),
         );
     };
-    let mut rendering = Rendering::of(record);
+    let (record, text) = document_text(call, record).await?;
+    let mut rendering = Rendering::of(&record);
     if parameters.locale.is_some() {
         rendering.locale.given.clone_from(&parameters.locale);
     }
-    let source = rendering.source(&record.result, document_text(call, record).await?);
+    let source = rendering.source(&record.result, text);
     let (file, losses) = rendering.file(source, format, call.language).await?;
     let warnings = text_warnings(&record.result, call.language)
         .map(str::to_owned)
@@ -215,9 +214,9 @@ async fn download(
 }
 
 /// Replaces a written document's text. A title that came from the text follows it.
-async fn edit(call: &Call, record: &TaskRecord, text: &str) -> Result<TaskRecord, Problem> {
+async fn edit(call: &Call, record: TaskRecord, text: &str) -> Result<TaskRecord, Problem> {
     let tasks = &call.state.tasks;
-    let earlier = document_text(call, record).await?;
+    let (record, earlier) = document_text(call, record).await?;
     if text.len() > earlier.len() {
         tasks
             .admit(&call.caller.service, text.len(), call.deadline)
@@ -230,32 +229,51 @@ async fn edit(call: &Call, record: &TaskRecord, text: &str) -> Result<TaskRecord
     {
         *title = own.into();
     }
-    let output = Rendering::of(record)
+    let output = Rendering::of(&record)
         .document(metadata, text, Vec::new())
         .await?;
     Ok(tasks
-        .edit(&call.caller.service, record, &output, call.deadline)
+        .edit(&call.caller.service, &record, &output, call.deadline)
         .await?)
 }
 
-async fn document_text(call: &Call, record: &TaskRecord) -> Result<String, TaskError> {
-    match content(&call.state.tasks, call, record).await? {
-        Value::String(text) if record.kind == DOCUMENT => Ok(text),
+/// Describes a task, with its text under `content`.
+async fn view_with_content(
+    call: &Call,
+    record: TaskRecord,
+    status_names: &view::StatusNames,
+) -> Result<Value, TaskError> {
+    let (record, text) = content(call, record).await?;
+    let mut result = view::task(&record, status_names, call);
+    if let Some(result) = result.as_object_mut() {
+        result.insert("content".to_owned(), json!(text));
+    }
+    Ok(result)
+}
+
+async fn document_text(call: &Call, record: TaskRecord) -> Result<(TaskRecord, String), TaskError> {
+    match content(call, record).await? {
+        (record, Some(text)) if record.kind == DOCUMENT => Ok((record, text)),
         _ => Err(TaskError::FileMissing),
     }
 }
 
-/// Reads a task's first output file as a JSON string; null if there is none or its media type is not text.
-async fn content(tasks: &Tasks, call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
+/// Reads a task's first output file if it is text, and returns it with the record that describes it.
+async fn content(
+    call: &Call,
+    record: TaskRecord,
+) -> Result<(TaskRecord, Option<String>), TaskError> {
     let file = record.files.first();
     let is_text = file.is_some_and(|file| file.media_type.starts_with("text/"));
     if !is_text {
-        return Ok(Value::Null);
+        return Ok((record, None));
     }
-    let bytes = tasks
-        .current_file(&call.caller.service, record, <[_]>::first, call.deadline)
+    let (record, bytes) = call
+        .state
+        .tasks
+        .current_file(&call.caller.service, &record, <[_]>::first, call.deadline)
         .await?;
-    Ok(Value::String(String::from_utf8_lossy(&bytes).into_owned()))
+    Ok((record, Some(String::from_utf8_lossy(&bytes).into_owned())))
 }
 
 async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> {

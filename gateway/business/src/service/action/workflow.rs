@@ -177,17 +177,24 @@ async fn status(
     else {
         return Ok(workflow_json(call, stored, None));
     };
-    let record = match tasks.read_record(service, id, call.deadline).await {
+    let read_run = async {
+        let record = tasks.read_record(service, id, call.deadline).await?;
+        if !is_run_of(&record, stored) {
+            return Err(TaskError::Missing);
+        }
+        tasks
+            .current_checkpoint(service, &record, call.deadline)
+            .await
+    };
+    let (record, saved) = match read_run.await {
         // The workflow outlasts its runs.
         Err(TaskError::Missing) if wanted.is_none() => {
             let mut result = workflow_json(call, stored, None);
             put(&mut result, "status", "expired".into());
             return Ok(result);
         }
-        Ok(record) if !is_run_of(&record, stored) => return Err(TaskError::Missing),
-        record => record?,
+        read => read?,
     };
-    let saved = tasks.saved(service, &record, call.deadline).await?;
     let run = saved.as_deref().map(run_of).transpose()?;
     let steps = run
         .as_ref()
