@@ -1,9 +1,12 @@
 """What the services keep of their users' work: across restarts, when they are cleared, and when they are full."""
 
 import datetime
+import functools
 import io
 import json
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import openpyxl
 import pytest
@@ -172,6 +175,43 @@ def test_old_documents_are_listed_found_corrected_and_deleted(binary, model):
         assert services.send(f"{BUL}/tasks/{ids[0]}?only_open=true", method="DELETE").status == 409
         services.json(f"{BUL}/tasks/{ids[0]}", method="DELETE")
         assert (listed(), services.json(f"{BUL}/documents?limit=1")["total"]) == (ids[1:], 11)
+
+
+def reads_during(reader, path, change):
+    """Returns the responses that four clients get for a path while `change` runs."""
+    changed = threading.Event()
+
+    def read():
+        responses = [reader.send(path)]
+        while not changed.is_set():
+            responses.append(reader.send(path))
+        return responses
+
+    with ThreadPoolExecutor(4) as pool:
+        clients = [pool.submit(read) for _ in range(4)]
+        try:
+            change()
+        finally:
+            changed.set()
+    return [response for client in clients for response in client.result()]
+
+
+@pytest.mark.parametrize(("method", "collection", "statuses"), [("PUT", "documents", {200}), ("DELETE", "tasks", {200, 404})])
+def test_a_read_during_a_change_gets_one_version_of_a_document(binary, model, method, collection, statuses):
+    # A text of this length is stored in chunks, which the change deletes.
+    filler = "Sure thing. " * 1500
+    model.play(stream({"content": f"# Draft\n\n{filler}"}))
+    body = {"content": f"# Offer\n\n{filler}"} if method == "PUT" else None
+    with local_cluster(binary, 3, "--model", model.url, "--set=limits.rates=false") as (writer, reader, _):
+        ids = [writer.document({"query": f"Letter {number}", "format": "txt"})["task_id"] for number in range(60)]
+        testbed.wait_until(lambda: writer.json(f"{BUL}/stats")["open_tasks"] == 0, "every task to leave the index")
+        for task_id in ids:
+            change = functools.partial(writer.json, f"{BUL}/{collection}/{task_id}", body, method)
+            for response in reads_during(reader, f"{BUL}/tasks/{task_id}", change):
+                assert response.status in statuses, response
+                if response.status == 200:
+                    document = response.json()["result"]
+                    assert document["content"].splitlines()[0] == f"# {document['title']}"
 
 
 def test_only_the_callers_locale_decides_an_amount(services, model):
