@@ -14,7 +14,8 @@ impl Tasks {
     /// Reads a file that a task produced.
     ///
     /// # Errors
-    /// If the entry store is unavailable.
+    /// [`TaskError::Unreadable`] if an edit or a deletion has removed the file since its record was read, or if the entry store is
+    /// unavailable.
     pub async fn file(
         &self,
         service: &str,
