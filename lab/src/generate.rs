@@ -161,6 +161,13 @@ mod tests {
     }
 
     #[test]
+    fn a_seed_gives_the_same_trace_in_every_release() {
+        let trace = generate(Mix::named("chat").unwrap(), 1, 500);
+        let last = trace.requests.last().unwrap();
+        assert_eq!((last.at_ms, last.blocks.len()), (182_936, 12));
+    }
+
+    #[test]
     fn every_block_follows_one_block_only_and_time_goes_forward() {
         for mix in Mix::ALL {
             let trace = generate(mix, 3, 2_000);

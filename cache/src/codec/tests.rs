@@ -301,6 +301,47 @@ fn numbers_that_do_not_fill_the_last_group_keep_their_exponents() {
 }
 
 #[test]
+fn frames_of_version_1_decode_to_the_same_bytes() {
+    let frames: [(&[u8], &str); 7] = [
+        (
+            include_bytes!("../../golden/frames-v1/exponent"),
+            "15b54cac2306e672",
+        ),
+        (
+            include_bytes!("../../golden/frames-v1/planes"),
+            "15b54cac2306e672",
+        ),
+        (
+            include_bytes!("../../golden/frames-v1/int8"),
+            "c13418ddd174a807",
+        ),
+        (
+            include_bytes!("../../golden/frames-v1/fp8"),
+            "66a64894a18e5dce",
+        ),
+        (
+            include_bytes!("../../golden/frames-v1/int4"),
+            "1a374fba5055e412",
+        ),
+        (
+            include_bytes!("../../golden/frames-v1/entropy"),
+            "bd2962ee53962632",
+        ),
+        (
+            include_bytes!("../../golden/frames-v1/archive"),
+            "5ef56a80ca77d270",
+        ),
+    ];
+    for (payload, digest) in frames {
+        let frame = Frame::parse(payload).unwrap();
+        let mut plain = vec![0; 8_192];
+        let mut decoder = Decoder::new(Isa::detect());
+        decoder.decode(&frame, payload, &mut plain).unwrap();
+        assert_eq!(&blake3::hash(&plain).to_hex()[..16], digest);
+    }
+}
+
+#[test]
 fn opaque_bytes_are_only_ever_compressed_without_loss() {
     let text = b"the same words again and again, ".repeat(40);
     let noise: Vec<u8> = (0..999_u64)

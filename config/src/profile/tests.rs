@@ -102,6 +102,8 @@ fn invalid_key_is_reported_with_location_and_suggestion() {
         "1:",
         "is not a valid service name",
     );
+    check("maxLength: 9", "maxLength: nine", "8:46", "invalid u32");
+    check("required: true", "required: ''", "8:29", "invalid bool");
     check("POST /echo", "PAST /echo", "6:", "is not a route");
     check("/{id}", "/{id", "6:", "is not a valid route path");
     check(
@@ -116,6 +118,22 @@ fn invalid_key_is_reported_with_location_and_suggestion() {
         "2:",
         "es",
     );
+}
+
+#[test]
+fn numbers_and_switches_may_be_quoted() {
+    let template = GOOD.replace(
+        "{required: true, maxLength: 9}",
+        "{required: |true|, minLength: |1|, maxLength: |9|, minimum: |-0.5|, maximum: |1e3|, minItems: |2|, maxItems: null}",
+    ) + "    status: |201|\n    keep: {name: last, firmly: |yes|}\nkv_cache: |true|\nwebhooks: |on|\n";
+    let read_with = |quote: &str| {
+        let profile = read("echo.yaml", &template.replace('|', quote)).expect(quote);
+        (profile.kv_cache, profile.webhooks, profile.routes)
+    };
+    let plain = read_with("");
+    assert!(plain.0 && plain.1 && plain.2[0].status == 201);
+    assert_eq!(read_with("\""), plain);
+    assert_eq!(read_with("'"), plain);
 }
 
 #[test]

@@ -58,3 +58,14 @@ impl SampleRng {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_gives_the_same_numbers_in_every_release() {
+        let mut rng = SampleRng::new(1);
+        assert_eq!([(); 4].map(|()| rng.below(1_000)), [549, 402, 984, 80]);
+    }
+}

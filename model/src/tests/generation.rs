@@ -63,6 +63,18 @@ fn equal_seeds_give_equal_text_and_other_seeds_other_text() {
     assert_ne!(text(1), text(2));
 }
 
+/// Stored blocks and responses depend on the weights and the samples that a seed gives.
+#[test]
+fn a_seed_gives_the_same_tokens_in_every_release() {
+    let (_, tokens, _) = generate(&tiny(None), "A prompt", sampled(1));
+    assert_eq!(
+        tokens[..16],
+        [
+            62, 90, 54, 230, 187, 154, 39, 219, 137, 126, 220, 188, 218, 179, 239, 164
+        ]
+    );
+}
+
 #[test]
 fn reference_model_output_is_valid_and_has_the_requested_length() {
     let engine = tiny(None);

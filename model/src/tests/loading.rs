@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// A copy of a fixture that a test may damage.
-struct Folder(TempDir);
+pub(super) struct Folder(TempDir);
 
 impl Folder {
-    fn copy(name: &str) -> Self {
+    pub(super) fn copy(name: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("fixtures")
@@ -24,7 +24,7 @@ impl Folder {
         Self(folder)
     }
 
-    fn path(&self, file: &str) -> PathBuf {
+    pub(super) fn path(&self, file: &str) -> PathBuf {
         self.0.path().join(file)
     }
 
@@ -43,7 +43,7 @@ impl Folder {
         error
     }
 
-    fn edit(&self, file: &str, change: impl FnOnce(&mut Value)) {
+    pub(super) fn edit(&self, file: &str, change: impl FnOnce(&mut Value)) {
         let mut value = serde_json::from_slice(&std::fs::read(self.path(file)).unwrap()).unwrap();
         change(&mut value);
         std::fs::write(self.path(file), value.to_string()).unwrap();

@@ -3,4 +3,5 @@
 mod exactness;
 mod generation;
 mod loading;
+mod tokenizers;
 mod transformers;

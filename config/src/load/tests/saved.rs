@@ -37,6 +37,14 @@ fn a_no_break_space_is_named() {
 }
 
 #[test]
+fn a_size_may_have_any_space_before_its_unit() {
+    for size in ["1.5GiB", "1.5 GiB", "1.5\u{a0}GiB", "1.5\u{202f}gib"] {
+        let settings = settings_of(&format!("cache:\n  bytes_max: {size}\n"));
+        assert_eq!(settings.cache.bytes_max, 3 << 29, "{size}");
+    }
+}
+
+#[test]
 fn variables_of_the_tools_are_skipped_and_lower_case_ones_cause_a_warning() {
     let env = [
         ("ULTRAKV_PYTHON", "python3"),
