@@ -28,8 +28,8 @@ identify_files() {
         LC_ALL=C sort -z
 }
 mkdir -p "$CARGO_TARGET_DIR"
+last_build=$(find "$CARGO_TARGET_DIR" -type f -printf '%T@ %p\n' | sort -n | tail -1 | cut -d' ' -f2-)
 touch "$CARGO_TARGET_DIR/files"
-last_build=$(find "$CARGO_TARGET_DIR" -maxdepth 5 -name invoked.timestamp -printf '%T@ %p\n' | sort -n | tail -1 | cut -d' ' -f2-)
 identify_files | LC_ALL=C comm -z -23 - "$CARGO_TARGET_DIR/files" | cut -z -d' ' -f3- | while IFS= read -rd '' file; do
     [ -z "$last_build" ] || [ "$file" -nt "$last_build" ] || touch --no-create "$file"
 done

@@ -53,12 +53,7 @@ pub fn binary() -> Result<PathBuf> {
     }
     let path = match std::env::var_os("ULTRAKV_BIN") {
         Some(path) => PathBuf::from(path),
-        None => {
-            let profile = own_profile()?;
-            let release = profile.file_name().is_some_and(|name| name == "release");
-            build(release)?;
-            profile.join("ultrakv")
-        }
+        None => build(!cfg!(debug_assertions))?,
     };
     Ok(BINARY.get_or_init(|| path).clone())
 }
@@ -71,28 +66,20 @@ pub fn use_release() -> Result<()> {
     if std::env::var_os("ULTRAKV_BIN").is_some() {
         return Ok(());
     }
-    build(true)?;
-    let path = own_profile()?.with_file_name("release").join("ultrakv");
+    let path = build(true)?;
     if *BINARY.get_or_init(|| path.clone()) != path {
         bail!("another binary was used before");
     }
     Ok(())
 }
 
-/// The folder of the running program's profile.
-fn own_profile() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("where this program lies")?;
-    let mut folders = own.ancestors();
-    let profile = folders.find(|folder| folder.join("deps").is_dir());
-    let profile =
-        profile.context("this program does not lie in a cargo target folder; set ULTRAKV_BIN")?;
-    Ok(profile.to_owned())
-}
-
-fn build(release: bool) -> Result<()> {
+/// Builds the binary, and returns its path.
+fn build(release: bool) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);
     build.args(["build", "--quiet", "--locked"]);
+    build.args(["--message-format", "json-render-diagnostics"]);
+    build.stderr(Stdio::inherit());
     // Selects the whole workspace, so that the dependencies have the same features as in other builds and are reused.
     build.args(["--workspace", "--bin", "ultrakv"]);
     build.args(["--exclude", "ultrakv-test-features"]);
@@ -103,11 +90,19 @@ fn build(release: bool) -> Result<()> {
         // With a test among the targets, features are those of `cargo test`: else half of our crates are built once more.
         build.args(["--test", "it"]);
     }
-    let status = build.status().context("running cargo build")?;
-    if !status.success() {
-        bail!("cargo build of the binary failed: {status}");
+    let output = build.output().context("running cargo build")?;
+    if !output.status.success() {
+        bail!("cargo build of the binary failed: {}", output.status);
     }
-    Ok(())
+    for message in serde_json::Deserializer::from_slice(&output.stdout).into_iter() {
+        let message: serde_json::Value = message.context("reading cargo's messages")?;
+        if message["target"]["name"] == "ultrakv"
+            && let Some(path) = message["executable"].as_str()
+        {
+            return Ok(path.into());
+        }
+    }
+    bail!("cargo did not report the binary")
 }
 
 /// A running node, killed when dropped. It ends by itself when this process is gone: its standard input closes then.
@@ -310,7 +305,7 @@ fn read_in_thread(pipe: Option<impl Read + Send + 'static>) -> thread::JoinHandl
         if let Some(mut pipe) = pipe {
             let _until_it_closed = pipe.read_to_end(&mut bytes);
         }
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy_owned(bytes)
     })
 }
 

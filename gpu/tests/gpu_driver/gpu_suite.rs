@@ -12,6 +12,7 @@ use std::io::Write;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 use std::{env, fs};
 
 use bytes::Bytes;
@@ -20,6 +21,15 @@ use ultrakv_gpu::{DeviceRanges, Gpu, Unavailable, discover};
 const CONTROL: &str = "ULTRAKV_TEST_GPU_CONTROL";
 /// The environment variable that is set in the child process that runs a test's body.
 const ISOLATED: &str = "ULTRAKV_GPU_TEST_ISOLATED";
+
+/// The test driver's library, which is built on first use.
+static TEST_DRIVER: LazyLock<PathBuf> = LazyLock::new(|| {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/gpu/driver");
+    let output = Command::new(script).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+    PathBuf::from(String::from_utf8(output.stdout).unwrap().trim_end())
+});
 const MIB: u64 = 1 << 20;
 
 #[derive(Clone, Copy)]
@@ -89,9 +99,7 @@ fn select(driver: Driver, folder: &Path, command: &mut Command) {
                 .find(|word| word.contains("/libc.so"));
             PathBuf::from(libc.unwrap())
         }
-        _ => env::current_exe()
-            .unwrap()
-            .with_file_name("libultrakv_gpu_test_driver.so"),
+        _ => TEST_DRIVER.clone(),
     };
     if let Driver::TestWith(devices) = driver {
         command.env("ULTRAKV_TEST_GPUS", devices);
