@@ -19,4 +19,5 @@ def test_histograms_keep_their_bounds(node):
     _, text = node.get("/metrics", "admin")
     families = {family.name: family for family in text_string_to_metric_families(text.decode())}
     bounds = {sample.labels["le"] for sample in families["ultrakv_http_request_duration_seconds"].samples if "le" in sample.labels}
-    assert bounds == set("0.0001 0.00025 0.0005 0.001 0.0025 0.005 0.01 0.025 0.05 0.1 0.25 0.5 1 2.5 5 10 60 +Inf".split())
+    assert "+Inf" in bounds
+    assert sorted(map(float, bounds))[:-1] == [1e-4, 2.5e-4, 5e-4, 1e-3, 2.5e-3, 5e-3, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60]
