@@ -7,7 +7,7 @@
 # The build stage comes after the prebuilt stage, so that builders that process the file in order skip it for
 # --target prebuilt.
 ARG BASE_IMAGE=debian:bookworm-slim
-ARG RUST_IMAGE=rust:1.95-bookworm
+ARG RUST_IMAGE=rust:1.100-bookworm
 
 # The common base: an unprivileged user without a shell, its data directory, and mount points for a certificate volume
 # and a socket volume that this user can write to.

@@ -192,6 +192,8 @@ fn parse(bytes: &[u8]) -> io::Result<HttpResponse> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -218,14 +220,11 @@ mod tests {
             token: None,
             within: Duration::from_millis(50),
         };
-        assert!(matches!(
-            client.call("GET", "/", &[], b""),
-            Err(CallError::Lost(_))
-        ));
+        assert_matches!(client.call("GET", "/", &[], b""), Err(CallError::Lost(_)));
         drop(listener);
-        assert!(matches!(
+        assert_matches!(
             client.call("GET", "/", &[], b""),
             Err(CallError::NotSent(_))
-        ));
+        );
     }
 }

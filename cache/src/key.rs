@@ -105,7 +105,7 @@ impl FromStr for BlockKey {
             });
         }
         let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+        for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
             for digit in pair {
                 let value = match digit {
                     b'0'..=b'9' => digit - b'0',

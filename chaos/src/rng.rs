@@ -1,6 +1,6 @@
 //! The simulator's random number generator. A seed gives the same sequence on every machine.
 
-use rand::{RngCore, SeedableRng};
+use rand::{Rng as _, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod members;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -471,7 +472,7 @@ async fn a_second_cluster_on_one_node_is_refused() {
         reports: None,
     };
     let error = ClusterHandle::start(plan, &fixture.node).await.unwrap_err();
-    assert!(matches!(error, ClusterStartError::Occupied));
+    assert_matches!(error, ClusterStartError::Occupied);
 }
 
 #[tokio::test]
@@ -594,7 +595,7 @@ async fn a_scan_returns_each_name_of_batches_and_commits_once() {
         });
     }
     for reply in router.batch(&domain, calls, fixture.deadline()).await {
-        assert!(matches!(reply, Ok(EntryReply::Written(_))), "{reply:?}");
+        assert_matches!(reply, Ok(EntryReply::Written(_)));
     }
     router
         .commit(&domain, steps, fixture.deadline())

@@ -430,7 +430,7 @@ fn derive_for_servers(settings: &mut Settings, is_set: impl Fn(&str) -> bool) {
         limits.request_timeout = std::time::Duration::from_mins(10);
     }
     for entry in &settings.model.servers {
-        let name = entry.strip_prefix(crate::PREFILL_PREFIX).unwrap_or(entry);
+        let name = entry.trim_prefix(crate::PREFILL_PREFIX);
         if let Some(target) = settings.outbound.targets.get_mut(name)
             && !is_set(&format!("outbound.targets.{name}.calls_max"))
         {

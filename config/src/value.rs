@@ -274,7 +274,9 @@ fn within(value: u64, min: u64, max: u64, show: fn(u64) -> String) -> Result<u64
 
 fn parse_bytes(text: &str, min: u64, max: u64) -> Result<Value, Refusal> {
     let hint = "use a number with an optional unit, such as `512MiB`, `2GiB` or `1073741824`";
+    // Copied text may have a no-break space before the unit.
     let size: bytesize::ByteSize = text
+        .replace(char::is_whitespace, " ")
         .parse()
         .map_err(|_| wrong_type("is not a number of bytes", Some(hint)))?;
     within(size.as_u64(), min, max, bytes_text).map(Value::Bytes)

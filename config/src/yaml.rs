@@ -4,7 +4,9 @@
 
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    Deserialize, DeserializeOwned, Deserializer, Error as _, MapAccess, SeqAccess, Visitor,
+};
 use serde_saphyr::{Budget, Location, Spanned};
 
 use crate::key::{OUTBOUND_SECTION, SERVICES_SECTION, TARGETS_PATH};
@@ -117,12 +119,23 @@ fn parse(text: &str, levels_max: usize) -> Result<Option<Spanned<Node>>, serde_s
     serde_saphyr::from_str_with_options(text, options)
 }
 
+/// Reads a number or a boolean of a profile. As in settings, it may be quoted.
+pub(crate) fn unquoted<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: DeserializeOwned,
+{
+    let text = Option::<String>::deserialize(deserializer)?;
+    serde_saphyr::from_str(text.as_deref().unwrap_or("null"))
+        .map_err(|error| D::Error::custom(error.without_snippet()))
+}
+
 /// Returns the parser's message without its "at line, column" suffix, which the origin already gives.
 pub(crate) fn plain_reason(error: &serde_saphyr::Error, levels_max: usize) -> String {
     let text = error.without_snippet().to_string();
     let text = text.lines().next().unwrap_or("is not YAML");
     let text = text.split(" at line ").next().unwrap_or(text);
-    let text = text.strip_prefix("error: ").unwrap_or(text);
+    let text = text.trim_prefix("error: ");
     if text.contains("Depth { depth") {
         return format!("is nested more than {levels_max} levels deep");
     }

@@ -6,6 +6,7 @@ mod reclaim;
 mod several;
 mod sick;
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -250,7 +251,7 @@ fn a_newer_format_is_refused_and_left_alone() {
         let header = file.header(VERSION + 1);
         storage.write(&file.name(), 0, &[&header]).unwrap();
         let refusal = Store::open(Arc::<Simulated>::clone(&storage), |_| MIB).unwrap_err();
-        assert!(matches!(refusal, OpenError::Newer { found: 2, .. }));
+        assert_matches!(refusal, OpenError::Newer { found: 2, .. });
         assert!(refusal.to_string().starts_with(&file.name()));
         assert_eq!(used_bytes(&storage), 24);
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::{RngCore, SeedableRng};
+use rand::{Rng as _, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use crate::options::{SamplingFilters, SamplingOptions};

@@ -14,7 +14,6 @@ mod storage;
 mod token;
 mod trust;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -212,8 +211,8 @@ pub(crate) struct SettingsArguments {
 }
 
 /// Strips `http://` from an address, so that a node accepts the same form as its clients.
-fn without_scheme(text: &str) -> Result<String, Infallible> {
-    let address = text.strip_prefix("http://").unwrap_or(text);
+fn without_scheme(text: &str) -> Result<String, !> {
+    let address = text.trim_prefix("http://");
     Ok(address.trim_end_matches('/').to_owned())
 }
 
@@ -567,6 +566,8 @@ pub(crate) enum ShowOutput {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use clap::CommandFactory as _;
 
@@ -580,11 +581,9 @@ mod tests {
         let parse = |line: String| Arguments::parse_from(line.split(' ')).command;
         for flag in ["--admin", "--admin-url"] {
             let health = parse(format!("ultrakv health --ready {flag} a:1"));
-            assert!(matches!(health, Command::Health(health) if health.admin_url == "a:1"));
+            assert_matches!(health, Command::Health(health) if health.admin_url == "a:1");
             let start = parse(format!("ultrakv start {flag} http://a:1/"));
-            assert!(
-                matches!(start, Command::Start(start) if start.settings.admin.as_deref() == Some("a:1"))
-            );
+            assert_matches!(start, Command::Start(start) if start.settings.admin.as_deref() == Some("a:1"));
             let sizes = "--bytes 2GiB --pinned-bytes 4096";
             let quota = parse(format!("ultrakv quota set bul {sizes} {flag} a:1"));
             let Command::Quota(QuotaCommand::Set(set)) = quota else {

@@ -222,7 +222,7 @@ impl NodeClient {
                     return Err(Failure::new(Status::Failed, message));
                 }
                 Ok(Some(chunk)) => bytes.extend_from_slice(&chunk),
-                Ok(None) => return Ok(String::from_utf8_lossy(&bytes).into_owned()),
+                Ok(None) => return Ok(String::from_utf8_lossy_owned(bytes)),
                 Err(error) => return Err(self.unreachable(url, &error)),
             }
         }

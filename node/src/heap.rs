@@ -1,6 +1,5 @@
 //! The allocator, mimalloc, and the measures that keep its resident memory close to the memory in use.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use rustix::mm::{Advice, madvise};
@@ -52,7 +51,7 @@ pub(crate) fn purge_at_once() {
 
 /// Returns free memory to the system: all of it now, and later what has been free for some seconds. By itself, mimalloc does so
 /// only while the process allocates.
-pub(crate) async fn purge() -> Infallible {
+pub(crate) async fn purge() -> ! {
     mimalloc::collect(true);
     loop {
         tokio::time::sleep(PURGE_EVERY).await;

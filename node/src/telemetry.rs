@@ -44,7 +44,7 @@ const BYTES: [f64; 8] = [
 
 /// Filter directives that quiet the libraries. `openraft` logs every lost vote as an error; our own code logs what an operator
 /// needs to know about Raft.
-const QUIET: &str = "ractor=warn,ractor_cluster=warn,hyper=warn,hyper_util=warn,h2=warn,tokenizers=warn,\
+const QUIET: &str = "ractor=warn,ractor_cluster=warn,hyper=warn,hyper_util=warn,h2=warn,tk_encode=warn,\
                      openraft=off,quinn=warn,sled=warn,rustls=warn";
 
 /// The log target of the failure that ends a node. `deploy/logs/searches.json` names it.

@@ -106,7 +106,7 @@ fn output(program: &str, arguments: &[&str]) -> String {
         "{program} {arguments:?}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    String::from_utf8_lossy_owned(output.stdout)
 }
 
 fn assert_has_content(text: &str) {

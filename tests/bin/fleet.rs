@@ -1,11 +1,6 @@
 //! `ultrakv-fleet`: replays a trace on many nodes in one process, and prints one JSON object. Caches, disk tiers, placement, reports,
 //! the directory and lookups are the product's. Function calls take the place of the network and of Raft.
 
-#![expect(
-    clippy::print_stdout,
-    reason = "a measuring program prints its figures"
-)]
-
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,8 +2,7 @@
 
 #![expect(
     clippy::disallowed_methods,
-    clippy::print_stdout,
-    reason = "a measuring program reads the wall's clock and prints its figures"
+    reason = "a measuring program reads the wall's clock"
 )]
 
 use std::sync::Arc;

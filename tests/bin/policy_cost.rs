@@ -6,9 +6,8 @@
 //! the policy's history is full or a tenth of the blocks has been replaced. Policy names as arguments limit the run to those
 //! and LRU.
 #![expect(
-    clippy::print_stdout,
     clippy::as_conversions,
-    reason = "a program that measures: its output is its purpose, and its counts are small"
+    reason = "the counts of this measuring program are small"
 )]
 
 use rustix::time::{ClockId, clock_gettime};

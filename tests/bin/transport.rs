@@ -4,11 +4,6 @@
 //! transport, raw TCP and raw TLS. The raw baselines have no frames, checksums or deadlines, and use the same number of
 //! connections and the same TLS library. Each output line is a JSON object, which `tests/show/benchmarks/transport-speed` evaluates.
 
-#![expect(
-    clippy::print_stdout,
-    reason = "a measuring program's figures are its output"
-)]
-
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;

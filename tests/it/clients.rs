@@ -1,6 +1,7 @@
 //! Runs our Python packages and third-party clients against nodes. A test reports that it is skipped if its program is missing,
 //! and fails instead under `CI`.
 
+use std::assert_matches;
 use std::process::Command;
 
 use ultrakv_tests::{Node, binary, external_program, without_own_variables};
@@ -81,7 +82,7 @@ fn promtool_accepts_our_metrics() {
         String::from_utf8_lossy(&fetched.stderr),
     );
     // Lint warnings (exit 3) concern the documented metric names, which cannot be changed.
-    assert!(matches!(fetched.status.code(), Some(0 | 3)), "{out}{err}");
+    assert_matches!(fetched.status.code(), Some(0 | 3), "{out}{err}");
 }
 
 /// The text of `/metrics`, as a file to read from.

@@ -3,9 +3,8 @@
 //! `.config/nextest.toml` limits how many run at a time, because several would overload a small machine.
 
 #![expect(
-    clippy::panic,
     clippy::disallowed_methods,
-    reason = "a test fails by panicking, in its helpers too, and waits by the wall's own clock"
+    reason = "a test waits by the wall's own clock"
 )]
 
 mod majority;
@@ -17,6 +16,7 @@ mod traces;
 mod warnings;
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -437,15 +437,6 @@ impl Served {
     }
 }
 
-/// Sets the stop flag on drop, so that the threads end even if the test panics: a scope waits for all its threads.
-struct EndWhenDropped<'story>(&'story AtomicBool);
-
-impl Drop for EndWhenDropped<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Restarts every node in turn under load, and asserts that no request fails. That includes the leader: until another is elected no tenure
 /// is renewed, and requests wait.
 fn a_rolling_restart_fails_no_request(cluster: &mut TestCluster) {
@@ -455,7 +446,8 @@ fn a_rolling_restart_fails_no_request(cluster: &mut TestCluster) {
     let busy = [0, 1, 2].map(|_| AtomicU64::new(0));
     let (served, stop) = (Served::default(), AtomicBool::new(false));
     thread::scope(|scope| {
-        let _ends = EndWhenDropped(&stop);
+        // The threads must end even if the test panics, because a scope waits for them.
+        let _ends = DropGuard::new(&stop, |stop| stop.store(true, Ordering::Relaxed));
         for client in 0..3_usize {
             let (clients, open, busy, served, stop) = (&clients, &open, &busy, &served, &stop);
             scope.spawn(move || {

@@ -224,7 +224,7 @@ impl Project {
     fn logs(&self) -> String {
         let output = self.command(&["logs", "--no-color"]).output();
         output
-            .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+            .map(|output| String::from_utf8_lossy_owned(output.stdout))
             .unwrap_or_default()
     }
 

@@ -9,11 +9,6 @@
 //! - [`faq`]: every command and snippet of the FAQ;
 //! - [`docker`]: the image and compose files on a real engine (skipped without one).
 
-#![expect(
-    clippy::expect_used,
-    reason = "a test fails by panicking, in its helpers too"
-)]
-
 mod clients;
 mod cluster;
 mod docker;

@@ -125,9 +125,9 @@ async fn decoded(coder: &Coder, domain: &Domain, puts: &[BlockPut]) -> Vec<Optio
 }
 
 fn floats(bytes: &[u8]) -> Vec<f32> {
-    let halves = bytes.chunks_exact(2);
+    let halves = bytes.as_chunks().0.iter();
     halves
-        .map(|half| f32::from_bits(u32::from(u16::from_le_bytes([half[0], half[1]])) << 16))
+        .map(|half| f32::from_bits(u32::from(u16::from_le_bytes(*half)) << 16))
         .collect()
 }
 

@@ -1,5 +1,6 @@
 //! The conformance suite for devices. It also runs on the fake, so that tests with the fake hold for real devices.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use super::{Device, FakeDevice, HostDevice, Memory, TierError};
@@ -92,10 +93,7 @@ fn no_range_outside_the_memory_is_touched() {
         ];
         for (offset, len) in ranges {
             let read = Arc::clone(&memory).read(offset, len);
-            assert!(
-                matches!(read, Err(TierError::OutOfRange { .. })),
-                "{device:?}"
-            );
+            assert_matches!(read, Err(TierError::OutOfRange { .. }), "{device:?}");
             assert!(memory.discard(offset, len).is_err(), "{device:?}");
             if len < 10 {
                 assert!(memory.write(offset, &pattern(len)).is_err(), "{device:?}");

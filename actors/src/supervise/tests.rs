@@ -42,7 +42,7 @@ impl Actor for Victim {
     ) -> Result<(), ActorProcessingErr> {
         let left = self
             .failing_starts
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
             });
         if left.is_ok() {

@@ -1,5 +1,6 @@
 //! Tests in which every actor of the tree fails under load, in every supported way.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -194,10 +195,7 @@ async fn shard_death_fails_pending_requests_immediately() {
     assert!(rig.node.kill("node/cache/shard-0"));
     let response = request.await.unwrap();
     // The request reached either the incarnation that ended, or the next one, which is empty.
-    assert!(
-        matches!(response, Err(RequestError::Stopped) | Ok(0)),
-        "{response:?}"
-    );
+    assert_matches!(response, Err(RequestError::Stopped) | Ok(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
@@ -248,7 +246,7 @@ async fn killing_the_root_ends_the_node_and_all_its_requests() {
     let reason = tokio::time::timeout(HANGS_AFTER, rig.node.stopped())
         .await
         .unwrap();
-    assert!(matches!(reason, StopReason::Failed(_)));
+    assert_matches!(reason, StopReason::Failed(_));
     load.done.store(true, Ordering::Relaxed);
     for client in load.clients {
         tokio::time::timeout(HANGS_AFTER, client)

@@ -1,5 +1,6 @@
 //! Tests of a node with a disk tier, on simulated storage and real folders.
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -280,10 +281,7 @@ fn two_paths_of_one_folder_are_refused() {
     for name in ["main", "other"] {
         let paths: [PathBuf; 2] = [path(name), path("link").join(name)];
         let opened = Disk::open_folders(&path("main"), &paths, None, 0, Clock::machine());
-        assert!(
-            matches!(opened, Err(DiskError::SameFolder { .. })),
-            "{opened:?}"
-        );
+        assert_matches!(opened, Err(DiskError::SameFolder { .. }));
     }
 }
 

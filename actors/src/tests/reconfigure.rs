@@ -1,5 +1,6 @@
 //! Tests of changing a running node's limits and eviction policy.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -137,7 +138,7 @@ async fn unattainable_limits_change_nothing() {
         ..before
     };
     let refused = rig.cache.set_budget(entries, rig.deadline()).await;
-    assert!(matches!(refused, Err(BudgetError::Entries { .. })));
+    assert_matches!(refused, Err(BudgetError::Entries { .. }));
 }
 
 #[tokio::test]

@@ -305,9 +305,11 @@ mod tests {
             dims: 32,
         };
         let probes = Probes::of(&head, 3, 2.5, &mut SplitMix64::new(9));
-        for query in probes.queries.chunks_exact(32) {
+        for query in probes.queries.as_chunks::<32>().0 {
             let logits: Vec<f32> = keys
-                .chunks_exact(32)
+                .as_chunks::<32>()
+                .0
+                .iter()
                 .map(|key| dot(query, key) / root(32))
                 .collect();
             let (_, deviation) = moment(logits.into_iter());

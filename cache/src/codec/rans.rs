@@ -209,7 +209,8 @@ pub(super) fn decode(
         .as_chunks::<2>()
         .0;
     let slots = slots_of(frequencies)?;
-    let mut groups = symbols.chunks_exact_mut(STATES);
+    let (groups, remainder) = symbols.as_chunks_mut::<STATES>();
+    let mut groups = groups.iter_mut();
     // While at least eight words are left, no symbol of a group can run out of input.
     while let Some(next) = words.first_chunk::<STATES>()
         && let Some(group) = groups.next()
@@ -236,10 +237,10 @@ pub(super) fn decode(
         }
         Ok(())
     };
-    for group in &mut groups {
+    for group in groups {
         rest(group)?;
     }
-    rest(groups.into_remainder())?;
+    rest(remainder)?;
     if states == [STATE_MIN; STATES] && left.next().is_none() {
         Ok(())
     } else {

@@ -1,5 +1,6 @@
 //! Runs a scenario: rounds with load, probes and one fault each, followed by the checks. It defines what is measured, and when.
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -129,15 +130,6 @@ pub fn run(setup: &Setup, on_round: &mut dyn FnMut(&Round)) -> Result<Report> {
             .push(format!("the nodes' logs are in {}", folder.display()));
     }
     Ok(report)
-}
-
-/// Sets the stop flag on drop, however the round ends.
-struct EndWhenDropped<'round>(&'round AtomicBool);
-
-impl Drop for EndWhenDropped<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// A client for every running node.
@@ -362,7 +354,7 @@ impl RoundState {
         let entries = self.plan.entries(&nodes);
         let blocks = self.plan.blocks(&nodes);
         let evidence = thread::scope(|scope| {
-            let _ends = EndWhenDropped(&self.stop);
+            let _ends = DropGuard::new(&self.stop, |stop| stop.store(true, Ordering::Relaxed));
             scope.spawn(|| {
                 load::run(self.load, &self.loaded.traffic(), &self.record, &self.stop);
             });
@@ -520,7 +512,7 @@ mod tests {
         let slow = Slow(later);
         timer.begin();
         thread::scope(|scope| {
-            let _ends = EndWhenDropped(&stop);
+            let _ends = DropGuard::new(&stop, |stop| stop.store(true, Ordering::Relaxed));
             let context = ProbeContext {
                 timeline,
                 sightings: &samples,

@@ -43,7 +43,7 @@ pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<
             err.trim()
         );
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// Why network and disk faults cannot be made here; `None` when they can.

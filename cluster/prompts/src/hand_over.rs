@@ -1,7 +1,6 @@
 //! The last step of a drain: other members retain this node's prompts. A prompt is released here only once one of them does.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,7 +92,7 @@ impl Prompts {
     }
 
     /// Moves the retained prompts from the call of [`Self::hand_over`] until the drain is undone.
-    pub(crate) async fn move_retained(self: &Arc<Self>) -> Infallible {
+    pub(crate) async fn move_retained(self: &Arc<Self>) -> ! {
         let mut pause = INTERVAL;
         loop {
             tokio::time::sleep(pause).await;

@@ -23,7 +23,6 @@ mod ticket;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -152,7 +151,7 @@ impl Prompts {
     }
 
     /// Sends this node's reports, releases the prompts that expire and hands the rest over in a drain, until it is dropped.
-    pub async fn run(self: Arc<Self>) -> Infallible {
+    pub async fn run(self: Arc<Self>) -> ! {
         tokio::select! {
             never = self.send_reports() => never,
             never = self.expire_retained() => never,

@@ -1,6 +1,5 @@
 //! Reports this node's lookups and stores to the observers, in batches, and counts the reasons that come back.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -194,7 +193,7 @@ impl Prompts {
         true
     }
 
-    pub(crate) async fn send_reports(self: &Arc<Self>) -> Infallible {
+    pub(crate) async fn send_reports(self: &Arc<Self>) -> ! {
         let mut first = None;
         let mut sent = None::<Now>;
         loop {

@@ -1,7 +1,6 @@
 //! Retains prompts on the nodes that hold their blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -278,7 +277,7 @@ impl Prompts {
     }
 
     /// Releases what has expired or was purged, and saves the rest.
-    pub(crate) async fn expire_retained(&self) -> Infallible {
+    pub(crate) async fn expire_retained(&self) -> ! {
         let cache = &self.node.cache;
         let mut unsaved_s = 0;
         let mut known = Vec::new();

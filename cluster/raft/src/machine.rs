@@ -164,6 +164,10 @@ fn snapshot_error(error: &io::Error) -> StorageError {
     StorageIOError::write_snapshot(None, error).into()
 }
 
+#[expect(
+    clippy::result_large_err,
+    reason = "openraft's traits return this error"
+)]
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StorageError> {
@@ -177,6 +181,10 @@ async fn blocking<T: Send + 'static>(
 const SNAPSHOT_NICE: i32 = 0;
 
 /// Runs long blocking work at no more than normal priority, although Raft's own threads have a raised priority.
+#[expect(
+    clippy::result_large_err,
+    reason = "openraft's traits return this error"
+)]
 async fn blocking_at_normal_priority<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StorageError> {

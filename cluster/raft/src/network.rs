@@ -148,6 +148,10 @@ impl RaftClient {
         }
     }
 
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error"
+    )]
     async fn send_snapshot(
         &self,
         vote: Vote,
@@ -186,6 +190,10 @@ impl RaftClient {
         self.await_install(&mut *stream).await
     }
 
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error"
+    )]
     async fn open(&self, head: &SnapshotHead) -> Result<Box<dyn MessageStream>, SnapshotFailure> {
         let first = PeerMessage::new(Kind::RaftSnapshot, head, Bytes::new());
         let first = first.map_err(|error| Unreachable::new(&error))?;
@@ -194,6 +202,10 @@ impl RaftClient {
         Ok(opened.await.map_err(|error| Unreachable::new(&error))?)
     }
 
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error"
+    )]
     async fn await_install(
         &self,
         stream: &mut dyn MessageStream,

@@ -4,6 +4,7 @@
 //! sender's certificate names.
 
 use std::cmp::Ordering;
+use std::mem::DropGuard;
 use std::path::PathBuf;
 use std::sync::atomic;
 
@@ -45,16 +46,9 @@ fn disk_error(error: &std::io::Error) -> Refused {
     )
 }
 
-/// Deletes a temporary file on drop, unless its path was taken out.
-struct TempFileGuard(Option<PathBuf>);
-
-impl Drop for TempFileGuard {
-    fn drop(&mut self) {
-        if let Some(path) = self.0.take() {
-            // A file that remains is removed at the next start.
-            let _ = std::fs::remove_file(path);
-        }
-    }
+/// Deletes a temporary file. One that remains is removed at the next start.
+fn remove(path: PathBuf) {
+    let _ = std::fs::remove_file(path);
 }
 
 impl Inner {
@@ -192,7 +186,7 @@ impl Inner {
         })?;
         let file = self.raft.begin_receiving_snapshot().await;
         let file = file.map_err(|error| stopped(&error))?;
-        let mut temp_file = TempFileGuard(Some(file.path().to_owned()));
+        let temp_file = DropGuard::new(file.path().to_owned(), remove);
         receive(&file, head.file_bytes, stream).await?;
         let checked = SnapshotFile::clone(&file);
         let meta = head.meta.clone();
@@ -200,7 +194,7 @@ impl Inner {
             .await
             .map_err(|error| stopped(&error))??;
         // Keep the file whatever happens now: the log may be purged behind it.
-        let path = temp_file.0.take();
+        let path = DropGuard::dismiss(temp_file);
         let snapshot = Snapshot {
             meta: head.meta,
             snapshot: file,
@@ -208,7 +202,7 @@ impl Inner {
         let done = self.raft.install_full_snapshot(head.vote, snapshot).await;
         let done = done.map_err(|error| stopped(&error))?;
         // The state machine has renamed the file, unless openraft ignored the snapshot.
-        drop(TempFileGuard(path));
+        remove(path);
         Ok(done.vote)
     }
 }

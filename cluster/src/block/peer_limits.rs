@@ -75,6 +75,8 @@ impl PeerLimits {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures::FutureExt as _;
 
     use super::*;
@@ -84,9 +86,6 @@ mod tests {
         let (limits, peer) = (PeerLimits::new(1, 2), NodeId::from_u128(1));
         let transfers = [(); 2].map(|()| limits.acquire(peer).now_or_never());
         let probes = [(); 2].map(|()| limits.acquire_small(peer).now_or_never());
-        assert!(matches!(
-            (transfers, probes),
-            ([Some(_), None], [Some(_), None])
-        ));
+        assert_matches!((transfers, probes), ([Some(_), None], [Some(_), None]));
     }
 }

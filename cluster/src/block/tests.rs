@@ -12,6 +12,7 @@ mod reports;
 mod restarts;
 mod writes;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -188,7 +189,7 @@ impl RecordSink for LogSink {
             let is_dropped = is_report
                 && log
                     .batches_to_drop
-                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
+                    .try_update(Ordering::SeqCst, Ordering::SeqCst, take)
                     .is_ok();
             if !is_dropped {
                 return Ok(log.apply(&sections));
@@ -359,7 +360,7 @@ impl Fixture {
         let mut parent = None;
         for address in chain {
             let stored = self.put(at, block(address, parent)).await;
-            assert!(matches!(stored, Stored::Copies(_)), "{stored:?}");
+            assert_matches!(stored, Stored::Copies(_));
             parent = Some(address.key);
         }
     }

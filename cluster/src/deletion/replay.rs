@@ -5,7 +5,6 @@
 //! confirms that, so a disk that hangs or fails holds up only the confirmation.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -109,7 +108,7 @@ pub(crate) fn child(stores: &Arc<Stores>) -> ChildSpec {
     })
 }
 
-async fn run(stores: Arc<Stores>) -> Infallible {
+async fn run(stores: Arc<Stores>) -> ! {
     stores.await_registration().await;
     // The memory comes first, because a disk can take minutes.
     once(&stores.replay.memory, Arc::clone(&stores).start_memory()).await;
@@ -266,7 +265,7 @@ impl Stores {
         Ok(())
     }
 
-    async fn keep_forgetting(&self) -> Infallible {
+    async fn keep_forgetting(&self) -> ! {
         loop {
             self.view_where(|view| view.deletions_due(self.local.me) > self.replay.forgotten())
                 .await;
@@ -306,7 +305,7 @@ impl Stores {
         Ok(())
     }
 
-    async fn keep_confirming(&self) -> Infallible {
+    async fn keep_confirming(&self) -> ! {
         let mut forgotten = self.replay.forgotten.subscribe();
         let mut changes = self.local.consensus.changes();
         // What the files have, while the cluster has not heard of it.

@@ -169,6 +169,8 @@ impl Joining {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Checks the verdict for `named` seeds and these responses.
@@ -180,7 +182,7 @@ mod tests {
         let found = verdict(named, &statuses);
         match expected {
             Some(expected) => assert_eq!(found, expected, "{named} {statuses:?}"),
-            None => assert!(matches!(found, Verdict::Wait(_)), "{named} {statuses:?}"),
+            None => assert_matches!(found, Verdict::Wait(_), "{named} {statuses:?}"),
         }
     }
 

@@ -1,5 +1,7 @@
 //! Tests of the guarantees of meters and local buckets, with time as an argument.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 use ultrakv_cache::Now;
 use ultrakv_config::Rate;
@@ -173,15 +175,11 @@ fn a_refusal_is_remembered_and_a_loan_ends() {
     let (rate, me) = (Rate::per_minute(1), client(1));
     let loan = meter.draw(&me, rate, Now(0), |_| 1);
     buckets.put(&me, &loan, Now(0));
-    assert!(
-        matches!(buckets.spend(&me, Now(8_499)), LocalDecision::Settled(allowance) if allowance.is_granted)
-    );
+    assert_matches!(buckets.spend(&me, Now(8_499)), LocalDecision::Settled(allowance) if allowance.is_granted);
     let nothing = meter.draw(&me, rate, Now(10_000), |_| 1);
     assert_eq!((nothing.taken, nothing.wait_ms), (0, 50_000));
     buckets.put(&me, &nothing, Now(10_000));
-    assert!(
-        matches!(buckets.spend(&me, Now(59_999)), LocalDecision::Settled(allowance) if allowance.wait_ms == 1)
-    );
+    assert_matches!(buckets.spend(&me, Now(59_999)), LocalDecision::Settled(allowance) if allowance.wait_ms == 1);
     assert_eq!(buckets.spend(&me, Now(60_000)), LocalDecision::Unknown);
     let loan = meter.draw(&me, rate, Now(60_000), |_| 1);
     buckets.put(&me, &loan, Now(60_000));
@@ -204,32 +202,20 @@ fn a_loan_is_renewed_before_it_ends_and_a_lender_that_died_is_not_waited_for() {
         buckets.put(&me, &loan, Now(at));
     };
     lend(&mut buckets, 0, 10);
-    assert!(matches!(
-        buckets.spend(&me, Now(8_000)),
-        LocalDecision::Settled(_)
-    ));
-    assert!(matches!(
-        buckets.spend(&me, Now(9_000)),
-        LocalDecision::RenewalDue(_)
-    ));
-    assert!(matches!(
-        buckets.spend(&me, Now(9_100)),
-        LocalDecision::Settled(_)
-    ));
+    assert_matches!(buckets.spend(&me, Now(8_000)), LocalDecision::Settled(_));
+    assert_matches!(buckets.spend(&me, Now(9_000)), LocalDecision::RenewalDue(_));
+    assert_matches!(buckets.spend(&me, Now(9_100)), LocalDecision::Settled(_));
     // The lender did not respond: the rest of the loan is spent, and then a share is counted locally.
     buckets.mark_lender_unreachable(&me, Now(9_500));
-    assert!(matches!(
-        buckets.spend(&me, Now(9_999)),
-        LocalDecision::Settled(_)
-    ));
+    assert_matches!(buckets.spend(&me, Now(9_999)), LocalDecision::Settled(_));
     assert_eq!(buckets.spend(&me, Now(10_000)), LocalDecision::CountLocally);
     assert_eq!(buckets.spend(&me, Now(11_000)), LocalDecision::Unknown);
 
     lend(&mut buckets, 11_000, 10);
-    assert!(matches!(
+    assert_matches!(
         buckets.spend(&me, Now(20_000)),
         LocalDecision::RenewalDue(_)
-    ));
+    );
     lend(&mut buckets, 20_100, 5);
     let granted =
         (0..20).filter(|_| matches!(buckets.spend(&me, Now(20_200)), LocalDecision::Settled(_)));

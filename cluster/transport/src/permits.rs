@@ -58,7 +58,7 @@ impl Drop for CapacityPermit {
 fn grow(counter: &AtomicUsize, by: usize, max: usize) -> Option<usize> {
     // The counters guard no other memory, so relaxed ordering is enough.
     counter
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
+        .try_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
             now.checked_add(by).filter(|next| *next <= max)
         })
         .ok()

@@ -24,7 +24,7 @@ pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
         problems.push(problem(loaded, key, "config.contradiction", reason, hint));
     };
     for name in &model.servers {
-        let name = name.strip_prefix(crate::PREFILL_PREFIX).unwrap_or(name);
+        let name = name.trim_prefix(crate::PREFILL_PREFIX);
         if targets.contains_key(name) {
             continue;
         }

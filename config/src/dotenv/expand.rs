@@ -51,7 +51,7 @@ impl<'a, 'v> Expander<'a, 'v> {
         let (name, after) = split_name(text);
         if name.is_empty() {
             value.push('$');
-            return Ok(text.strip_prefix('$').unwrap_or(text));
+            return Ok(text.trim_prefix('$'));
         }
         // Without braces, the name may be the end of a password.
         value.push_str(self.value_of(name, "a variable after `$`"));
@@ -68,7 +68,7 @@ impl<'a, 'v> Expander<'a, 'v> {
         }
         // With a colon, an empty variable counts as unset.
         let found = (self.look_up)(name).filter(|it| !it.is_empty() || !modifier.starts_with(':'));
-        let operation = modifier.strip_prefix(':').unwrap_or(modifier);
+        let operation = modifier.trim_prefix(':');
         match (operation.split_at_checked(1), found) {
             (Some(("-" | "?", _)), Some(found)) => Ok(found.to_owned()),
             (Some(("-", word)), None) | (Some(("+", word)), Some(_)) => self.expand(word),

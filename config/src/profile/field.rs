@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::LocalizedText;
+use crate::yaml::unquoted;
 
 /// The definitions of a request's fields, by name.
 pub type Fields = BTreeMap<String, Field>;
@@ -42,7 +43,7 @@ pub struct Field {
     #[serde(default, rename = "type")]
     pub kind: FieldKind,
     /// Whether the field must be present.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     pub required: bool,
     /// Value used if the field is absent.
     #[serde(default)]
@@ -57,22 +58,22 @@ pub struct Field {
     #[serde(default)]
     pub not_built: Vec<String>,
     /// Minimum length of a string, in characters.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     pub min_length: Option<u32>,
     /// Maximum length of a string, in characters.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     pub max_length: Option<u32>,
     /// Minimum value of a number.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     pub minimum: Option<f64>,
     /// Maximum value of a number.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     pub maximum: Option<f64>,
     /// Fewest items of a list.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     pub min_items: Option<u32>,
     /// Most items of a list.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     pub max_items: Option<u32>,
     /// Type of a list's items; any if `None`.
     #[serde(default)]

@@ -14,7 +14,7 @@ use crate::problem::{Origin, Problem};
 use crate::settings::{ADMIN_SERVICE, DEFAULT_SERVICE};
 use crate::suggest::closest;
 use crate::value::Kind;
-use crate::yaml::{PROFILE_LEVELS_MAX, plain_reason};
+use crate::yaml::{PROFILE_LEVELS_MAX, plain_reason, unquoted};
 
 /// Bounds of a stored response's TTL: one second to one year.
 const TTL: Kind = Kind::Time {
@@ -33,9 +33,9 @@ struct RawProfile {
     system: Option<String>,
     #[serde(default)]
     prefixes: Option<Spanned<Vec<String>>>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     kv_cache: bool,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     webhooks: bool,
     #[serde(default)]
     mounts: Vec<Mount>,
@@ -67,7 +67,7 @@ struct RawRoute {
     with: Value,
     #[serde(default)]
     answer: Value,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     status: Option<u16>,
 }
 
@@ -80,7 +80,7 @@ struct RawKeep {
     value: Value,
     #[serde(default)]
     ttl: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "unquoted")]
     firmly: bool,
     #[serde(default)]
     told_as: Option<String>,

@@ -69,7 +69,7 @@ fn is_host(host: &str) -> bool {
 
 /// Returns whether `host` is a DNS or container name. A numeric last label indicates a mistyped address.
 fn is_name(host: &str) -> bool {
-    let mut labels = host.strip_suffix('.').unwrap_or(host).split('.');
+    let mut labels = host.trim_suffix('.').split('.');
     let fits = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
             && !label.starts_with('-')

@@ -57,7 +57,7 @@ pub(super) fn parse_networks(text: &str) -> Result<Value, Refusal> {
 /// Parses names of model servers, separated by commas.
 pub(super) fn parse_names(text: &str) -> Result<Value, Refusal> {
     list(text, |item| {
-        parse_name(item.strip_prefix(crate::PREFILL_PREFIX).unwrap_or(item))
+        parse_name(item.trim_prefix(crate::PREFILL_PREFIX))
             .map(|_| item.to_owned())
             .map_err(|refusal| {
                 let reason = format!("lists `{}`, which is not a name", shown(item));

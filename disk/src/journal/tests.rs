@@ -1,5 +1,7 @@
 //! Tests of the entry log's file on simulated storage.
 
+use std::assert_matches;
+
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -158,7 +160,7 @@ fn a_newer_format_is_refused() {
     let header = File::Entries.header(VERSION + 1);
     storage.write(NAME, 0, &[&header]).unwrap();
     let opened = Store::open(storage, |bytes| bytes);
-    assert!(matches!(opened, Err(OpenError::Newer { .. })));
+    assert_matches!(opened, Err(OpenError::Newer { .. }));
 }
 
 /// The golden file must never change: users have such files.

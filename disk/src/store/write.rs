@@ -145,9 +145,11 @@ impl Store {
         let blocks_file = File::Blocks(first.segment);
         let index_file = File::Index(first.segment);
         let header = |file: File| {
-            Some(file.header(VERSION))
-                .filter(|_| start == 0)
-                .unwrap_or_default()
+            if start == 0 {
+                file.header(VERSION)
+            } else {
+                Vec::new()
+            }
         };
         let mut prefix = header(blocks_file);
         let mut rows = header(index_file);

@@ -26,7 +26,10 @@ static FILES: LazyLock<Vec<(String, Vec<u8>)>> = LazyLock::new(|| {
 });
 
 fn reseal(index: &mut [u8]) {
-    let rows = index[HEADER_BYTES..].chunks_exact_mut(ROW_BYTES);
+    let rows = index[HEADER_BYTES..]
+        .as_chunks_mut::<ROW_BYTES>()
+        .0
+        .iter_mut();
     for (bytes, row) in rows.zip(0..) {
         let seed = Position { segment: 1, row }.seed();
         let sealed = crate::format::seal(bytes[..ROW_BYTES - 8].to_vec(), seed);

@@ -203,7 +203,7 @@ impl ListenerKind {
             Self::Admin => self.verb(method, path) == Verb::Write,
             Self::Http | Self::Service(_) => {
                 // Service listeners also serve webhooks at the shorter path.
-                let webhooks = path.strip_prefix("/api/v1").unwrap_or(path);
+                let webhooks = path.trim_prefix("/api/v1");
                 let rest = webhooks.strip_prefix("/webhooks");
                 let is_webhook = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
                 [

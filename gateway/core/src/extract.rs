@@ -168,7 +168,7 @@ pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
         .hint("encode the body as UTF-8")
     })?;
     // RFC 8259, section 8.1, lets parsers ignore a byte order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = text.trim_prefix('\u{feff}');
     // Serde would also accept an array of the fields in order, which the schema does not allow.
     if text.trim_start().starts_with('[') {
         let message = "the body must be a JSON object, not a list";

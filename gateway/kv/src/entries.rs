@@ -2,6 +2,8 @@
 //!
 //! Conditional requests follow RFC 9110, section 13.1, with the version as the entity tag.
 
+use std::fmt::NumBuffer;
+
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::Response;
@@ -319,7 +321,7 @@ fn response_with(body: impl Into<axum::body::Body>) -> Response {
 
 /// Formats a version as an entity tag.
 fn tag(version: u64) -> Option<HeaderValue> {
-    HeaderValue::from_str(&["\"", itoa::Buffer::new().format(version), "\""].concat()).ok()
+    HeaderValue::from_str(&["\"", version.format_into(&mut NumBuffer::new()), "\""].concat()).ok()
 }
 
 /// Parses the precondition headers. Lists and weak tags are refused, because a condition names one exact version.

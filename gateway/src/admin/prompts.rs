@@ -1,6 +1,5 @@
 //! Admin routes for prompts: those that are retained, and an anonymous trace of those that engines look up.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::Json;
@@ -166,7 +165,7 @@ async fn trace(
         let at_ms = u64::try_from(watch.elapsed().as_millis()).ok()?;
         let line =
             json!({"timestamp": at_ms, "hash_ids": Vec::from_iter(lookup.hashes.iter().map(id))});
-        Some(Ok::<_, Infallible>(format!(
+        Some(Ok::<_, !>(format!(
             "{}{line}\n",
             header.unwrap_or_default()
         )))

@@ -93,7 +93,7 @@ fn head(blocks: &[Vec<u8>], layer: usize, head: usize) -> [Vec<f64>; 2] {
         let at = ((layer * 2 + which) * HEADS + head) * BLOCK_TOKENS * DIMS * 4;
         let bytes = blocks
             .iter()
-            .flat_map(|block| block[at..at + BLOCK_TOKENS * DIMS * 4].chunks_exact(4));
+            .flat_map(|block| block[at..at + BLOCK_TOKENS * DIMS * 4].as_chunks::<4>().0);
         bytes
             .map(|number| {
                 f64::from(f32::from_le_bytes([
@@ -112,10 +112,15 @@ fn tokens([keys, _]: &[Vec<f64>; 2]) -> f64 {
 /// Computes the attention output for a query over all tokens.
 fn attention(query: &[f64], [keys, values]: &[Vec<f64>; 2]) -> Vec<f64> {
     let dot = |key: &[f64]| query.iter().zip(key).map(|(q, k)| q * k).sum::<f64>();
-    let weights: Vec<f64> = keys.chunks_exact(DIMS).map(|key| dot(key).exp()).collect();
+    let weights: Vec<f64> = keys
+        .as_chunks::<DIMS>()
+        .0
+        .iter()
+        .map(|key| dot(key).exp())
+        .collect();
     let total: f64 = weights.iter().sum();
     let mut output = vec![0.0; DIMS];
-    for (weight, value) in weights.iter().zip(values.chunks_exact(DIMS)) {
+    for (weight, value) in weights.iter().zip(values.as_chunks::<DIMS>().0) {
         for (sum, value) in output.iter_mut().zip(value) {
             *sum += weight / total * value;
         }

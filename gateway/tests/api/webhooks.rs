@@ -1,5 +1,6 @@
 //! Tests of webhooks: signatures, retries and the operator's delivery report.
 
+use std::mem::DropGuard;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -41,15 +42,6 @@ struct Hooks {
     given_up: Arc<AtomicUsize>,
 }
 
-/// A guard that increments its counter when dropped, to count the deliveries that the sender abandons.
-struct GivenUp(Arc<AtomicUsize>);
-
-impl Drop for GivenUp {
-    fn drop(&mut self) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-}
-
 async fn receive(
     State(hooks): State<Hooks>,
     uri: Uri,
@@ -65,7 +57,9 @@ async fn receive(
     };
     hooks.sender.send(message).expect("heard");
     if is_stuck {
-        let _waits = GivenUp(hooks.given_up);
+        let _waits = DropGuard::new(hooks.given_up, |given_up| {
+            given_up.fetch_add(1, Ordering::SeqCst);
+        });
         std::future::pending::<()>().await;
     }
     if hooks.is_ready.swap(true, Ordering::SeqCst) {

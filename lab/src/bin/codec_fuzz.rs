@@ -13,7 +13,7 @@
 use std::process::ExitCode;
 
 use half::{bf16, f16};
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use ultrakv_base::to_usize;
 use ultrakv_cache::codec::{Decoder, Encoder, Frame, Isa, RawBlock};

@@ -347,6 +347,8 @@ impl Subject<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use clap::Parser;
 
@@ -411,9 +413,9 @@ mod tests {
             "no model, no figure of a text"
         );
         fs::remove_file(&path).expect("the picture goes");
-        assert!(matches!(run_command("--dims 31"), Err(CodecsError::Shape)));
+        assert_matches!(run_command("--dims 31"), Err(CodecsError::Shape));
         let endless = run_command("--tokens 99999999999");
-        assert!(matches!(endless, Err(CodecsError::Shape)));
+        assert_matches!(endless, Err(CodecsError::Shape));
         for nonsense in [
             ["--codec", "mp3"],
             ["--text", "a"],

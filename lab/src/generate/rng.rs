@@ -1,6 +1,6 @@
 //! Seeded random numbers for the trace generator.
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use ultrakv_base::to_u64;
 

@@ -199,7 +199,7 @@ impl<R: BufRead> Lines<R> {
                 return Err(malformed(line, what));
             }
             if !bytes.trim_ascii().is_empty() {
-                return Ok(Some(String::from_utf8_lossy(&bytes).into_owned()));
+                return Ok(Some(String::from_utf8_lossy_owned(bytes)));
             }
         }
     }

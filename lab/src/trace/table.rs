@@ -180,7 +180,7 @@ fn trimmed(cell: &[u8]) -> &[u8] {
 /// Normalizes a cell's object id, so that `7`, `007` and `7.0` are one object. Refuses an empty id, and one in exponent notation.
 fn object(cell: &[u8]) -> Result<&[u8], &'static str> {
     let text = str::from_utf8(cell).unwrap_or_default();
-    let whole = text.strip_suffix(".0").unwrap_or(text);
+    let whole = text.trim_suffix(".0");
     if cell.is_empty() {
         Err("but every row must name an object")
     } else if text.contains('.') && text.contains(['e', 'E']) && text.parse::<f64>().is_ok() {

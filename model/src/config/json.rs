@@ -28,7 +28,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Result<T, LoadError
 }
 
 fn parse_json<T: DeserializeOwned>(file: &Path, bytes: &[u8]) -> Result<T, LoadError> {
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    let bytes = bytes.trim_prefix("\u{feff}".as_bytes());
     serde_json::from_slice(bytes).map_err(|source| LoadError::BadJson {
         file: file.to_path_buf(),
         source,

@@ -45,7 +45,7 @@ impl PackedMatrix {
             .zip(rows.par_chunks(PANEL))
             .for_each(|(panel, rows)| {
                 for (column, row) in rows.iter().enumerate() {
-                    for (slot, value) in panel.chunks_exact_mut(PANEL).zip(*row) {
+                    for (slot, value) in panel.as_chunks_mut::<PANEL>().0.iter_mut().zip(*row) {
                         slot[column] = *value;
                     }
                 }

@@ -3,7 +3,7 @@
 //! The weights are the same on every machine and for any thread count. They are scaled so that activations keep their magnitude
 //! through the layers and logits are far from uniform. The model's output is meaningless.
 
-use rand::{RngCore, SeedableRng};
+use rand::{Rng as _, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rayon::prelude::*;
 use ultrakv_base::to_u64;
@@ -218,6 +218,8 @@ fn float(count: usize) -> f32 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -284,8 +286,9 @@ mod tests {
                 ..tiny
             },
         ] {
-            assert!(
-                matches!(load_reference(&bad), Err(LoadError::BadOption { .. })),
+            assert_matches!(
+                load_reference(&bad).err(),
+                Some(LoadError::BadOption { .. }),
                 "{bad:?}"
             );
         }

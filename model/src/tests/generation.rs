@@ -1,5 +1,6 @@
 //! Tests of starting, streaming, stopping and finishing a generation.
 
+use std::assert_matches;
 use std::path::Path;
 
 use crate::{
@@ -39,7 +40,7 @@ fn generate(
         tokens.push(step.token);
         if let Some(finish) = step.finish {
             assert_eq!(generation.finish(), Some(finish));
-            assert!(matches!(generation.step(), Err(ComputeError::Finished)));
+            assert_matches!(generation.step(), Err(ComputeError::Finished));
             assert_eq!(generation.tokens()[generation.prompt_tokens()..], tokens);
             return (pieces, tokens, finish);
         }
@@ -141,11 +142,9 @@ fn invalid_requests_fail_to_begin_with_a_reason() {
     let default = SamplingOptions::default();
     for length in [40, 41, 100_000] {
         let error = begin(&vec![65; length], default.clone());
-        assert!(
-            matches!(error, BeginError::PromptTooLong { tokens, context: 40 } if tokens == length)
-        );
+        assert_matches!(error, BeginError::PromptTooLong { tokens, context: 40 } if tokens == length);
     }
-    assert!(matches!(begin(&[], default.clone()), BeginError::Empty));
+    assert_matches!(begin(&[], default.clone()), BeginError::Empty);
     assert_eq!(begin(&[65, 258], default.clone()).code(), "token_unknown");
     for bad in [
         SamplingOptions {
@@ -205,22 +204,22 @@ fn out_of_order_calls_return_errors() {
     let engine = tiny(None);
     let prompt = engine.encode(&"y".repeat(100)).unwrap();
     let mut generation = engine.begin(&prompt, SamplingOptions::default()).unwrap();
-    assert!(matches!(generation.step(), Err(ComputeError::NotReady)));
+    assert_matches!(generation.step(), Err(ComputeError::NotReady));
     assert!(generation.logits().is_empty() && generation.take_sealed().is_empty());
     let bytes = usize::try_from(engine.info().block_bytes).unwrap();
     let short = [vec![0; bytes], vec![0; bytes - 1]];
-    assert!(matches!(
+    assert_matches!(
         generation.restore(&short),
         Err(RestoreError::WrongSize { index: 1, .. })
-    ));
+    );
     assert_eq!(
         generation.prefill().unwrap(),
         PrefillStep::Chunk { tokens_done: 64 }
     );
-    assert!(matches!(
+    assert_matches!(
         generation.restore(&[vec![0; bytes]]),
         Err(RestoreError::Late)
-    ));
+    );
     let first: Vec<usize> = generation
         .take_sealed()
         .iter()
@@ -329,7 +328,7 @@ fn scores_are_the_models_probabilities_and_leave_the_generation_unchanged() {
     let prefilled = |prompt: &str| {
         let prompt = engine.encode(prompt).unwrap();
         let mut generation = engine.begin(&prompt, sampled(1)).unwrap();
-        assert!(matches!(generation.score(&[]), Err(ComputeError::NotReady)));
+        assert_matches!(generation.score(&[]), Err(ComputeError::NotReady));
         while generation.prefill().unwrap() != PrefillStep::Done {}
         generation
     };

@@ -26,7 +26,7 @@ pub(crate) fn decode(tokens: &[u32]) -> String {
         .iter()
         .filter_map(|token| u8::try_from(*token).ok())
         .collect();
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8_lossy_owned(bytes)
 }
 
 /// A token mask that allows only bytes that keep the output valid UTF-8.

@@ -275,6 +275,8 @@ fn chat_error(error: &Error) -> ChatError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn folder(template: &str) -> tempfile::TempDir {
@@ -369,21 +371,19 @@ mod tests {
     fn raised_exception_is_a_refusal_and_template_error_is_a_failure() {
         let options = ChatOptions::default();
         let refused = render("{{ raise_exception('roles must alternate') }}", &options);
-        assert!(
-            matches!(refused, Err(ChatError::Refused { why }) if why == "roles must alternate")
-        );
-        assert!(matches!(
+        assert_matches!(refused, Err(ChatError::Refused { why }) if why == "roles must alternate");
+        assert_matches!(
             render("{{ 1 + [] }}", &options),
             Err(ChatError::Failed { .. })
-        ));
-        assert!(matches!(
+        );
+        assert_matches!(
             Chat::Plain.render(&[], &options, true),
             Err(ChatError::Empty)
-        ));
-        assert!(matches!(
-            read(&folder("{% if %}")),
-            Err(LoadError::BadTemplate { .. })
-        ));
+        );
+        assert_matches!(
+            read(&folder("{% if %}")).err(),
+            Some(LoadError::BadTemplate { .. })
+        );
     }
 
     #[test]
@@ -395,9 +395,9 @@ mod tests {
             content: "x".into(),
             name: None,
         };
-        assert!(matches!(
+        assert_matches!(
             chat.render(&[message], &ChatOptions::default(), true),
             Err(ChatError::NoTemplate)
-        ));
+        );
     }
 }

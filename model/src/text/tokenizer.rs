@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-use tokenizers::Tokenizer;
+use tokenizers::{DecodeOptions, EncodeOptions, Encoding, Tokenizer};
 
 use super::bytes::{self, Utf8Guide};
 use super::chat::{Chat, ChatError, ChatMessage, ChatOptions};
@@ -69,10 +69,7 @@ pub(crate) struct Text {
 
 enum Vocabulary {
     Bytes,
-    HuggingFace {
-        tokenizer: Box<Tokenizer>,
-        known: u32,
-    },
+    HuggingFace { tokenizer: Tokenizer, known: u32 },
 }
 
 impl Text {
@@ -95,17 +92,9 @@ impl Text {
             why,
         };
         let bytes = read_bounded(&file, TOKENIZER_BYTES_MAX)?;
-        let mut tokenizer = guarded(|| Tokenizer::from_bytes(&bytes)).map_err(bad)?;
-        // Input is never shortened: a prompt over the context is an error that the caller sees.
-        tokenizer
-            .with_truncation(None)
-            .map_err(|error| bad(error.to_string()))?;
-        tokenizer.with_padding(None);
-        let known = tokenizer
-            .get_vocab(true)
-            .values()
-            .max()
-            .map_or(0, |last| last.saturating_add(1));
+        let tokenizer = guarded(|| tokenizers::from_bytes(&bytes)).map_err(bad)?;
+        let ids = tokenizer.get_vocab(true).map(|(_, id)| id);
+        let known = ids.max().map_or(0, |last| last.saturating_add(1));
         if known == 0 {
             return Err(bad("it has no tokens".to_owned()));
         }
@@ -122,10 +111,7 @@ impl Text {
         let sources =
             serde_json::json!([tokenizer_digest, chat.template, chat.special_tokens, eos]);
         Ok(Self {
-            vocabulary: Vocabulary::HuggingFace {
-                tokenizer: Box::new(tokenizer),
-                known,
-            },
+            vocabulary: Vocabulary::HuggingFace { tokenizer, known },
             chat: Chat::compile(chat)?,
             eos,
             identity: blake3::derive_key(IDENTITY, sources.to_string().as_bytes()),
@@ -137,9 +123,14 @@ impl Text {
         match &self.vocabulary {
             Vocabulary::Bytes => Ok(bytes::encode(text, special)),
             Vocabulary::HuggingFace { tokenizer, .. } => {
-                guarded(|| tokenizer.encode_fast(text, special))
-                    .map(|encoding| encoding.get_ids().to_vec())
-                    .map_err(|why| TokenizeError::Failed { why })
+                // Input is never shortened: a prompt over the context is an error that the caller sees.
+                let options = EncodeOptions::default()
+                    .with_add_special_tokens(special)
+                    .without_truncation()
+                    .without_padding();
+                let encodings = guarded(|| tokenizer.encode(text, &options).wait())
+                    .map_err(|why| TokenizeError::Failed { why })?;
+                Ok(encodings.iter().flat_map(Encoding::ids).copied().collect())
             }
         }
     }
@@ -148,8 +139,10 @@ impl Text {
     pub(crate) fn decode(&self, tokens: &[u32]) -> Result<String, TokenizeError> {
         match &self.vocabulary {
             Vocabulary::Bytes => Ok(bytes::decode(tokens)),
-            Vocabulary::HuggingFace { tokenizer, .. } => guarded(|| tokenizer.decode(tokens, true))
-                .map_err(|why| TokenizeError::Failed { why }),
+            Vocabulary::HuggingFace { tokenizer, .. } => {
+                guarded(|| tokenizer.decode(tokens, &DecodeOptions::default()))
+                    .map_err(|why| TokenizeError::Failed { why })
+            }
         }
     }
 

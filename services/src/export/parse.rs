@@ -368,7 +368,7 @@ impl<'n> Reader<'n> {
             TagEnd::List(_) | TagEnd::Item | TagEnd::BlockQuote(_) => self.unnest(),
             TagEnd::CodeBlock => {
                 if let Some((language, text)) = self.code.take() {
-                    let text = text.strip_suffix('\n').unwrap_or(&text).to_owned();
+                    let text = text.trim_suffix('\n').to_owned();
                     self.put(Block::Code { language, text });
                 }
             }

@@ -313,7 +313,7 @@ fn parts(text: &str) -> Result<Vec<Part<'_>>, ExpressionError> {
         let end = closing(inner).ok_or(ExpressionError::Open)?;
         let (expression, after) = inner.split_at_checked(end).ok_or(ExpressionError::Open)?;
         found.push(Part::Expression(expression.trim()));
-        rest = after.strip_prefix("}}").unwrap_or(after);
+        rest = after.trim_prefix("}}");
     }
     if !rest.is_empty() {
         found.push(Part::Text(rest));

@@ -4,6 +4,7 @@ mod inputs;
 mod loops;
 mod properties;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
@@ -489,7 +490,7 @@ fn paused_runs_begin_nothing_and_resumed_ones_go_on() {
     assert_eq!((run.status(), run.at_work().len()), (Status::Paused, 0));
     assert!((run.progress() - 0.5).abs() < 1e-12);
     let effects = run.handle(Event::Resume, 3);
-    assert!(matches!(effects.first(), Some(Effect::Start(start)) if start.step == "b"));
+    assert_matches!(effects.first(), Some(Effect::Start(start)) if start.step == "b");
 }
 
 #[test]

@@ -5,9 +5,8 @@
 
 #![expect(
     clippy::disallowed_methods,
-    clippy::print_stdout,
     clippy::as_conversions,
-    reason = "a measuring program reads the wall's clock, prints its figures, and draws by chance"
+    reason = "a measuring program reads the wall's clock and draws by chance"
 )]
 
 mod client;

@@ -266,10 +266,6 @@ fn greatest(replies: &[Value], name: &str) -> u64 {
         .unwrap_or(0)
 }
 
-#[expect(
-    clippy::print_stdout,
-    reason = "a measuring program prints its figures"
-)]
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let folder = tempfile::tempdir_in(&arguments.folder)?;
     let mut members = Members::start(folder.path(), arguments)?;

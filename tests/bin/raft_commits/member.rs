@@ -108,7 +108,6 @@ struct Member {
 }
 
 /// Writes one JSON line to the driver.
-#[expect(clippy::print_stdout, reason = "it is how members are spoken with")]
 fn write_reply(line: &Value) -> Result<()> {
     println!("{line}");
     std::io::stdout().flush().context("cannot flush stdout")

@@ -1,11 +1,6 @@
 //! Tests of the cluster compose files: data written through one node is read through another, also after a node is lost,
 //! restarted or stopped. Temporary failures are retried, and every successful response must be correct.
 
-#![expect(
-    clippy::panic,
-    reason = "a test fails by panicking, in its helpers too"
-)]
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -140,7 +140,6 @@ const PURE: &[Pure] = &[
         dependencies: &[
             "bytes",
             "getrandom",
-            "itoa",
             "rmp-serde",
             "serde",
             "thiserror",
@@ -183,7 +182,6 @@ const PURE: &[Pure] = &[
             "quick-xml",
             "serde",
             "serde_json",
-            "skrifa",
             "thiserror",
             "unicode-bidi",
             "unicode-normalization",
@@ -275,10 +273,7 @@ fn keys(table: &toml::Table, section: &str) -> BTreeSet<String> {
 }
 
 fn shown(path: &Path) -> String {
-    path.strip_prefix(root())
-        .unwrap_or(path)
-        .display()
-        .to_string()
+    path.trim_prefix(root()).display().to_string()
 }
 
 fn assert_none(what: &str, found: &[String]) {
@@ -432,9 +427,9 @@ fn no_file_is_dead() {
         };
         for line in text.lines() {
             let line = line.trim();
-            let line = line.strip_prefix("pub ").unwrap_or(line);
-            let line = line.strip_prefix("pub(crate) ").unwrap_or(line);
-            let line = line.strip_prefix("pub(super) ").unwrap_or(line);
+            let line = line.trim_prefix("pub ");
+            let line = line.trim_prefix("pub(crate) ");
+            let line = line.trim_prefix("pub(super) ");
             if let Some(name) = line
                 .strip_prefix("mod ")
                 .and_then(|rest| rest.strip_suffix(';'))
@@ -515,7 +510,8 @@ fn every_crate_holds_the_root_lints() {
                 .get("lints")
                 .and_then(|lints| lints.get("workspace"))
                 .and_then(toml::Value::as_bool);
-            inherits != Some(true)
+            // That crate has no code, and allows one of Cargo's lints.
+            inherits != Some(true) && *member != "tests/features"
         })
         .map(|(member, _)| (*member).to_owned())
         .collect();

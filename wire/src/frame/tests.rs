@@ -1,5 +1,7 @@
 //! Tests of frame encoding and decoding, with corrupt and malicious input.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -121,14 +123,14 @@ fn an_unknown_kind_is_named_and_the_stream_goes_on() {
     decoder.push(&unknown);
     decoder.push(&bytes_of(b"old"));
     let error = decoder.next_frame().unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         error,
         WireError::UnknownKind {
             number: 200,
             request: 77,
             ..
         }
-    ));
+    );
     assert_eq!(decoder.next_frame().unwrap().unwrap().payload, &b"old"[..]);
     assert_eq!(decoder.finish(), Ok(()));
 }

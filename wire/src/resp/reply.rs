@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
+use std::fmt::NumBuffer;
 use std::io::IoSlice;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -96,16 +97,16 @@ impl Output {
             Reply::Null => self.line(b'$', "-1"),
             Reply::NullArray => self.line(b'*', "-1"),
             Reply::Array(items) => {
-                self.number(b'*', items.len());
+                self.length(b'*', items.len());
                 for item in items {
                     self.push(item, is_resp3);
                 }
             }
             Reply::Map(fields) => {
                 if is_resp3 {
-                    self.number(b'%', fields.len());
+                    self.length(b'%', fields.len());
                 } else {
-                    self.number(b'*', 2 * fields.len());
+                    self.length(b'*', 2 * fields.len());
                 }
                 for (name, value) in fields {
                     self.string(b'$', &[Bytes::from_static(name.as_bytes())]);
@@ -163,13 +164,18 @@ impl Output {
     }
 
     /// Appends a RESP type marker and a number.
-    pub fn number(&mut self, marker: u8, number: impl itoa::Integer) {
-        self.line(marker, itoa::Buffer::new().format(number));
+    pub fn number(&mut self, marker: u8, number: i64) {
+        self.line(marker, number.format_into(&mut NumBuffer::new()));
+    }
+
+    /// Appends a RESP type marker, and the length of a string or a collection.
+    pub fn length(&mut self, marker: u8, length: usize) {
+        self.line(marker, length.format_into(&mut NumBuffer::new()));
     }
 
     /// Appends a RESP type marker, and a string with its length.
     pub fn string(&mut self, marker: u8, pieces: &[Bytes]) {
-        self.number(marker, pieces.iter().map(Bytes::len).sum::<usize>());
+        self.length(marker, pieces.iter().map(Bytes::len).sum());
         for piece in pieces {
             if piece.len() <= COPY_BYTES_MAX {
                 self.tail.extend_from_slice(piece);

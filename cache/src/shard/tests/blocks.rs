@@ -1,5 +1,7 @@
 //! Scenario tests of blocks: storing, leasing, pinning and expiry.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -183,7 +185,7 @@ fn only_reading_a_block_is_a_use_of_it() {
         let [Effect::Lent { blocks, .. }] = &lent[..] else {
             panic!("{lent:?}")
         };
-        assert!(matches!(blocks[..], [None, Some(_)]));
+        assert_matches!(blocks[..], [None, Some(_)]);
         assert_eq!(fixture.shard.counters.hits, u64::from(is_use));
     }
 }

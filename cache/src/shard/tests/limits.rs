@@ -1,5 +1,7 @@
 //! Scenario tests of purges, limits and memory use.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -355,10 +357,10 @@ fn opens_no_more_leases_and_reservations_than_it_may() {
     );
     fixture.get(1, Term::Held).unwrap();
     assert!(fixture.get(1, Term::Held).is_none(), "doubt is a miss");
-    assert!(matches!(
+    assert_matches!(
         fixture.reserve(Fixture::block(3, 1))[..],
         [Effect::Reserved { .. }]
-    ));
+    );
     assert_eq!(
         fixture.put(Fixture::block(4, 1)),
         refused(PutRefusal::NoRoom)
@@ -402,13 +404,13 @@ fn a_resize_that_tokens_refuse_evicts_no_entries() {
         ticket: TICKET,
         budget,
     });
-    assert!(matches!(
+    assert_matches!(
         resized[..],
         [Effect::Resized {
             fit: Fit::Nearing,
             ..
         }]
-    ));
+    );
     assert_eq!(fixture.shard.stats().entries, 1);
 }
 
@@ -494,10 +496,7 @@ fn a_pinned_pool_keeps_its_memory_while_domains_of_different_block_sizes_take_tu
             ticket: TICKET,
             arena,
         });
-        assert!(
-            matches!(effects[..], [Effect::Purged { .. }]),
-            "{effects:?}"
-        );
+        assert_matches!(effects[..], [Effect::Purged { .. }], "{effects:?}");
     }
     assert_eq!(
         fixture.shard.stats().resident_bytes,

@@ -1,5 +1,7 @@
 //! Tests of eviction diagnostics: the next victims, and why a block stays.
 
+use std::assert_matches;
+
 use super::*;
 use crate::policy::PolicyKind;
 
@@ -86,7 +88,7 @@ fn preview_predicts_the_next_victim_without_side_effects() {
             batch_max: 1,
             shrink: Shrink::default(),
         });
-        assert!(matches!(evicted[..], [Effect::Evicted { blocks: 1, .. }]));
+        assert_matches!(evicted[..], [Effect::Evicted { blocks: 1, .. }]);
         let victim = |status: &BlockStatus| fixture.shard.explain(&status.key).is_none();
         let victim: Vec<&BlockStatus> = next.iter().filter(|status| victim(status)).collect();
         // Adaptive may evict another block with an equal score.

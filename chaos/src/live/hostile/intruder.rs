@@ -147,6 +147,7 @@ fn classify(received: &[u8], ended: io::Result<usize>) -> NodeReaction {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::TcpListener;
     use std::thread;
 
@@ -247,6 +248,6 @@ mod tests {
             server.join().unwrap();
             reaction
         });
-        assert!(matches!(server, NodeReaction::Alert(_)), "{server:?}");
+        assert_matches!(server, NodeReaction::Alert(_));
     }
 }

@@ -8,6 +8,7 @@ mod logs;
 mod replicas;
 mod slots;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use ultrakv_wire::{BootId, Incarnation, NodeId};
@@ -176,10 +177,7 @@ fn founding_comes_first_and_only_once() {
     rig.assert_applied(&found());
     assert_eq!(rig.refused(&found()), "cluster_founded_already");
     let again = rig.state.apply(rig.index, &service("a", 1));
-    assert!(matches!(
-        again,
-        Outcome::Refused(Refusal::AppliedBefore { .. })
-    ));
+    assert_matches!(again, Outcome::Refused(Refusal::AppliedBefore { .. }));
 }
 
 #[test]
@@ -187,14 +185,14 @@ fn member_makes_only_valid_state_transitions() {
     use MemberState::{Down, Draining, Joining, Left, Up};
     let mut rig = Rig::of(2);
     let one = incarnation(1, 1);
-    assert!(matches!(
+    assert_matches!(
         rig.apply(&transition(one, Joining, Up)),
         Outcome::Applied(Done::Already)
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         rig.apply(&transition(one, Joining, Draining)),
         Outcome::Stale(Present::Member(_))
-    ));
+    );
     assert_eq!(rig.refused(&transition(one, Up, Left)), "member_transition");
     assert_eq!(
         rig.refused(&Command::member_leave(one)),
@@ -243,10 +241,10 @@ fn new_incarnation_invalidates_the_old_one_its_shards_and_its_records() {
     assert_eq!(rig.state.view().directory().unwrap().stats().holders, 1);
 
     // A start that names the wrong previous incarnation replaces nothing.
-    assert!(matches!(
+    assert_matches!(
         rig.apply(&start(1, 3, 2)),
         Outcome::Stale(Present::Member(_))
-    ));
+    );
     rig.assert_applied(&start(1, 2, 1));
     assert_eq!(rig.apply(&start(1, 2, 1)), Outcome::Applied(Done::Already));
     let view = rig.state.view();
@@ -400,10 +398,10 @@ fn record_updates_are_compare_and_set() {
     };
     assert_eq!(rig.refused(&quota("b", None)), "unknown_service");
     rig.assert_applied(&quota("a", None));
-    assert!(matches!(
+    assert_matches!(
         rig.apply(&quota("a", None)),
         Outcome::Stale(Present::Quota(Some(_)))
-    ));
+    );
 
     let pin = PinKey {
         sharing: alone("a"),

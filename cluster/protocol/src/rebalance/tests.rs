@@ -1,5 +1,7 @@
 //! Tests of the rebalancer on the real metadata: members join, fail and leave, slots settle one by one, and jobs finish.
 
+use std::assert_matches;
+
 use ultrakv_wire::BootId;
 
 mod leaders;
@@ -292,7 +294,7 @@ fn a_plan_that_was_not_agreed_on_is_made_again() {
     let mut rig = Rig::new();
     rig.join(1);
     let lost = rig.decide();
-    assert!(matches!(lost[..], [Command::SlotsStage(_), ..]), "{lost:?}");
+    assert_matches!(lost[..], [Command::SlotsStage(_), ..], "{lost:?}");
     assert!(rig.decide().is_empty(), "it is on its way");
     rig.rebalancer.plan_again();
     assert_eq!(rig.decide(), lost);

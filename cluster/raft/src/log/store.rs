@@ -324,6 +324,10 @@ impl RaftLogReader<RaftTypes> for LogReader {
 }
 
 impl LogStore {
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error"
+    )]
     pub(crate) async fn append_durably(
         &mut self,
         entries: impl IntoIterator<Item = Entry>,

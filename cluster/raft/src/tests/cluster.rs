@@ -1,5 +1,6 @@
 //! Tests of commands in whole clusters: proposed from any node, across leader failures, and after restarts.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -387,7 +388,7 @@ async fn entry_of_a_newer_build_stops_the_node() {
     let refused = one
         .consensus
         .propose(vec![service("x")], cluster.deadline());
-    assert!(matches!(refused.await, Err(ControlError::Fatal { .. })));
+    assert_matches!(refused.await, Err(ControlError::Fatal { .. }));
     assert_eq!(one.consensus.status().fatal, Some(reason));
     cluster.stop(one).await;
 }

@@ -1,5 +1,7 @@
 //! Tests of tokens and quotas on a single node, and of their propagation to all members.
 
+use std::assert_matches;
+
 use ultrakv_actors::{Node, NodePlan};
 use ultrakv_cache::Budget;
 
@@ -98,10 +100,7 @@ async fn token_creation_and_revocation_reach_every_member_before_returning() {
             .unwrap();
         for member in [one, other] {
             let token_status = token_status(member).await;
-            assert!(
-                matches!(&token_status, TokenStatus::Valid(token) if token.name == name),
-                "{token_status:?}"
-            );
+            assert_matches!(&token_status, TokenStatus::Valid(token) if token.name == name);
         }
         let removed = other.cluster.token_remove(DIGEST, cluster.deadline());
         assert_eq!(removed.await, Ok(true));

@@ -1,5 +1,7 @@
 //! Tests that a block stored encoded on one node reads back through another node exactly, or within the accepted error.
 
+use std::assert_matches;
+
 use ultrakv_actors::{Encoding, Quality};
 use ultrakv_cache::{Codec, PolicyKind};
 
@@ -91,7 +93,7 @@ async fn put(fixture: &Fixture, at: usize, encoding: Encoding, chain: &[BlockAdd
             .encode(&domain, put, fixture.deadline(at))
             .await;
         let stored = member.router.put(&domain, put, fixture.deadline(at)).await;
-        assert!(matches!(stored, Ok(Stored::Copies(_))), "{stored:?}");
+        assert_matches!(stored, Ok(Stored::Copies(_)));
         parent = Some(address.key);
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of remote writes: where blocks are stored, when and how writes are acknowledged, and targets that refuse blocks.
 
+use std::assert_matches;
+
 use ultrakv_actors::{PutError, RequestError};
 use ultrakv_cache::{DomainLocation, EntryOwner, PutRefusal, Quota};
 
@@ -154,7 +156,7 @@ async fn full_target_causes_a_local_write_and_a_bad_block_is_never_stored() {
     let put = router
         .put(&domain, block(&blocks[0], None), fixture.deadline(A))
         .await;
-    assert!(matches!(put, Ok(Stored::Copies(1))), "{put:?}");
+    assert_matches!(put, Ok(Stored::Copies(1)));
     assert_eq!(fixture.held(A, &blocks[..1]).await, 1);
     drop(leases);
 

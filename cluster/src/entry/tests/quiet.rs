@@ -1,5 +1,6 @@
 //! Scripted scenarios on whole nodes, one event at a time.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ultrakv_cluster_transport::trace;
@@ -204,10 +205,7 @@ async fn write_whose_response_is_lost_is_in_doubt_and_not_resent() {
     fixture.net.change(|faults| faults.responses_lost = 1);
     let requests = fixture.net.requests.load(Ordering::SeqCst);
     let unknown = fixture.put(1, b"a", b"two").await;
-    assert!(
-        matches!(unknown, Err(EntryError::OutcomeUnknown(_))),
-        "{unknown:?}"
-    );
+    assert_matches!(unknown, Err(EntryError::OutcomeUnknown(_)));
     assert_eq!(fixture.net.requests.load(Ordering::SeqCst), requests + 1);
     // A read is retried.
     fixture.net.change(|faults| faults.responses_lost = 1);

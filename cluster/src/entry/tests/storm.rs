@@ -1,5 +1,6 @@
 //! A stress test: clients on every node, with continual node and network faults.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -146,7 +147,7 @@ async fn run_scenario(faults: net::Faults, scenario: impl AsyncFn(&Fixture, &Loa
         let mut client = Client::new(&fixture, &load, member);
         for key in 0..NAMES.len() {
             let outcome = client.call(key, Op::Read, 5_000).await;
-            assert!(matches!(outcome, Outcome::Value(_)), "{outcome:?}");
+            assert_matches!(outcome, Outcome::Value(_));
         }
     }
     for pairs in load.versions.lock().iter() {

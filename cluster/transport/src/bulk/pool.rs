@@ -1,7 +1,7 @@
 //! The connection pool for one peer. Connections are opened on demand, carry one request at a time, and are reused.
 
+use std::mem::DropGuard;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -265,38 +265,20 @@ async fn call_inner(
         _permits: (call_permit, connection_permit),
     };
     shared.meters.bytes_out.increment(to_u64(bytes));
-    let mut guard = DrainGuard {
-        within: shared.limits.drain_within,
-        exchange: Some(Box::pin(exchange.run(frame))),
-    };
-    let Some(exchange) = guard.exchange.as_mut() else {
-        return Err(busy());
-    };
+    // An abandoned exchange finishes in the background, so that its connection can be reused. A new connection costs more than the
+    // rest of a response, unless that takes long.
+    let within = shared.limits.drain_within;
+    let mut exchange = DropGuard::new(Box::pin(exchange.run(frame)), |exchange| {
+        if let Ok(runtime) = Handle::try_current() {
+            drop(runtime.spawn(timeout(within, exchange)));
+        }
+    });
     let left = shared.clock.remaining(deadline);
-    let Ok(response) = timeout(left, exchange).await else {
+    let Ok(response) = timeout(left, &mut *exchange).await else {
         return Err(PeerError::Deadline { peer: node });
     };
-    guard.exchange = None;
+    drop(DropGuard::dismiss(exchange));
     response
-}
-
-type Running = Pin<Box<dyn Future<Output = Result<PeerMessage, PeerError>> + Send>>;
-
-/// Lets an abandoned exchange finish in the background, so that its connection can be reused. A new connection costs more than the
-/// rest of a response, unless that takes long.
-struct DrainGuard {
-    within: Duration,
-    exchange: Option<Running>,
-}
-
-impl Drop for DrainGuard {
-    fn drop(&mut self) {
-        if let Some(exchange) = self.exchange.take()
-            && let Ok(runtime) = Handle::try_current()
-        {
-            drop(runtime.spawn(timeout(self.within, exchange)));
-        }
-    }
 }
 
 /// One request on its connection.

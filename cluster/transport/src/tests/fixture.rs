@@ -1,6 +1,7 @@
 //! Shared test fixtures: certificate authorities, nodes with a transport, and a scripted responder.
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,14 +124,6 @@ pub(super) struct ScriptedResponder {
     pub(super) early_bytes: tokio::sync::Semaphore,
 }
 
-struct NotifyOnDrop(Arc<Notify>);
-
-impl Drop for NotifyOnDrop {
-    fn drop(&mut self) {
-        self.0.notify_one();
-    }
-}
-
 impl ScriptedResponder {
     pub(super) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<(NodeId, PeerMessage)>) {
         let (taken, posts) = mpsc::unbounded_channel();
@@ -180,7 +173,7 @@ impl Responder for ScriptedResponder {
             match instruction {
                 Instruction::Echo => reply(request.payload),
                 Instruction::Wait => {
-                    let _on_drop = NotifyOnDrop(Arc::clone(&self.dropped));
+                    let _on_drop = DropGuard::new(Arc::clone(&self.dropped), |it| it.notify_one());
                     self.waiting.notify_one();
                     self.go.notified().await;
                     reply(request.payload)

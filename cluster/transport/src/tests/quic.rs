@@ -1,5 +1,6 @@
 //! Tests of the QUIC transport between two nodes: delivery and limits.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -364,7 +365,7 @@ async fn a_member_that_left_is_forgotten() {
     one.transport.forget(two.id);
     for _ in 0..2 {
         let event = timeout(WAIT, events.recv()).await.unwrap().unwrap();
-        assert!(matches!(event.change, ConnectionChange::Down { .. }));
+        assert_matches!(event.change, ConnectionChange::Down { .. });
     }
     assert!(one.transport.peers().iter().all(|peer| !peer.connected));
 }

@@ -3,7 +3,6 @@
 //! A streamed response consists of `token` events, followed by `done` with that same response or `error` with a problem. The
 //! events have the same format as those of `process`, so one client can read both.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -142,7 +141,7 @@ impl StreamingResponse {
             Some((event, (streaming, permit)))
         });
         let events = futures::stream::iter([first]).chain(rest);
-        Ok(response(events.map(Ok::<_, Infallible>)))
+        Ok(response(events.map(Ok::<_, !>)))
     }
 
     /// Returns the next event; `None` after the result or a failure.

@@ -1,7 +1,5 @@
 //! Text files in place of a JSON body: one as the body itself, or several in a `multipart/form-data` form.
 
-use std::convert::Infallible;
-
 use axum::http::{HeaderMap, StatusCode, header};
 use bytes::Bytes;
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
@@ -116,8 +114,7 @@ fn invalid(detail: impl Into<String>) -> Problem {
 async fn read_form(media_type: &str, body: Bytes) -> Result<Vec<File>, Problem> {
     let malformed = |error: multer::Error| invalid(format!("the form is malformed: {error}"));
     let boundary = multer::parse_boundary(media_type).map_err(malformed)?;
-    let mut form =
-        multer::Multipart::new(futures::stream::iter([Ok::<_, Infallible>(body)]), boundary);
+    let mut form = multer::Multipart::new(futures::stream::iter([Ok::<_, !>(body)]), boundary);
     let mut files = Vec::new();
     while let Some(part) = form.next_field().await.map_err(malformed)? {
         if files.len() == PARTS_MAX {

@@ -5,6 +5,7 @@
 //! If the actor dies, its tasks stop with it, and its next incarnation claims them again.
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -66,16 +67,6 @@ struct Running {
     attempt: u64,
     paused: watch::Sender<bool>,
     _task: AbortOnDropHandle<()>,
-}
-
-/// Notifies the actor when an attempt ends, however it ends.
-struct AttemptGuard(ActorRef<TaskMessage>, TaskId, u64);
-
-impl Drop for AttemptGuard {
-    fn drop(&mut self) {
-        // A dead actor no longer tracks the attempt, so the error is ignored.
-        let _dead = self.0.cast(TaskMessage::Ended(self.1, self.2));
-    }
 }
 
 impl Actor for TaskActor {
@@ -203,7 +194,11 @@ impl RunnerState {
 
     fn begin(&mut self, myself: &ActorRef<TaskMessage>, service: &str, row: &Row) {
         self.attempts += 1;
-        let guard = AttemptGuard(myself.clone(), row.id, self.attempts);
+        // The actor learns of an attempt's end, however it ends. A dead actor no longer tracks the attempt.
+        let ended = TaskMessage::Ended(row.id, self.attempts);
+        let guard = DropGuard::new(myself.clone(), |actor| {
+            let _dead = actor.cast(ended);
+        });
         let (paused, is_paused) = watch::channel(row.is_paused);
         let attempt = Attempt {
             tasks: self.tasks.clone(),

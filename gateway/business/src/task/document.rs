@@ -270,7 +270,7 @@ impl Writer {
     }
 
     fn request(&self, order: &FullOrder) -> Result<ProcessRequest, ProcessError> {
-        let words = Some(DOCUMENT_WORDS).filter(|_| !self.drafter.is_placeholder);
+        let words = (!self.drafter.is_placeholder).then_some(DOCUMENT_WORDS);
         let sampling = Sampling {
             tokens_max: Some(self.drafter.tokens_max(order.max_length, words)),
             temperature: order.temperature.unwrap_or(0.7),

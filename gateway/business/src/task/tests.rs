@@ -2,6 +2,7 @@
 //!
 //! The runners share a single-node cluster but have separate identities, so that one can be killed while the other continues.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
@@ -538,10 +539,7 @@ async fn a_rendered_file_has_the_text_of_the_record_that_comes_with_it() {
             .unwrap()
     };
     let outdated = completed_task(&fixture, write("Draft").await).await;
-    assert!(matches!(
-        outdated.files[1].payload,
-        Payload::Rendered { .. }
-    ));
+    assert_matches!(outdated.files[1].payload, Payload::Rendered { .. });
     tasks
         .edit(SERVICE, &outdated, &write("Offer").await, deadline)
         .await

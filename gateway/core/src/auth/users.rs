@@ -215,6 +215,8 @@ impl fmt::Debug for Users {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -272,6 +274,6 @@ mod tests {
         );
         assert_eq!(line("ana", &scopes, "short"), Err(UserError::Short));
         let wrong = line("ana", &["bul".to_owned()], "a long enough one");
-        assert!(matches!(wrong, Err(UserError::Scope(_))));
+        assert_matches!(wrong, Err(UserError::Scope(_)));
     }
 }

@@ -7,6 +7,7 @@
 //! The fields `RateLimit-Limit`, `-Remaining`, `-Reset` and `-Policy`: draft-ietf-httpapi-ratelimit-headers-07.
 
 use std::collections::BTreeMap;
+use std::fmt::NumBuffer;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -293,11 +294,11 @@ fn rate_limited(rate: Rate, allowance: Allowance) -> Problem {
 
 /// Adds the `RateLimit` headers to a response.
 fn add_rate_headers(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
-    let [mut requests, mut window] = [itoa::Buffer::new(); 2];
+    let (mut requests, mut window) = (NumBuffer::new(), NumBuffer::new());
     let policy = [
-        requests.format(rate.requests),
+        rate.requests.format_into(&mut requests),
         ";w=",
-        window.format(rate.window.as_secs()),
+        rate.window.as_secs().format_into(&mut window),
     ]
     .concat();
     headers.insert(LIMIT, HeaderValue::from(rate.requests));

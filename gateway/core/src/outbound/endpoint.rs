@@ -1,5 +1,6 @@
 //! Where a target's calls go: its URL, or one of the addresses behind it.
 
+use std::fmt::NumBuffer;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ impl Endpoint {
     pub(super) fn without_suffix(&self, suffix: &str) -> Self {
         let mut url = self.url.clone();
         let path = self.url.path().trim_end_matches('/');
-        url.set_path(path.strip_suffix(suffix).unwrap_or(path));
+        url.set_path(path.trim_suffix(suffix));
         Self {
             host: self.host.clone(),
             pinned: self.pinned,
@@ -109,7 +110,7 @@ impl Endpoint {
         let base = self.url.path().trim_end_matches('/');
         let host = self.url.authority();
         let mut head = Vec::with_capacity(512);
-        let mut digits = itoa::Buffer::new();
+        let mut digits = NumBuffer::new();
         for part in [
             method.as_str(),
             " ",
@@ -129,7 +130,7 @@ impl Endpoint {
         let agent = (!headers.contains_key(header::USER_AGENT))
             .then_some(("user-agent", USER_AGENT.as_bytes()));
         let length = (length > 0 || method == Method::POST)
-            .then(|| ("content-length", digits.format(length).as_bytes()));
+            .then(|| ("content-length", length.format_into(&mut digits).as_bytes()));
         for (name, value) in lines.chain(agent).chain(length) {
             for part in [name.as_bytes(), b": ", value, b"\r\n"] {
                 head.extend_from_slice(part);

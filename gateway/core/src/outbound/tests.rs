@@ -1,5 +1,6 @@
 //! Tests of outbound calls against servers on loopback: requests, retries, refusals and the circuit breaker.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::Router;
@@ -33,7 +34,7 @@ async fn respond(State(server): State<Server>, request: Request) -> Response {
     match request.uri().path() {
         "/base/flaky" => {
             let failures_left = &server.failures_left;
-            let fails = failures_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+            let fails = failures_left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
             });
             match fails {
@@ -112,7 +113,7 @@ async fn a_call_goes_below_its_target_and_shows_its_token() {
 
     std::fs::write(&file, "two words").unwrap();
     let wrong = Target::new("peer", &with_token, clock, Entropy::seeded(1));
-    assert!(matches!(wrong, Err(TargetError::Token { .. })));
+    assert_matches!(wrong, Err(TargetError::Token { .. }));
 }
 
 #[tokio::test]

@@ -3,7 +3,6 @@
 //! hyper's header timer starts only once the protocol is known, so it would never close a silent connection. The timeouts are
 //! therefore enforced here, for both HTTP versions.
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -262,7 +261,7 @@ async fn handle_request(
     deadline: Deadline,
     in_progress: InProgress,
     timeout: (Clock, Duration),
-) -> Result<Response<ResponseBody>, Infallible> {
+) -> Result<Response<ResponseBody>, !> {
     let mut request = request.map(Body::new);
     request.extensions_mut().insert(Peer(peer));
     request.extensions_mut().insert(deadline);

@@ -1,5 +1,6 @@
 //! Tests of admission control together with the gateway actor, without a model.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, poll_immediate};
@@ -332,7 +333,7 @@ async fn admitted_requests_finish_in_time() {
     while let Some(result) = pending.next().await {
         match result {
             Ok(permit) => running.push(permit),
-            Err(error) => assert!(matches!(error, ProcessError::TooLate { .. }), "{error}"),
+            Err(error) => assert_matches!(error, ProcessError::TooLate { .. }, "{error}"),
         }
         if running.len() == 2 || (pending.is_empty() && !running.is_empty()) {
             clock.advance(SECOND);
@@ -401,10 +402,7 @@ async fn a_full_model_has_a_queue_of_its_own_and_follows_its_servers() {
     let running = enter("full", 1).await.unwrap();
     let queued = tokio::spawn(enter("full", 1));
     eventually(|| node.queued() == 1).await;
-    assert!(matches!(
-        enter("full", 1).await,
-        Err(ProcessError::Busy { .. })
-    ));
+    assert_matches!(enter("full", 1).await, Err(ProcessError::Busy { .. }));
     assert!(enter("other", 1).await.is_ok());
     let grown = enter("full", 3).await.unwrap();
     drop((running, queued.await.unwrap().unwrap(), grown));

@@ -6,7 +6,6 @@
 //! # Source
 //! WHATWG HTML, section 9.2 "Server-sent events".
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -83,7 +82,7 @@ pub(crate) fn events<W: EventWriter>(
     first: ProcessEvent,
     stream: ProcessStream,
     mut writer: W,
-) -> impl Stream<Item = Result<Event, Infallible>> + Send {
+) -> impl Stream<Item = Result<Event, !>> + Send {
     let ended = matches!(first, ProcessEvent::Done(_));
     let mut events = writer.open();
     events.extend(writer.write(first));
@@ -97,7 +96,7 @@ pub(crate) fn events<W: EventWriter>(
         |(mut events, mut rest)| async move {
             loop {
                 if let Some(event) = events.next() {
-                    return Some((Ok::<_, Infallible>(event), (events, rest)));
+                    return Some((Ok::<_, !>(event), (events, rest)));
                 }
                 events = rest.more().await?.into_iter();
             }
@@ -135,7 +134,7 @@ impl<W: EventWriter> StreamState<W> {
 }
 
 /// The response that sends these events.
-pub fn response(body: impl Stream<Item = Result<Event, Infallible>> + Send + 'static) -> Response {
+pub fn response(body: impl Stream<Item = Result<Event, !>> + Send + 'static) -> Response {
     let keep_alive = KeepAlive::new().interval(SILENCE_MAX);
     let mut response = Sse::new(body).keep_alive(keep_alive).into_response();
     let headers = response.headers_mut();

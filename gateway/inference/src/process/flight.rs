@@ -355,6 +355,8 @@ impl Drop for Subscription {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -413,8 +415,8 @@ mod tests {
         assert!(!lead.has_capacity());
         lead.capacity(Duration::from_millis(1)).await;
         lead.push("y");
-        assert!(matches!(reading.next().await, Ok(Progress::Delta(it)) if it == b"y"));
-        assert!(matches!(stopped.next().await, Err(ProcessError::Lost)));
+        assert_matches!(reading.next().await, Ok(Progress::Delta(it)) if it == b"y");
+        assert_matches!(stopped.next().await, Err(ProcessError::Lost));
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@
 mod fake;
 mod quota;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -647,10 +648,7 @@ async fn a_batch_computes_equal_requests_once_and_fails_each_for_itself() {
     assert_eq!((text(3), text(5)), (text(0), text(0)));
     assert_eq!(text(1), rig.run_ok("a", request("two")).await.text());
     assert_eq!(text(4), rig.run_ok("a", request("three")).await.text());
-    assert!(matches!(
-        outcomes[2],
-        Err(ProcessError::PromptTooLong { .. })
-    ));
+    assert_matches!(outcomes[2], Err(ProcessError::PromptTooLong { .. }));
     let coalesced = |index: usize| outcomes[index].as_ref().unwrap().coalesced;
     assert_eq!(
         (coalesced(0), coalesced(3), coalesced(5)),

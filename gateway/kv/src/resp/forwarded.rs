@@ -7,6 +7,8 @@
 //! [service, database, policy, ack is disk, [[arguments, script]*], [[database, key, version]*], [[database, key]*]]
 //! ```
 
+use std::iter;
+
 use bytes::{Buf as _, BufMut as _, Bytes};
 use ultrakv_actors::Deadline;
 use ultrakv_cluster::EntryAck;
@@ -49,9 +51,9 @@ fn put(out: &mut Vec<u8>, reply: &Reply) {
         Reply::Packed(bytes) => (b'k', bytes),
         Reply::Pieces(pieces) => (b'$', &pieces.concat()),
         Reply::Integer(number) => {
-            return out.extend([b':'].into_iter().chain(number.to_be_bytes()));
+            return out.extend(iter::once(b':').chain(number.to_be_bytes()));
         }
-        Reply::Double(number) => return out.extend([b','].into_iter().chain(number.to_be_bytes())),
+        Reply::Double(number) => return out.extend(iter::once(b',').chain(number.to_be_bytes())),
         Reply::Boolean(flag) => return out.put_u8(if *flag { b't' } else { b'f' }),
         Reply::Null => return out.put_u8(b'_'),
         Reply::NullArray => return out.put_u8(b'n'),
@@ -353,7 +355,7 @@ mod tests {
             EntryAck::Disk,
             &Transaction::new(2, &commands, &watched),
         );
-        let messages = std::iter::once(pack(&request)).chain(outcomes().map(pack_response));
+        let messages = iter::once(pack(&request)).chain(outcomes().map(pack_response));
         let lines = Vec::from_iter(messages.map(|it| it.escape_ascii().to_string()));
         assert_eq!(
             lines.join("\n"),

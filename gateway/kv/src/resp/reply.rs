@@ -101,7 +101,7 @@ impl Reply {
             Self::Bulk(bytes) => output.string(b'$', &[bytes]),
             Self::Pieces(pieces) => output.string(b'$', &pieces),
             Self::Packed(packed) => {
-                output.number(b'*', unpacked(&packed).count());
+                output.length(b'*', unpacked(&packed).count());
                 unpacked(&packed).for_each(|it| output.string(b'$', &[it]));
             }
             Self::Verbatim(text) if is_resp3 => output.string(b'=', &["txt:".into(), text.into()]),
@@ -110,10 +110,10 @@ impl Reply {
             Self::Null => output.line(b'$', "-1"),
             Self::NullArray => output.line(b'*', "-1"),
             Self::Pairs(items) if is_resp3 => {
-                output.number(b'*', items.len() / 2);
+                output.length(b'*', items.len() / 2);
                 for (index, item) in items.into_iter().enumerate() {
                     if index % 2 == 0 {
-                        output.number(b'*', 2);
+                        output.length(b'*', 2);
                     }
                     item.encode(output, is_resp3);
                 }
@@ -133,7 +133,7 @@ pub(super) fn unpacked(packed: &Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 fn list(output: &mut Output, marker: u8, count: usize, items: Vec<Reply>, is_resp3: bool) {
-    output.number(marker, count);
+    output.length(marker, count);
     for item in items {
         item.encode(output, is_resp3);
     }

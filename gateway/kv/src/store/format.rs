@@ -248,7 +248,7 @@ const fn reserve_mark(uses_reserve: bool) -> &'static [u8] {
 }
 
 fn unmarked(value: &Bytes) -> Bytes {
-    value.slice_ref(value.strip_prefix(RESERVE_MARK).unwrap_or(value))
+    value.slice_ref(value.trim_prefix(RESERVE_MARK))
 }
 
 fn body(value: &Bytes, kind: u8) -> Option<Bytes> {

@@ -288,7 +288,7 @@ fn take_event(buffer: &mut Vec<u8>) -> Option<String> {
         let data: Vec<&str> = event
             .lines()
             .filter_map(|line| line.strip_prefix("data:"))
-            .map(|data| data.strip_prefix(' ').unwrap_or(data))
+            .map(|data| data.trim_prefix(' '))
             .collect();
         // Comments, which keep a connection alive, carry no data.
         if !data.is_empty() {

@@ -194,6 +194,8 @@ impl Expected {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -207,14 +209,8 @@ mod tests {
         assert!(expected.check(None).is_ok(), "it was never written");
         expected.written("one".to_owned());
         assert!(expected.check(some("one")).is_ok());
-        assert!(matches!(
-            expected.check(None),
-            Err(EntryCheckError::Wrong(_))
-        ));
-        assert!(matches!(
-            expected.check(some("two")),
-            Err(EntryCheckError::Wrong(_))
-        ));
+        assert_matches!(expected.check(None), Err(EntryCheckError::Wrong(_)));
+        assert_matches!(expected.check(some("two")), Err(EntryCheckError::Wrong(_)));
         expected.in_doubt = some("two");
         assert!(expected.check(some("one")).is_ok());
         assert!(expected.check(some("two")).is_ok());

@@ -209,6 +209,6 @@ fn is_latin(letter: char) -> bool {
 }
 
 fn starts_with_figure(text: &str) -> bool {
-    let amount = text.strip_prefix(['€', '$', '£']).unwrap_or(text);
+    let amount = text.trim_prefix(['€', '$', '£']);
     amount.starts_with(is_digit)
 }

@@ -64,7 +64,7 @@ impl<'a> SlideWriter<'a> {
                     self.open_text(
                         "Content",
                         &[("idx", "1")],
-                        Some(frame).filter(|_| shapes.len() > 1),
+                        (shapes.len() > 1).then_some(frame),
                     );
                     self.body(paragraphs, None);
                 }

@@ -2,13 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use harfrust::{Direction, FontRef, ShapeOptions, ShaperData, UnicodeBuffer};
+use harfrust::{Buffer, Direction, GlyphId, ShapeOptions, ShaperFont};
 use krilla::text::Font;
-use skrifa::charmap::Charmap;
-use skrifa::instance::{LocationRef, Size};
-use skrifa::metrics::GlyphMetrics;
-use skrifa::{GlyphId, MetadataProvider as _};
-use ultrakv_base::to_usize;
+use ultrakv_base::{DebugUnwrap as _, to_usize};
 
 use crate::export::block::{Block, Span, TextStyle, walk};
 use crate::export::document::Document;
@@ -24,13 +20,10 @@ const HEBREW: &[u8] = include_bytes!("../../../fonts/NotoSansHebrew-Regular.ttf"
 
 /// A loaded font face.
 pub(crate) struct Typeface {
-    characters: Charmap<'static>,
-    metrics: GlyphMetrics<'static>,
+    tables: harfrust::Font,
     /// The same face as a font of the PDF writer.
     pub(crate) font: Font,
     units_per_em: f32,
-    tables: FontRef<'static>,
-    shaping: ShaperData,
 }
 
 /// Selects a font face.
@@ -81,27 +74,21 @@ impl Style {
 
 impl Typeface {
     fn load(bytes: &'static [u8]) -> Result<Self, ExportError> {
-        let failed = |reason: &str| ExportError::Writer {
+        let failed = || ExportError::Writer {
             format: "pdf",
-            reason: reason.to_owned(),
+            reason: "a bundled font failed to load".to_owned(),
         };
-        let font =
-            Font::new(bytes.into(), 0).ok_or_else(|| failed("a bundled font failed to load"))?;
-        let tables = FontRef::new(bytes).map_err(|error| failed(&error.to_string()))?;
-        let overall = tables.metrics(Size::unscaled(), LocationRef::default());
+        let tables = harfrust::Font::new(bytes, 0).ok_or_else(failed)?;
         Ok(Self {
-            characters: tables.charmap(),
-            metrics: tables.glyph_metrics(Size::unscaled(), LocationRef::default()),
-            font,
-            units_per_em: f32::from(overall.units_per_em),
-            shaping: ShaperData::new(&tables),
+            font: Font::new(bytes.into(), 0).ok_or_else(failed)?,
+            units_per_em: f32::from(tables.units_per_em()),
             tables,
         })
     }
 
     fn glyph(&self, letter: char) -> Option<(GlyphId, f32)> {
-        let glyph = self.characters.map(letter)?;
-        let advance = self.metrics.advance_width(glyph)?;
+        let glyph = self.tables.charmap().map_unicode(letter)?;
+        let advance = self.tables.glyph_metrics().h_advance(glyph);
         Some((glyph, advance / self.units_per_em))
     }
 }
@@ -134,7 +121,7 @@ impl Fonts {
     /// The glyphs of a word with its letters joined and its marks positioned, in reading order.
     pub(crate) fn shape(&self, style: Style, word: &str, is_rtl: bool) -> Vec<Glyph> {
         let face = self.face(style);
-        let mut buffer = UnicodeBuffer::new();
+        let mut buffer = Buffer::new();
         buffer.push_str(word);
         buffer.set_direction(if is_rtl {
             Direction::RightToLeft
@@ -142,10 +129,11 @@ impl Fonts {
             Direction::LeftToRight
         });
         buffer.guess_segment_properties();
-        let shaper = face.shaping.shaper(&face.tables).build();
-        let shaped = shaper.shape(buffer, ShapeOptions::new());
+        let shaper = ShaperFont::new(&face.tables);
+        // Shaping fails only for a buffer that has no direction or is shaped already.
+        harfrust::shape(&shaper, &mut buffer, ShapeOptions::new()).debug_unwrap_or(());
         let em = |units: i32| f32::from(i16::try_from(units).unwrap_or(0)) / face.units_per_em;
-        let pairs = shaped.glyph_infos().iter().zip(shaped.glyph_positions());
+        let pairs = buffer.glyph_infos().iter().zip(buffer.glyph_positions());
         let mut glyphs = Vec::from_iter(pairs.map(|(info, position)| Glyph {
             style,
             id: info.glyph_id,

@@ -49,10 +49,7 @@ impl<'a> Amount<'a> {
             .and_then(|it| it.strip_prefix(MINUS));
         let suffix = without_cents.unwrap_or(after).trim_start_matches(SPACES);
         // As in `MXN $`.
-        let code = prefix
-            .strip_suffix('$')
-            .unwrap_or(prefix)
-            .trim_end_matches(SPACES);
+        let code = prefix.trim_suffix('$').trim_end_matches(SPACES);
         let is_known = |unit: &str| {
             unit.is_empty()
                 || CURRENCIES

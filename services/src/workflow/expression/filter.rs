@@ -143,7 +143,7 @@ impl Evaluator<'_> {
                     16 => "0x",
                     _ => "",
                 };
-                let digits = text.strip_prefix(prefix).unwrap_or(text);
+                let digits = text.trim_prefix(prefix);
                 i128::from_str_radix(digits, base).ok().map(Number::integer)
             }
             None => Number::parse(text).or_else(|| Number::from_f64(text.parse().ok()?)),

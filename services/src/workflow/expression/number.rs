@@ -51,7 +51,7 @@ impl Number {
     /// Reads a plain decimal number: digits, with an optional sign and decimal point.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
-        let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+        let unsigned = text.trim_prefix(['+', '-']);
         let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_digit());
         if !unsigned.splitn(2, '.').all(is_digits) {
             return None;

@@ -1,5 +1,7 @@
 //! Checks each effect against the naive model.
 
+use std::assert_matches;
+
 use super::super::*;
 use super::{
     Held, KEYS, KnownBlock, Player, Step, chain_to, end_of, header_of, pages_of, parent_of,
@@ -286,13 +288,13 @@ impl Player {
             return;
         }
         let Some((block, of, _)) = self.reservations.remove(&id) else {
-            assert!(matches!(
+            assert_matches!(
                 effect,
                 Effect::Refused {
                     why: PutRefusal::Gone,
                     ..
                 }
-            ));
+            );
             return;
         };
         let is_refused = matches!(

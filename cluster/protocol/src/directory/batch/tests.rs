@@ -1,5 +1,7 @@
 //! Tests that batches round-trip and that all other bytes are rejected.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -198,5 +200,5 @@ fn every_error_has_its_own_name_and_a_hint() {
             .all(|error| !error.hint().is_empty() && !error.to_string().is_empty())
     );
     let too_long = decode(&sealed(&vec![0; BATCH_BYTES_MAX])).unwrap_err();
-    assert!(matches!(too_long, BatchError::Length { .. }));
+    assert_matches!(too_long, BatchError::Length { .. });
 }

@@ -1,6 +1,7 @@
 //! Tests that slot changes need the current epoch and that ended incarnations leave their sets, including random tests of the
 //! invariants.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -76,7 +77,7 @@ impl Rig {
 
     fn stale(&mut self, command: &Command, epoch: u64) {
         let outcome = self.apply(command);
-        assert!(matches!(outcome, Outcome::Stale(_)), "{outcome:?}");
+        assert_matches!(outcome, Outcome::Stale(_));
         assert_eq!(outcome.ownership().unwrap().epoch, Epoch(epoch));
     }
 }
@@ -184,10 +185,7 @@ fn a_node_that_is_down_leaves_the_sets_of_others_and_keeps_what_it_alone_holds()
         MemberState::Down,
         MemberState::Up,
     ));
-    assert!(matches!(
-        rig.apply(&down),
-        Outcome::Stale(Present::Member(_))
-    ));
+    assert_matches!(rig.apply(&down), Outcome::Stale(Present::Member(_)));
     rig.set(&change(1, 1, &[one]), 2, &[one]);
     // A change that it proposed before going down again is applied, and it then leaves the set.
     rig.mark_down(incarnation(1, 1));

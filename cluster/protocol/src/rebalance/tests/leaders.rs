@@ -1,5 +1,7 @@
 //! Tests of leader changes during jobs: each new leader continues from the metadata.
 
+use std::assert_matches;
+
 use super::*;
 
 /// The final state of the scenario.
@@ -95,11 +97,9 @@ fn late_commands_of_a_former_leader_are_harmless() {
     let plan = rig.state.view().slots().plan();
     for command in &former {
         let outcome = rig.apply(command);
-        assert!(
-            matches!(
-                outcome,
-                Outcome::Stale(_) | Outcome::Refused(_) | Outcome::Applied(Done::Already)
-            ),
+        assert_matches!(
+            outcome,
+            Outcome::Stale(_) | Outcome::Refused(_) | Outcome::Applied(Done::Already),
             "{command:?}: {outcome:?}"
         );
     }

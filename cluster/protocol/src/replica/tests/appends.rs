@@ -1,5 +1,7 @@
 //! Appends, and the versions of absent keys.
 
+use std::assert_matches;
+
 use ultrakv_cache::EntryClass;
 
 use super::fixture::{TestCluster, key, put};
@@ -84,8 +86,5 @@ fn the_version_of_an_absent_key_ends_with_a_write_and_a_delete_even_uncommitted(
     cluster.run_fault_free(100);
     let refused = SlotResponse::Refused(Refusal::Condition { version: None });
     assert_eq!(cluster.responses[&stale], refused);
-    assert!(matches!(
-        cluster.responses[&current],
-        SlotResponse::Done { .. }
-    ));
+    assert_matches!(cluster.responses[&current], SlotResponse::Done { .. });
 }

@@ -1,5 +1,7 @@
 //! Commits of several keys are applied as a whole or not at all.
 
+use std::assert_matches;
+
 use ultrakv_cache::EntryClass;
 
 use super::fixture::{TestCluster, key, put};
@@ -41,10 +43,7 @@ fn checks_see_earlier_writes_and_a_failed_one_changes_nothing() {
     let version = Some(version);
     let refused = SlotResponse::Refused(Refusal::Condition { version });
     assert_eq!(cluster.responses[&second], refused);
-    assert!(matches!(
-        cluster.responses[&check],
-        SlotResponse::Done { .. }
-    ));
+    assert_matches!(cluster.responses[&check], SlotResponse::Done { .. });
     assert_eq!(values(&cluster, 1), [1, 2]);
     cluster.check_agreement();
 

@@ -1,5 +1,7 @@
 //! Property tests: events in a random order, then a fault-free period in which the replicas must converge.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::fixture::{TestCluster, key, put};
@@ -100,8 +102,9 @@ pub(super) fn run(cluster: &mut TestCluster, steps: Vec<Step>) {
         let read = cluster.request(owner, key(number), Op::Get);
         cluster.run_fault_free(60);
         let response = &cluster.responses[&read];
-        assert!(
-            matches!(response, SlotResponse::Found(_)),
+        assert_matches!(
+            response,
+            SlotResponse::Found(_),
             "the owner answers: {response:?}"
         );
     }

@@ -1,5 +1,7 @@
 //! Scripted replication scenarios, each with a fixed order of events.
 
+use std::assert_matches;
+
 use ultrakv_cache::Now;
 
 use super::fixture::{TIMING, TestCluster, key, put};
@@ -98,10 +100,7 @@ fn conditions_are_decided_against_writes_before_them() {
     assert_eq!(value(&mut cluster, 0, 1), Some(3));
     let swap = put(4, OnlyIf::Version(version.0), None);
     done(&call(&mut cluster, 0, 1, swap.clone()));
-    assert!(matches!(
-        call(&mut cluster, 0, 1, swap),
-        SlotResponse::Refused(_)
-    ));
+    assert_matches!(call(&mut cluster, 0, 1, swap), SlotResponse::Refused(_));
     let delete = Op::Delete {
         only_if: OnlyIf::Present,
     };
@@ -119,12 +118,12 @@ fn promoted_member_keeps_acknowledged_writes_and_the_old_owner_serves_nothing() 
     cluster.deliver(0, false); // One follower has it prepared.
     cluster.depose(0);
     let stale = cluster.request(0, key(1), Op::Get);
-    assert!(matches!(
+    assert_matches!(
         cluster.responses[&stale],
         SlotResponse::Retry(Delay::Behind)
-    ));
+    );
     cluster.run_fault_free(200);
-    assert!(matches!(cluster.responses[&unknown], SlotResponse::Unknown));
+    assert_matches!(cluster.responses[&unknown], SlotResponse::Unknown);
     let owner = cluster.owner();
     assert_ne!(owner, 0);
     assert_eq!(value(&mut cluster, owner, 1), Some(1));

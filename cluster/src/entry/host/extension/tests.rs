@@ -1,5 +1,6 @@
 //! Tests of the shard extension without a shard actor or timers: which work a step does, and which it defers.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -238,10 +239,7 @@ async fn tenure_regained_within_a_step_does_not_serve_lost_slots() {
     *fixture.raft.before_check.lock() = Some(lost);
     assert_eq!(fixture.get(3), SlotResponse::Retry(Delay::NoTenure));
     let response = fixture.get(3);
-    assert!(
-        matches!(&response, SlotResponse::Moved(to) if to.epoch == Epoch(2)),
-        "{response:?}"
-    );
+    assert_matches!(&response, SlotResponse::Moved(to) if to.epoch == Epoch(2));
 }
 
 fn put(ttl_ms: Option<u64>) -> Op {
@@ -265,24 +263,24 @@ async fn window_has_each_response_at_once_and_completes_with_the_last() {
         mut completion,
     } = fixture.submit(vec![(3, Op::Get), (5, put(None)), (4, Op::Get)]);
     assert!(completion.try_recv().is_err(), "the follower is silent");
-    assert!(matches!(responses.lock()[..], [Some(_), None, Some(_)]));
+    assert_matches!(responses.lock()[..], [Some(_), None, Some(_)]);
 
     // A later window does not wait for it.
     let written = fixture.run(3, put(None));
-    assert!(matches!(written, SlotResponse::Done { existed: false, .. }));
-    assert!(matches!(fixture.get(3), SlotResponse::Found(Some(_))));
+    assert_matches!(written, SlotResponse::Done { existed: false, .. });
+    assert_matches!(fixture.get(3), SlotResponse::Found(Some(_)));
 
     fixture.host.learn([slot_state(5, 2, 2)]);
     fixture.step(Vec::new());
     completion.try_recv().unwrap();
-    assert!(matches!(
+    assert_matches!(
         responses.lock()[..],
         [
             Some(SlotResponse::Found(None)),
             Some(SlotResponse::Unknown),
             Some(SlotResponse::Moved(_))
         ]
-    ));
+    );
 }
 
 #[tokio::test]
@@ -295,7 +293,7 @@ async fn nothing_is_read_after_expiry_loss_of_tenure_or_a_purge() {
     *fixture.raft.has_expired.lock() = true;
     assert_eq!(fixture.get(4), SlotResponse::Retry(Delay::NoTenure));
     *fixture.raft.has_expired.lock() = false;
-    assert!(matches!(fixture.get(4), SlotResponse::Found(Some(_))));
+    assert_matches!(fixture.get(4), SlotResponse::Found(Some(_)));
     fixture.host.shared().slot_states.retire(DomainTag([0; 16]));
     assert_eq!(fixture.get(4), SlotResponse::Found(None));
     let refused = fixture.run(4, put(None));

@@ -1,7 +1,6 @@
 //! The tasks that sync, compact and close the entry log.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -164,7 +163,7 @@ impl EntryHost {
         }
     }
 
-    async fn compact_when_due(&self, log: &Arc<EntryLog>) -> Infallible {
+    async fn compact_when_due(&self, log: &Arc<EntryLog>) -> ! {
         let clock = &self.shared.links.clock;
         log.state.lock().compact_at = Some(clock.deadline(COMPACT_AGAIN));
         loop {

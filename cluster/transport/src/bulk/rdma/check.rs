@@ -266,8 +266,8 @@ pub(super) fn pattern(shared: &Shared, rdma: &Rdma, bytes: u32) -> io::Result<By
     let mut pattern = rdma.pattern.lock();
     if pattern.is_empty() {
         let mut buffer = shared.buffers.take(length(PATTERN_BYTES))?;
-        for (word, number) in buffer.as_mut().chunks_exact_mut(8).zip(1_u64..) {
-            word.copy_from_slice(&number.to_le_bytes());
+        for (word, number) in buffer.as_mut().as_chunks_mut().0.iter_mut().zip(1_u64..) {
+            *word = number.to_le_bytes();
         }
         *pattern = buffer.into();
     }

@@ -1,6 +1,7 @@
 //! Test fixture: a listener with test routes, and a client that writes raw bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,17 +70,6 @@ struct Gate {
     release: watch::Receiver<bool>,
 }
 
-/// Notifies the test when a handler is dropped before it responds.
-struct Abandoned(Option<mpsc::UnboundedSender<&'static str>>);
-
-impl Drop for Abandoned {
-    fn drop(&mut self) {
-        if let Some(events) = self.0.take() {
-            let _ = events.send("abandoned");
-        }
-    }
-}
-
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Echo {
@@ -125,13 +115,15 @@ async fn who(caller: Caller) -> String {
 }
 
 async fn wait(Extension(mut gate): Extension<Gate>) -> &'static str {
-    let mut abandoned = Abandoned(Some(gate.events.clone()));
+    let abandoned = DropGuard::new(gate.events.clone(), |events| {
+        let _ = events.send("abandoned");
+    });
     gate.events.send("waiting").expect("the test listens");
     gate.release
         .wait_for(|released| *released)
         .await
         .expect("the rig lives");
-    abandoned.0 = None;
+    DropGuard::dismiss(abandoned);
     "released"
 }
 

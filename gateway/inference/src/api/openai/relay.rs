@@ -1,8 +1,6 @@
 //! The routes in front of model servers: a request goes to a server of its model as it was sent, and the response comes back as it
 //! arrives. Only the fields that routing and caching need are read; the server validates the rest.
 
-use std::convert::Infallible;
-
 use axum::body::Body;
 use axum::extract::{FromRequest as _, Request};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -338,7 +336,7 @@ fn events(
     first: Vec<u8>,
     stream: ProcessStream,
     mut rewriter: Rewriter,
-) -> impl Stream<Item = Result<Vec<u8>, Infallible>> {
+) -> impl Stream<Item = Result<Vec<u8>, !>> {
     let first = rewriter.events(first);
     let rest = stream::unfold(
         Some(Box::new((stream, rewriter))),
@@ -382,7 +380,7 @@ fn read_body(body: Bytes, raw: &mut RawRequest) -> Result<Option<String>, Proble
         raw.body = Object::without_fields(body);
         return Ok(None);
     }
-    let text = body.slice_ref(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body));
+    let text = body.slice_ref(body.trim_prefix("\u{feff}".as_bytes()));
     raw.body = Object::parse(text).or_else(|error| {
         parse_json::<IgnoredAny>(&body)?;
         Err(Problem::bad_request("field_invalid", error.to_string())

@@ -368,7 +368,7 @@ impl Fleet {
     pub(super) fn new(names: &[String], outbound: &Outbound) -> Result<Self, OutboundError> {
         let mut groups = Vec::new();
         for entry in names {
-            let name = entry.strip_prefix(PREFILL_PREFIX).unwrap_or(entry);
+            let name = entry.trim_prefix(PREFILL_PREFIX);
             groups.push(Group {
                 target: outbound.target(name)?.without_suffix("/v1"),
                 is_prefill: name != entry,

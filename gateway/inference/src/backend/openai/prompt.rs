@@ -74,7 +74,7 @@ fn without_unseen(json: &[u8]) -> Cow<'_, [u8]> {
     for (start, end) in spans {
         // Nothing lies between spans that overlap.
         let before = json.get(from..start).unwrap_or_default().trim_ascii_end();
-        kept.extend_from_slice(before.strip_suffix(b",").unwrap_or(before));
+        kept.extend_from_slice(before.trim_suffix(b","));
         from = from.max(end);
         // The first field of an object has its comma after it.
         if before.ends_with(b"{")

@@ -1,5 +1,6 @@
 //! Tests of token quotas: what a caller is charged, and what happens when the quota is used up.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -62,7 +63,7 @@ async fn caller_that_leaves_is_charged_for_the_tokens_computed_so_far() {
     let deadline = rig.clock.deadline(WITHIN);
     let opened = rig.processor.open(&caller, request(TEXT), deadline).await;
     let mut stream = opened.unwrap();
-    assert!(matches!(stream.next().await, Ok(ProcessEvent::Delta(_))));
+    assert_matches!(stream.next().await, Ok(ProcessEvent::Delta(_)));
     drop(stream);
     eventually(|| rig.store.tokens_charged.load(Ordering::SeqCst) > 21).await;
 }

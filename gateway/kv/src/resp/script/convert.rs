@@ -1,5 +1,7 @@
 //! Converts between replies and Lua values, by Redis's rules. `is_resp3` is the protocol that the script chose with `redis.setresp`.
 
+use std::fmt::NumBuffer;
+
 use bytes::Bytes;
 use mlua::{Lua, LuaString, Table, Value};
 
@@ -31,7 +33,7 @@ pub(super) fn to_args(
             Ok(Bytes::copy_from_slice(&bytes))
         }
         Value::Integer(number) => Ok(Bytes::copy_from_slice(
-            itoa::Buffer::new().format(number).as_bytes(),
+            number.format_into(&mut NumBuffer::new()).as_bytes(),
         )),
         Value::Number(number) => Ok(format_float(number).into()),
         _ => Err(Reply::error(
