@@ -85,6 +85,7 @@ def main() -> None:
         sections.setdefault(" ".join(text.split()), (text.strip("\n"), set()))[1].add(title)
     lines = ["The ultrakv binary contains the following third-party software. Each text follows the components that come with it."]
     lines += ["Where a component offers a choice of licences, as Zstandard does, it is used under one that is named in its heading."]
+    lines += ["The source of each Rust package is at https://crates.io/crates/NAME/VERSION."]
     for text, titles in sections.values():
         lines += ["", "=" * 100, *sorted(titles), "-" * 100, text]
     sys.stdout.buffer.write("\n".join([*lines, ""]).encode())
