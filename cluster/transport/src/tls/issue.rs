@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
 use ultrakv_actors::UnixMs;
 
@@ -38,7 +38,7 @@ impl Authority {
     /// # Errors
     /// If the underlying cryptography library fails.
     pub fn create(cluster: ClusterName, now: UnixMs) -> Result<(Self, Issued), CertsError> {
-        let key = KeyPair::generate().map_err(crypto_error)?;
+        let key = generate_key()?;
         let key_pem = key.serialize_pem();
         let authority = Self::restore(cluster, key)?;
         let cert_pem = authority.certify(now)?;
@@ -73,7 +73,7 @@ impl Authority {
     /// # Errors
     /// If the underlying cryptography library fails.
     pub fn issue(&self, subject: &Subject, days: u32, now: UnixMs) -> Result<Issued, CertsError> {
-        let key = KeyPair::generate().map_err(crypto_error)?;
+        let key = generate_key()?;
         let mut params = params(subject, &self.cluster)?;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -132,5 +132,23 @@ fn set_validity(params: &mut CertificateParams, now: UnixMs, days: u32) {
 fn crypto_error(error: impl std::fmt::Display) -> CertsError {
     CertsError::Crypto {
         reason: error.to_string(),
+    }
+}
+
+/// rcgen's default is P-384, with which every handshake takes longer.
+fn generate_key() -> Result<KeyPair, CertsError> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(crypto_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_on_the_curve_p256() {
+        let cluster = ClusterName::parse("test").unwrap();
+        let (_, issued) = Authority::create(cluster, UnixMs(1 << 40)).unwrap();
+        let key = KeyPair::from_pem(&issued.key_pem).unwrap();
+        assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
     }
 }

@@ -5,7 +5,7 @@ mod issuer;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, EncodingKey};
-use rcgen::KeyPair;
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::json;
 use ultrakv_actors::clock::Clock;
 
@@ -23,7 +23,7 @@ impl Fixture {
     fn new() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("issuer.pem");
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         std::fs::write(&path, key.public_key_pem()).expect("written");
         let settings = AuthSettings {
             jwt_keys: Some(path.display().to_string()),
@@ -187,7 +187,7 @@ fn forged_token_is_refused_regardless_of_its_header() {
             "{algorithm}"
         );
     }
-    let other_key = KeyPair::generate().expect("a key");
+    let other_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
     assert_eq!(
         fixture.check(&sign(&other_key, &claims())),
         Err("jwt_refused")
