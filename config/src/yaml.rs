@@ -119,15 +119,30 @@ fn parse(text: &str, levels_max: usize) -> Result<Option<Spanned<Node>>, serde_s
     serde_saphyr::from_str_with_options(text, options)
 }
 
-/// Reads a number or a boolean of a profile. As in settings, it may be quoted.
+/// Reads a boolean or a number of a profile. As in settings, it may be quoted.
 pub(crate) fn unquoted<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: DeserializeOwned,
 {
+    parse_scalar(&String::deserialize(deserializer)?)
+}
+
+/// As [`unquoted`], for a value that may be `null`.
+pub(crate) fn unquoted_option<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: DeserializeOwned,
+{
     let text = Option::<String>::deserialize(deserializer)?;
-    serde_saphyr::from_str(text.as_deref().unwrap_or("null"))
-        .map_err(|error| D::Error::custom(error.without_snippet()))
+    text.as_deref().map(parse_scalar).transpose()
+}
+
+fn parse_scalar<T: DeserializeOwned, E: serde::de::Error>(text: &str) -> Result<T, E> {
+    serde_saphyr::from_str(text).map_err(|_| {
+        let expected = std::any::type_name::<T>();
+        E::custom(format_args!("invalid {expected}"))
+    })
 }
 
 /// Returns the parser's message without its "at line, column" suffix, which the origin already gives.

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::LocalizedText;
-use crate::yaml::unquoted;
+use crate::yaml::{unquoted, unquoted_option};
 
 /// The definitions of a request's fields, by name.
 pub type Fields = BTreeMap<String, Field>;
@@ -58,22 +58,22 @@ pub struct Field {
     #[serde(default)]
     pub not_built: Vec<String>,
     /// Minimum length of a string, in characters.
-    #[serde(default, deserialize_with = "unquoted")]
+    #[serde(default, deserialize_with = "unquoted_option")]
     pub min_length: Option<u32>,
     /// Maximum length of a string, in characters.
-    #[serde(default, deserialize_with = "unquoted")]
+    #[serde(default, deserialize_with = "unquoted_option")]
     pub max_length: Option<u32>,
     /// Minimum value of a number.
-    #[serde(default, deserialize_with = "unquoted")]
+    #[serde(default, deserialize_with = "unquoted_option")]
     pub minimum: Option<f64>,
     /// Maximum value of a number.
-    #[serde(default, deserialize_with = "unquoted")]
+    #[serde(default, deserialize_with = "unquoted_option")]
     pub maximum: Option<f64>,
     /// Fewest items of a list.
-    #[serde(default, deserialize_with = "unquoted")]
+    #[serde(default, deserialize_with = "unquoted_option")]
     pub min_items: Option<u32>,
     /// Most items of a list.
-    #[serde(default, deserialize_with = "unquoted")]
+    #[serde(default, deserialize_with = "unquoted_option")]
     pub max_items: Option<u32>,
     /// Type of a list's items; any if `None`.
     #[serde(default)]

@@ -14,7 +14,7 @@ use crate::problem::{Origin, Problem};
 use crate::settings::{ADMIN_SERVICE, DEFAULT_SERVICE};
 use crate::suggest::closest;
 use crate::value::Kind;
-use crate::yaml::{PROFILE_LEVELS_MAX, plain_reason, unquoted};
+use crate::yaml::{PROFILE_LEVELS_MAX, plain_reason, unquoted, unquoted_option};
 
 /// Bounds of a stored response's TTL: one second to one year.
 const TTL: Kind = Kind::Time {
@@ -67,7 +67,7 @@ struct RawRoute {
     with: Value,
     #[serde(default)]
     answer: Value,
-    #[serde(default, deserialize_with = "unquoted")]
+    #[serde(default, deserialize_with = "unquoted_option")]
     status: Option<u16>,
 }
 

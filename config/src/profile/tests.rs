@@ -103,6 +103,7 @@ fn invalid_key_is_reported_with_location_and_suggestion() {
         "is not a valid service name",
     );
     check("maxLength: 9", "maxLength: nine", "8:46", "invalid u32");
+    check("maxLength: 9", "maxLength: '~'", "8:46", "invalid u32");
     check("required: true", "required: ''", "8:29", "invalid bool");
     check("POST /echo", "PAST /echo", "6:", "is not a route");
     check("/{id}", "/{id", "6:", "is not a valid route path");

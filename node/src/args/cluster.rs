@@ -208,7 +208,7 @@ fn throttle(text: &str) -> Result<Throttle, String> {
     if text == "none" {
         return Ok(Throttle::NodeDefault);
     }
-    match text.parse::<bytesize::ByteSize>().map(|size| size.as_u64()) {
+    match super::policy::size(text) {
         Ok(0) => Err("a throttle of 0 would stall the job: cancel it instead".to_owned()),
         Ok(bytes) => Ok(Throttle::Bytes(bytes)),
         Err(_) => Err("expected bytes per second, such as 20MiB, or `none`".to_owned()),

@@ -60,7 +60,8 @@ pub(crate) struct BudgetArguments {
 pub(crate) struct Tokens(pub(crate) Option<u64>);
 
 pub(super) fn size(text: &str) -> Result<u64, String> {
-    let size = text.parse::<bytesize::ByteSize>();
+    let spaced = text.replace(char::is_whitespace, " ");
+    let size = spaced.parse::<bytesize::ByteSize>();
     size.map(|size| size.as_u64())
         .map_err(|_| "expected a number of bytes, such as 2GiB".to_owned())
 }
