@@ -166,6 +166,8 @@ fn cache_is_shared_with_the_python_client() {
                 command.env(name, value);
             }
         }
+        // The client fails on a timeout of more than 24 days, which the caller may have set.
+        command.env_remove("HF_HUB_ETAG_TIMEOUT");
         let output = command.env("HF_HUB_OFFLINE", offline).output();
         let output = output.expect("python runs");
         let err = String::from_utf8_lossy(&output.stderr);
