@@ -18,6 +18,6 @@ sys.path.extend(str(pathlib.Path(__file__).resolve().parents[1] / folder) for fo
 
 from .cache import Cache
 from .engine import Engine, WrongPagesError
-from .models import LLAMA_8B, LLAMA_70B
+from .models import DEEPSEEK_V4, GEMMA_3, GEMMA_4, KIMI_K3, LLAMA_8B, LLAMA_70B, QWEN_3_5
 
-__all__ = ["LLAMA_8B", "LLAMA_70B", "Cache", "Engine", "WrongPagesError"]
+__all__ = ["DEEPSEEK_V4", "GEMMA_3", "GEMMA_4", "KIMI_K3", "LLAMA_8B", "LLAMA_70B", "QWEN_3_5", "Cache", "Engine", "WrongPagesError"]

@@ -16,7 +16,7 @@ SMALL_PIECE_BYTES = 256 * KIB
 
 
 class Cache:
-    """Each node stands for `gib` GiB. One byte stands for `scale`, a power of two.
+    """Each node stands for `gib` GiB. One byte stands for `scale`, which should divide the size of a head.
 
     `settings` go into the section `cache`, and `sections` are further ones. `environment` has more variables for the nodes.
     Engines without UltraKV's connector need no nodes. Each member of a cluster gets a folder in `memory_folder`.

@@ -14,9 +14,9 @@ from vllm.model_executor.models import registry
 from vllm.platforms.cpu import CpuPlatform
 from vllm.v1.worker.gpu import kv_connector
 
-from .engine import ULTRAKV
+from .engine import MOONCAKE, ULTRAKV
 from .executor import PacedExecutor
-from .models import HEAD_SIZE, KV_HEADS, PAGE_TOKENS
+from .models import PAGE_TOKENS
 
 CONTEXT_TOKENS = 131_072
 OFFLOAD_BYTES = 256 << 30
@@ -26,16 +26,7 @@ LOCKSTEP_TIMEOUT_FACTOR = 60
 
 
 def _model_folder(setup):
-    description = {
-        "architectures": ["LlamaForCausalLM"],
-        "model_type": "llama",
-        "dtype": "bfloat16",
-        "hidden_size": setup.model.query_heads * HEAD_SIZE,
-        "max_position_embeddings": CONTEXT_TOKENS,
-        "num_attention_heads": setup.model.query_heads,
-        "num_hidden_layers": setup.model.layers,
-        "num_key_value_heads": KV_HEADS,
-    }
+    description = setup.model.description | {"max_position_embeddings": CONTEXT_TOKENS}
     folder = setup.cache.control / setup.model.name
     if not folder.exists():
         folder.mkdir()
@@ -46,7 +37,9 @@ def _model_folder(setup):
 def _transfer_config(setup):
     if setup.connector is None:
         return None
-    if setup.connector != ULTRAKV:
+    if setup.connector == MOONCAKE:
+        options = {}
+    elif setup.connector != ULTRAKV:
         options = {"cpu_bytes_to_use": OFFLOAD_BYTES // setup.cache.scale}
     else:
         factor = setup.stretch or LOCKSTEP_TIMEOUT_FACTOR
@@ -64,13 +57,16 @@ def vllm_config(setup):
         "tensor_parallel_size": setup.ranks,
         "async_scheduling": True,
         "enable_prefix_caching": True,
-        "block_size": PAGE_TOKENS,
+        "block_size": setup.block_tokens,
+        "decode_context_parallel_size": setup.context_ranks,
         # vLLM keeps one page for itself.
         "max_model_len": min(CONTEXT_TOKENS, setup.gpu_tokens - PAGE_TOKENS),
         "max_num_batched_tokens": 8192,
         "max_num_seqs": 256,
         "kv_transfer_config": _transfer_config(setup),
     }
+    if setup.model.states:
+        arguments["mamba_block_size"] = setup.block_tokens
     with (
         mock.patch.dict(os.environ, VLLM_CACHE_ROOT=str(setup.cache.control)),
         # It would replace the settings of a GPU.

@@ -4,17 +4,19 @@ from dataclasses import dataclass, field
 from operator import methodcaller
 
 from .cache import Cache
-from .models import HEAD_SIZE, LLAMA_8B, Model
+from .models import LLAMA_8B, Model
 from .process import Child
 
 ULTRAKV = "UltraKVConnector"
-# Of vLLM's own connectors only the scheduler's half runs; their copies take no time.
+# It runs whole, over the store of `mooncake.py`.
+MOONCAKE = "MooncakeStoreConnector"
+# Of vLLM's other connectors only the scheduler's half runs; their copies take no time.
 OFFLOAD = "OffloadingConnector"
 SIMPLE_OFFLOAD = "SimpleCPUOffloadConnector"
 
 
 class WrongPagesError(AssertionError):
-    """A request read keys or values that do not belong to its tokens."""
+    """A request read keys, values or a state that do not belong to its tokens."""
 
 
 @dataclass(frozen=True)
@@ -22,8 +24,12 @@ class Setup:
     cache: Cache
     model: Model = LLAMA_8B
     ranks: int = 1
+    # So many of the ranks divide the tokens.
+    context_ranks: int = 1
+    # The GPUs that compute, if one rank stands for several with equal pages.
+    gpus: int | None = None
     first_gpu: int = 0
-    # The capacity of vLLM's own cache.
+    # The capacity of vLLM's own cache, if it held no states or windows.
     gpu_tokens: int = 450_000
     # The real seconds that a second of the model takes. With `None` the engine runs in lockstep.
     stretch: float | None = None
@@ -35,10 +41,21 @@ class Setup:
     vllm_arguments: dict = field(default_factory=dict)
 
     @property
-    def layer_names(self):
-        """Those that have pages. Once a head has shrunk to one number, a larger scale leaves layers out."""
-        count = self.model.layers // max(1, self.cache.scale // HEAD_SIZE)
-        return [f"model.layers.{number}.self_attn.attn" for number in range(count)]
+    def layers(self):
+        """Those that have pages, by name. Where all are alike and a head has shrunk to one number, a larger scale leaves layers out."""
+        layers = self.model.layers
+        if len(set(layers)) == 1:
+            layers = layers[: len(layers) // max(1, self.cache.scale // layers[0].size)]
+        return {f"model.layers.{number}.self_attn.attn": layer for number, layer in enumerate(layers)}
+
+    @property
+    def block_tokens(self):
+        return self.vllm_arguments.get("block_size", self.model.page_tokens(self.ranks))
+
+    @property
+    def rank_token_bytes(self):
+        """The true bytes of a token on one rank."""
+        return self.model.rank_token_bytes(self.ranks) / self.context_ranks
 
 
 class Engine:

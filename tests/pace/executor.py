@@ -5,19 +5,13 @@ import pickle
 from operator import methodcaller
 from types import SimpleNamespace
 
-import torch
-from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from vllm.v1.executor.abstract import Executor
-from vllm.v1.kv_cache_interface import AttentionSpec
 from vllm.v1.outputs import ModelRunnerOutput
 
-from . import rank
+from . import rank, specs
 from .contents import Sequence
-from .models import HEAD_SIZE, KV_HEADS, OUTPUT_TOKEN
+from .models import OUTPUT_TOKEN
 from .process import Child
-
-# The first is vLLM's default, and a connector may prefer another.
-LAYOUTS = ["LBNHC", "LBHNC", "BLNHC", "BLHNC", "BHLNC"]
 
 
 class PacedExecutor(Executor):
@@ -43,14 +37,7 @@ class PacedExecutor(Executor):
         """A rank that has failed shows when its pipe is read."""
 
     def get_kv_cache_layer_configs(self):
-        setup = self._setup
-        spec = AttentionSpec(
-            block_size=self.cache_config.block_size,
-            num_kv_heads=KV_HEADS // setup.ranks,
-            head_size=max(1, HEAD_SIZE // setup.cache.scale),
-            dtype=torch.bfloat16,
-        )
-        return [{name: FullAttentionManager.layer_config(spec) for name in setup.layer_names}] * setup.ranks
+        return [specs.layer_configs(self._setup)] * self._setup.ranks
 
     def extensible_kv_cache_unsupported_reason(self, layer_configs):
         # The ranks are forked later, from a process that must not have used the driver.
@@ -60,11 +47,11 @@ class PacedExecutor(Executor):
         return reason
 
     def get_supported_kv_cache_layouts(self):
-        return [LAYOUTS] * self._setup.ranks
+        return [list(self._setup.model.layouts)] * self._setup.ranks
 
     def determine_available_memory(self):
         setup = self._setup
-        return [setup.gpu_tokens * setup.model.token_bytes // setup.cache.scale // setup.ranks] * setup.ranks
+        return [int(setup.gpu_tokens * setup.rank_token_bytes) // setup.cache.scale] * setup.ranks
 
     def initialize_from_config(self, kv_cache_configs):
         for number, cache_config in enumerate(kv_cache_configs):
@@ -89,10 +76,12 @@ class PacedExecutor(Executor):
             child.pipe.send_bytes(message)
         return [child.pipe.recv() for child in self._children if wants_reply]
 
-    def _sequence(self, request, span):
+    def _sequence(self, request, span, step):
         tokens = request.prompt_token_ids[: span.stop] + [OUTPUT_TOKEN] * (span.stop - request.num_prompt_tokens)
-        (pages,) = self.scheduler.kv_cache_manager.get_block_ids(request.request_id)
-        return Sequence(tokens, pages, span.start)
+        tables = self.scheduler.kv_cache_manager.get_block_ids(request.request_id)
+        by_group = (step.mamba_prefill_checkpoints or {}).items()
+        exports = {group: by_request[request.request_id] for group, by_request in by_group if request.request_id in by_request}
+        return Sequence(tokens, tables, span.start, exports)
 
     def execute_model(self, scheduler_output, non_block=False):
         output = ModelRunnerOutput(list(scheduler_output.num_scheduled_tokens))
@@ -107,8 +96,8 @@ class PacedExecutor(Executor):
             if span.start < request.num_prompt_tokens:
                 self._meter.add(prefilled_tokens=count)
             if self._setup.checks_pages:
-                sequences.append(self._sequence(request, span))
-        seconds = self._setup.model.step_seconds(spans, self._setup.ranks) if spans else 0
+                sequences.append(self._sequence(request, span, scheduler_output))
+        seconds = self._setup.model.step_seconds(spans, self._setup.gpus or self._setup.ranks) if spans else 0
         self._meter.add(model_seconds=seconds)
         self._call_ranks(methodcaller("launch", scheduler_output, seconds, sequences), wants_reply=False)
         self._output = SimpleNamespace(result=functools.partial(self._collect, output))

@@ -122,7 +122,7 @@ class Fleet(simulated_engines.Fleet):
 
 
 class Replay:
-    """Sends the requests to the routers in turn. Each loaded token delays the first token by `load_seconds`."""
+    """Sends the requests to the routers in turn. A load of so many tokens delays the first token by `load_seconds(tokens)`."""
 
     def __init__(self, fleet, engines, requests, urls, load_seconds):
         self._fleet = fleet
@@ -140,11 +140,11 @@ class Replay:
     def at(self, moment, action, *arguments):
         heapq.heappush(self._due, (moment, next(self._order), functools.partial(action, *arguments)))
 
-    async def run(self, node_clock):
-        node_clock.start()
+    async def run(self, advance_cache):
+        """`advance_cache(seconds)` moves the clock of a cache that has one."""
         while self._due:
             moment, _, action = heapq.heappop(self._due)
-            node_clock.advance(min(moment - self._now, LEAP_SECONDS_MAX))
+            advance_cache(min(moment - self._now, LEAP_SECONDS_MAX))
             self._now = moment
             await action()
             # Serves the routers' health checks.
@@ -180,7 +180,7 @@ class Replay:
             for batch in step.event_batches:
                 self._fleet.publish(self._engines.index(engine), batch)
         for answer in step.answers:
-            self.at(self._now + answer.loaded * self._load_seconds, self._answer, answer)
+            self.at(self._now + self._load_seconds(answer.loaded), self._answer, answer)
         engine.is_stepping = step.has_work or bool(engine.arrivals)
         if engine.is_stepping:
             await self._step(engine)

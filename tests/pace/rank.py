@@ -18,7 +18,7 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from . import stand_ins
 from .contents import Contents
-from .engine import ULTRAKV
+from .engine import MOONCAKE, ULTRAKV
 from .gpu import Gpu
 from .meter import Meter
 from .streams import Event
@@ -45,14 +45,22 @@ class Rank(stand_ins.Worker):
             tensors = self._allocate_extensible(cache_config, layout)
         else:
             tensors = allocate_kv_cache(cache_config, self._gpu.device, layout, allocate=self._gpu.allocate)
-        self._contents = Contents([self._gpu.stored_bytes(tensors[name]) for name in setup.layer_names], number, meter)
+        arrays = {name: self._gpu.stored_bytes(tensors[name]) for name in setup.layers}
+        self._contents = Contents(setup, arrays, cache_config.kv_cache_groups, number, meter)
+        config.parallel_config.rank = number
         parallel_state._TP = SimpleNamespace(rank_in_group=number, world_size=setup.ranks)
-        parallel_state._PP = SimpleNamespace(rank_in_group=0, world_size=1)
-        if setup.connector == ULTRAKV:
+        parallel_state._DCP = SimpleNamespace(rank_in_group=number % setup.context_ranks, world_size=setup.context_ranks)
+        parallel_state._PP = parallel_state._PCP = SimpleNamespace(rank_in_group=0, world_size=1)
+        # Those of background threads that are in no pool.
+        self._queues = []
+        if setup.connector in (ULTRAKV, MOONCAKE):
             connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache_config)
             kv_transfer_state._KV_CONNECTOR_AGENT = connector
             self._hooks = ActiveKVConnector(config, cache_config, tensors, output_copy_stream=None)
             meter.watch(connector, "worker_hooks_cpu")
+            if setup.connector == MOONCAKE:
+                service = connector.connector_worker.store_service
+                self._queues = [service.save_queue, service.load_queue]
         else:
             self._hooks = stand_ins.INSTANT_WORKERS[setup.connector]() if setup.connector else KVConnector()
 
@@ -76,7 +84,8 @@ class Rank(stand_ins.Worker):
             self._launched.append(Launched(self._hooks.no_forward(step), end, None))
             return
         self._hooks.pre_forward(step)
-        self._gpu.model_stream.enqueue(lambda: self._contents.forward(sequences), seconds * self._clock.stretch)
+        copies = step.kv_cache_block_copies if sequences else None
+        self._gpu.model_stream.enqueue(lambda: self._contents.forward(sequences, copies or ()), seconds * self._clock.stretch)
         self._hooks.finish_forward()
         end.record()
         take_transfers = self._hooks.transfer_results_taker()
@@ -86,6 +95,8 @@ class Rank(stand_ins.Worker):
     def settle(self):
         """Waits for the background work, and returns when the oldest step ends."""
         self._clock.settle()
+        for queue in self._queues:
+            queue.join()
         return self._launched[0].end.due
 
     def collect(self):

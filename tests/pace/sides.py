@@ -1,4 +1,4 @@
-"""The two sides of a fleet's comparison: UltraKV's nodes and gateways, and vLLM's own offloading behind vllm-router."""
+"""The two sides of a fleet's comparison: UltraKV's nodes and gateways, and vLLM's own connectors behind vllm-router."""
 
 import asyncio
 import contextlib
@@ -12,13 +12,12 @@ from typing import NamedTuple
 from harness import routers, testbed
 from vllm.config import KVEventsConfig
 
-from . import traffic
+from . import mooncake, traffic
 from .cache import Cache
-from .engine import Setup
-from .fleet import STRIDE, Fleet, Replay, SteppedEngine
-from .models import LLAMA_8B
+from .engine import MOONCAKE, Setup
+from .fleet import HANG_SECONDS, STRIDE, Fleet, Replay, SteppedEngine
 from .node_clock import NodeClock
-from .rows import OFFLOADS, OURS, ROUTERS
+from .rows import MOONCAKES, OFFLOADS, OURS, ROUTERS
 
 
 class Result(NamedTuple):
@@ -28,8 +27,14 @@ class Result(NamedTuple):
     recomputed: int
     loaded: int
     first_token_seconds: float
-    # UltraKV's true bytes a second, by `store` and `load`.
+    # The true bytes a second of UltraKV or Mooncake, by `store` and `load`.
     rates: dict[str, float]
+
+
+def _setup(cache, row, gpu_tokens, flags, **fields):
+    flags = flags | {"block_size": row.page_tokens, "prefix_match_unit": row.match_tokens}
+    shape = {"model": row.model, "ranks": row.ranks, "context_ranks": row.context_ranks, "gpus": row.gpus}
+    return Setup(cache, gpu_tokens=gpu_tokens, vllm_arguments=flags, **shape, **fields)
 
 
 class Shared:
@@ -38,6 +43,7 @@ class Shared:
     def __init__(self, stack, fleet, row, nodes, clock):
         self._row = row
         self._gpu_tokens = fleet.gpu_tokens
+        self.advance = clock.advance
         # An overloaded engine is silent for long.
         targets = {f"e{number}": {"url": url, "timeout": "2m"} for number, url in enumerate(fleet.urls)}
         sections = {"outbound": {"targets": targets}, "model": {"name": "m", "servers": list(targets)}}
@@ -49,8 +55,7 @@ class Shared:
 
     def setup(self, number):
         options = {"url": self.urls[number % len(self.urls)], "transport": "tcp"}
-        flags = {"block_size": self._row.page_tokens, "shutdown_timeout": 30}
-        return Setup(self._cache, gpu_tokens=self._gpu_tokens, options=options, vllm_arguments=flags)
+        return _setup(self._cache, self._row, self._gpu_tokens, {"shutdown_timeout": 30}, options=options)
 
     def routes_to(self, count):
         return all(node.get("/v1/model-servers", "admin")[1].count(b'"m"') == count for node in self._cache.nodes)
@@ -88,16 +93,22 @@ class Offloading:
         fleet.serving = len(fleet.urls)
         self.urls = [stack.enter_context(routers.python_router(command, fleet.urls))[1]]
         self._cache = stack.enter_context(Cache(nodes=0, scale=row.scale))
-        self._connector, options = OFFLOADS[offload]
-        self._options = options | {"cpu_bytes_to_use": (row.gib << 30) // row.scale // row.engines}
+        self._choose(stack, offload)
 
-    def setup(self, _number):
-        flags = {"block_size": self._row.page_tokens}
-        options = self._options
+    def _choose(self, _stack, offload):
+        self._connector, options = OFFLOADS[offload]
+        self._options = options | {"cpu_bytes_to_use": (self._row.gib << 30) // self._row.scale // self._row.engines}
+
+    def advance(self, _seconds):
+        """Does nothing: these connectors have no clock."""
+
+    def setup(self, number):
+        flags = {}
+        options = self._options | ({"lookup_rpc_port": number} if self._connector == MOONCAKE else {})
         if self._needs_events:
             flags["kv_events_config"] = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
             options = options | {"self_describing_kv_events": True}
-        return Setup(self._cache, gpu_tokens=self._gpu_tokens, connector=self._connector, options=options, vllm_arguments=flags)
+        return _setup(self._cache, self._row, self._gpu_tokens, flags, connector=self._connector, options=options)
 
     def routes_to(self, count):
         with urllib.request.urlopen(f"{self.urls[0]}/workers", timeout=60) as response:
@@ -109,6 +120,24 @@ class Offloading:
     async def double(self, fleet):
         """The router runs in real time, so the simulation waits for it."""
         await _serve_with(fleet, self, 2 * fleet.serving)
+
+
+class Mooncake(Offloading):
+    """All engines share one store, whose size is fixed."""
+
+    def _choose(self, stack, offload):
+        self._connector = MOONCAKE
+        # A busy machine must not make a lookup time out.
+        self._options = {"lookup_timeout_s": HANG_SECONDS}
+        gib = self._row.gib * (2 if self._row.doubles else 1)
+        self._store = stack.enter_context(mooncake.Master()).Store((gib << 30) // self._row.scale)
+        mooncake.install(self._store, self._cache.control, MOONCAKES[offload])
+
+    def advance(self, seconds):
+        self._store.advance(seconds)
+
+    def moved_bytes(self):
+        return Counter({operation: self._row.scale * size for operation, size in self._store.moved_bytes().items()})
 
 
 async def _serve_with(fleet, side, count):
@@ -125,14 +154,15 @@ async def _replay(name, row, requests, nodes, gigabits, gpu_tokens):
             clock = NodeClock(stack.enter_context(tempfile.TemporaryDirectory()))
             fleet.serving = row.engines
             # A router queries the engines while it starts.
-            start = [Shared, stack, fleet, row, nodes, clock] if name == OURS else [Offloading, stack, fleet, row, name]
+            peer = Mooncake if name.partition(":")[0] in MOONCAKES else Offloading
+            start = [Shared, stack, fleet, row, nodes, clock] if name == OURS else [peer, stack, fleet, row, name]
             side = await asyncio.to_thread(*start)
             engines = []
             for number in range(servers + (row.engines if row.restarts else 0)):
                 engines.append(stack.enter_context(contextlib.closing(SteppedEngine(side.setup(number)))))
                 await asyncio.sleep(0)
             await _serve_with(fleet, side, row.engines)
-            run = Replay(fleet, engines[:servers], requests, side.urls, LLAMA_8B.token_bytes * 8e-9 / gigabits)
+            run = Replay(fleet, engines[:servers], requests, side.urls, lambda tokens: row.load_bytes(tokens) * 8e-9 / gigabits)
             for server, successor in enumerate(engines[servers:]):
                 run.at(requests[third + third * server // row.engines].time, run.restart, server, successor)
             if row.doubles:
@@ -143,7 +173,8 @@ async def _replay(name, row, requests, nodes, gigabits, gpu_tokens):
                 uncounted.update(side.moved_bytes())
 
             run.at(requests[third].time, begin_counting)
-            outcomes = await run.run(clock)
+            clock.start()
+            outcomes = await run.run(side.advance)
             return outcomes, side.moved_bytes() - uncounted
 
 
@@ -152,7 +183,7 @@ def measure(name, row, requests, nodes, gigabits, gpu_tokens):
     counted = slice(len(requests) // 3, None)
     outcomes, moved = asyncio.run(_replay(name, row, requests, nodes, gigabits, gpu_tokens))
     outcomes = outcomes[counted]
-    repeated = sum(list(traffic.repeated_tokens(requests, row.page_tokens))[counted])
+    repeated = sum(traffic.repeated_tokens(requests, row.match_tokens or row.page_tokens * row.context_ranks)[counted])
     seconds = requests[-1].time - requests[counted.start].time
     return Result(
         repeated,

@@ -11,7 +11,7 @@ from vllm.v1.worker.gpu.kv_connector import KVConnector
 from vllm.v1.worker.worker_base import WorkerBase
 
 from .engine import OFFLOAD, SIMPLE_OFFLOAD
-from .models import KV_HEADS
+from .models import State
 
 
 def _change_weights(*_arguments, **_options):
@@ -20,24 +20,24 @@ def _change_weights(*_arguments, **_options):
 
 @AttentionLayerBase.register
 class Attention(torch.nn.Module):
-    def __init__(self, name):
+    def __init__(self, name, backend):
         super().__init__()
         self.layer_name = name
+        self._backend = backend
 
     def get_attn_backend(self):
-        return SimpleNamespace(get_name=lambda: "FLASH_ATTN", full_cls_name=lambda: (__name__, "FLASH_ATTN"))
+        return SimpleNamespace(get_name=lambda: self._backend, full_cls_name=lambda: (__name__, self._backend))
 
 
 class Projection(torch.nn.Module):
-    total_num_kv_heads = KV_HEADS
-    num_kv_head_replicas = 1
-
-    def __init__(self, ranks):
+    def __init__(self, heads, ranks):
         super().__init__()
+        self.total_num_kv_heads = heads
+        self.num_kv_head_replicas = max(1, ranks // heads)
         self.tp_size = ranks
 
 
-class Llama(torch.nn.ModuleList):
+class Decoder(torch.nn.ModuleList):
     load_weights = _change_weights
 
 
@@ -49,9 +49,13 @@ class Worker(WorkerBase):
     def __init__(self, setup, config):
         self.vllm_config = config
         self.model_runner = SimpleNamespace(reload_weights=_change_weights)
-        layers = {name: Attention(name) for name in setup.layer_names}
-        config.compilation_config.static_forward_context.update(layers)
-        self._model = Llama(torch.nn.ModuleList([Projection(setup.ranks), layer]) for layer in layers.values())
+        self._model = Decoder()
+        for name, layer in setup.layers.items():
+            is_state = isinstance(layer, State)
+            attention = Attention(name, "GDN_ATTN" if is_state else setup.model.backend)
+            config.compilation_config.static_forward_context[name] = attention
+            projections = [Projection(layer.heads, setup.ranks)] if not is_state and layer.heads else []
+            self._model.append(torch.nn.ModuleList([*projections, attention]))
 
     def get_model(self):
         return self._model

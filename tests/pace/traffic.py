@@ -9,6 +9,8 @@ import random
 import numpy as np
 from harness.simulated_engines import BLOCK_TOKENS, Request, read_trace
 
+from . import sessions
+
 AGENTS = 300
 SYSTEM_BLOCKS = 16
 # A conversation ends at 32 000 to 128 000 tokens, and a turn adds 2 000 on average.
@@ -60,16 +62,29 @@ def _contents(block):
     return hashlib.shake_128(b"%d" % block).digest(BLOCK_TOKENS)
 
 
+def _bytes_of(request):
+    if not isinstance(request, sessions.RecordedRequest):
+        return b"".join(map(_contents, request.blocks))
+    text = bytearray()
+    for writer, end in request.parts:
+        text += hashlib.shake_128(b"%d" % writer).digest(end - len(text))
+    return text
+
+
 def tokens(request, stride=1):
-    numbers = np.frombuffer(b"".join(map(_contents, request.blocks)), np.uint8, request.prompt_tokens)
+    numbers = np.frombuffer(_bytes_of(request), np.uint8, request.prompt_tokens)
     return numbers[stride - 1 :: stride].tolist()
 
 
-def repeated_tokens(requests, page_tokens):
-    """Yields, for each request, the tokens that a cache without limits would have for it."""
+def _repeated_in_blocks(requests):
     seen = {}
     for request in requests:
-        repeated = sum(seen.get(block, 0) for block in request.blocks)
-        yield min(repeated, request.prompt_tokens - 1) // page_tokens * page_tokens
+        yield sum(seen.get(block, 0) for block in request.blocks)
         for at, block in enumerate(request.blocks):
             seen[block] = max(seen.get(block, 0), min(BLOCK_TOKENS, request.prompt_tokens - at * BLOCK_TOKENS))
+
+
+def repeated_tokens(requests, unit):
+    """For each request, the tokens that a cache without limits would have for it, if hits are multiples of `unit`."""
+    repeated = sessions.repeated_tokens if isinstance(requests[0], sessions.RecordedRequest) else _repeated_in_blocks
+    return [min(count, request.prompt_tokens - 1) // unit * unit for request, count in zip(requests, repeated(requests), strict=True)]
