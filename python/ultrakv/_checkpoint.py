@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 import logging
 import math
-import os
+import re
 import threading
 from pathlib import Path
 from time import monotonic, time_ns
 from typing import Any
-
-from xxhash import xxh3_128  # type: ignore[import-not-found, unused-ignore]
 
 from ._file_digests import Status, file_digests, status_of
 from ._file_digests import digest_of as digest_of
@@ -23,11 +21,6 @@ _SAFETENSORS_FORMATS = {"auto", "hf", "safetensors", "fastsafetensors", "instant
 _SAFETENSORS_FORMATS |= {"sharded_state", "runai_streamer_sharded", "layered"}
 _OTHER_FORMATS = {"pt", "npcache", "gguf"}
 _SETTINGS_SUFFIXES = (".json", ".py")
-# With a revision, settings files up to this size are read whole. Of other files, evenly spaced pieces are read: 1/64 of a small one.
-_SETTINGS_BYTES_MAX = 1 << 20
-_PIECES = 16
-_PIECE_BYTES_MAX = 4096
-_SAMPLE_RATIO = 64
 # Callers wait for a digest only this long after hashing began, which is enough for an adapter or a small model.
 WAIT_SECONDS = 2.0
 
@@ -38,18 +31,11 @@ def without_origin(config: str) -> Any:
     return json.loads(config, object_hook=lambda settings: {name: value for name, value in settings.items() if name not in origin})
 
 
-def _sample(path: Path, status: Status) -> str:
-    """A digest of the file's size and of a fixed sample of its bytes."""
-    with path.open("rb", buffering=0) as file:
-        size = os.fstat(file.fileno()).st_size
-        if path.suffix in _SETTINGS_SUFFIXES and size <= _SETTINGS_BYTES_MAX:
-            sample = file.readall()
-        else:
-            length = min(math.ceil(size / (_PIECES * _SAMPLE_RATIO)), _PIECE_BYTES_MAX)
-            sample = b"".join(os.pread(file.fileno(), length, (size - length) * piece // (_PIECES - 1)) for piece in range(_PIECES))
-    if status_of(path) != status:
-        raise ValueError(f"{path} changed while it was read")
-    return f"{size} {xxh3_128(sample).hexdigest()}"
+def _blob_name(path: Path) -> str | None:
+    """In Hugging Face's cache, a large file is a link to a blob that is named by its SHA-256. The link is made after the download."""
+    blob = path.resolve()
+    is_blob = path.is_symlink() and blob.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", blob.name)
+    return blob.name if is_blob and blob.stat().st_mtime_ns <= path.lstat().st_mtime_ns else None
 
 
 def _files(path: Path, load_format: str) -> list[Path]:
@@ -94,8 +80,7 @@ class Checkpoint:
         name: A path, or a model on Hugging Face with its `revision` and `cache_dir`.
         logger: Gets a warning if the weights cannot be identified.
         loaded_ns: When the engine began to read the files, if it has. Local files that changed later are not what it read.
-        fallback: The user's name for the weights. With it, the files are only sampled, and need not identify the weights.
-        must_hash: Every byte is hashed even with a `fallback`, because that is no promise about these files.
+        fallback: The user's name for the weights, which is used only if the files do not identify them.
     """
 
     def __init__(
@@ -108,14 +93,12 @@ class Checkpoint:
         cache_dir: str | None = None,
         loaded_ns: float = math.inf,
         fallback: str | None = None,
-        must_hash: bool = False,
     ) -> None:
         self._name = name
         self._logger = logger
         self._load_format = load_format
         self._fallback = fallback and digest_of([name, revision, load_format, fallback])
         self._given_name = fallback
-        self._is_sampled = bool(fallback) and not must_hash
         self._loaded_ns = loaded_ns
         self._listed_ns = time_ns()
         self._digest: str | None = None
@@ -124,11 +107,13 @@ class Checkpoint:
         self._wait_until = 0.0
         # Equal for two checkpoints only if no file changed between them.
         self.files: dict[Path, Status] = {}
+        self._blobs: dict[Path, str] = {}
         try:
             path = Path(name).expanduser().absolute()
             is_local = path.exists()
             files = _files(path if is_local else _download(name, revision, cache_dir, loaded_ns), load_format)
             self.files = {file: status_of(file) for file in files}
+            self._blobs = {file: blob for file in files if (blob := _blob_name(file))}
             if is_local and _changed_ns(path, files) > loaded_ns:
                 raise ValueError("the files changed after the engine began to load them")
         except (OSError, ValueError) as error:
@@ -158,12 +143,9 @@ class Checkpoint:
     def _hash(self) -> str:
         if self._problem:
             raise self._problem
-        if self._is_sampled:
-            digests = {path: _sample(path, status) for path, status in self.files.items()}
-        else:
-            digests = file_digests(self.files, self._loaded_ns, self._listed_ns)
+        others = {path: status for path, status in self.files.items() if path not in self._blobs}
+        digests = self._blobs | file_digests(others, self._loaded_ns, self._listed_ns)
         # Where a folder has the weights in several forms, the load format chooses between them.
         forms = {(path.suffix, path.name.startswith("consolidated"), "-rank-" in path.name) for path in self.files}
         has_choice = sum(suffix not in _SETTINGS_SUFFIXES for suffix, *_ in forms) > 1
-        digest = digest_of([{path.name: digest for path, digest in digests.items()}, has_choice and self._load_format])
-        return digest_of([self._given_name, digest]) if self._is_sampled else digest
+        return digest_of([{path.name: digests[path] for path in self.files}, has_choice and self._load_format])

@@ -71,7 +71,7 @@ class ServerWeights:
             draft = runtime_context.get_spec()
             lora = runtime_context.get_lora()
         except ValueError:  # There is no server, so the program that creates the backend names the weights.
-            self._checkpoints = [Checkpoint(name, logger, fallback=revision or name, must_hash=not revision).start()]
+            self._checkpoints = [Checkpoint(name, logger, fallback=revision or name).start()]
             return
         if updater is None:
             raise unsupported_release("changes of the weights would be missed")
@@ -97,8 +97,7 @@ class ServerWeights:
             load_format = draft.speculative_draft_load_format or model.load_format
             checkpoints.append(files(path, load_format=load_format, revision=draft.speculative_draft_model_revision))
         # These adapters keep their ids across restarts. One that is loaded later gets a random id, which is part of its keys.
-        # The revision names the model, and may stay when an adapter changes.
-        self._adapters = {adapter.lora_path: files(adapter.lora_path, cache_dir=None, must_hash=True) for adapter in lora.lora_paths or ()}
+        self._adapters = {adapter.lora_path: files(adapter.lora_path, cache_dir=None) for adapter in lora.lora_paths or ()}
         return [*checkpoints, *self._adapters.values()]
 
     def digest(self) -> str | None:

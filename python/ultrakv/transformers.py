@@ -33,11 +33,10 @@ def _adapters(model: Any) -> list[Any]:
 
 
 def _state(model: Any) -> str:
-    """A digest that is quick to compute, and changes with the weights."""
+    """A digest that changes with the weights. It reads them all, because a write to a tensor's `data` leaves no other trace."""
     tensors = [tensor for tensor in model.state_dict().values() if torch.is_tensor(tensor) and not tensor.is_meta]
     versions = [(tensor.data_ptr(), tensor.is_inference() or tensor._version) for tensor in tensors]
-    plain = (tensor for tensor in tensors if type(tensor) is torch.Tensor)
-    return digest_of([versions, tensor_digest(plain, is_sampled=True), _adapters(model)])
+    return digest_of([versions, tensor_digest(tensors), _adapters(model)])
 
 
 class _Weights(threading.Thread):

@@ -212,18 +212,31 @@ def test_the_folder_is_bounded(model, records, monkeypatch):
     assert digest(model) and len(list(records.iterdir())) == 3
 
 
-def test_with_a_revision_only_a_sample_is_read_and_the_path_does_not_count(model, tmp_path):
-    copy, before = shutil.copytree(model, tmp_path / "copy"), bytes_read()
-    named = digest(model, fallback="1")
-    assert bytes_read() - before < 70 << 10
-    assert digest(copy, fallback="1") == named not in (digest(model, fallback="2"), digest(model), None)
-    assert digest(model, fallback="1", must_hash=True) == digest(model)
+def test_a_revision_counts_only_where_files_do_not_identify_the_weights(model):
+    assert digest(model, fallback="1") == digest(model) is not None
+
+
+def test_a_hubs_blob_is_not_read_unless_it_changed_after_its_download(model, tmp_path):
+    blob, link = tmp_path / "blobs" / ("a" * 64), model / "model.safetensors"
+    blob.parent.mkdir()
+    link.rename(blob)
+    link.symlink_to(blob)
+    before = bytes_read()
+    named = digest(model)
+    assert named and bytes_read() - before < SIZE // 8
+
+    link.unlink()
+    link.symlink_to(other := blob.rename(blob.with_name("b" * 64)))
+    renamed = digest(model)
+    assert renamed not in (named, None)
+    os.utime(other, ns=(0, link.lstat().st_mtime_ns + 1))
+    assert digest(model) not in (named, renamed, None)
 
 
 @pytest.mark.parametrize(
     ("name", "contents"),
     [
-        ("model.safetensors", lambda: bytes(SIZE // 2) + b"1" * (SIZE // 8) + bytes(SIZE * 3 // 8)),
+        ("model.safetensors", lambda: bytes(12345) + b"1" + bytes(SIZE - 12346)),
         ("model.safetensors", lambda: bytes(SIZE + 1)),
         ("more.safetensors", bytes),
         ("config.json", lambda: b"[]"),

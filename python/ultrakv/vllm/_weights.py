@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import torch
 from vllm.lora.utils import get_adapter_absolute_path
 
 from .._checkpoint import Checkpoint, digest_of
@@ -52,8 +51,8 @@ class Identity(NamedTuple):
 UNKNOWN = Identity((), 0)
 
 
-class _Sample(NamedTuple):
-    """Digests of some of each parameter's numbers."""
+class _Checksums(NamedTuple):
+    """Digests of the parameters."""
 
     fixed: str
     # The parameters that vLLM's expert balancer moves in place. It is empty if there are none.
@@ -63,15 +62,12 @@ class _Sample(NamedTuple):
 def name_version(core: EngineCore, version: str) -> None:
     """Names the weights of an engine's workers.
 
-    Two runs may use the same versions, so the name also covers a sample of each rank.
+    Two runs may use the same versions, so the name also covers each rank's parameters.
     """
-    samples = core.collective_rpc("ultrakv_sample_weights")
-    if all(sample for sample, _ in samples) and not all(
-        is_from_files for _, is_from_files in samples
-    ):
-        core.collective_rpc(
-            "ultrakv_name_weights", args=(digest_of([version, [sample for sample, _ in samples]]),)
-        )
+    reports = core.collective_rpc("ultrakv_checksum_weights")
+    checksums = [checksum for checksum, _ in reports]
+    if all(checksums) and not all(is_from_files for _, is_from_files in reports):
+        core.collective_rpc("ultrakv_name_weights", args=(digest_of([version, checksums]),))
 
 
 def weights_of(worker: Any, revision: str | None) -> Weights:
@@ -116,7 +112,7 @@ class Weights:
             (self._checkpoint(config.model_config, started_ns, revision), *self._draft), 0
         )
         self._balances_experts = getattr(config.parallel_config, "enable_eplb", False)
-        self._sample = self._sampled()
+        self._baseline = self._checksums()
         self.may_have_changed = False
         # The last result of the model's `load_weights`: the names of the parameters that it set, if
         # it returns them.
@@ -132,7 +128,7 @@ class Weights:
             _hooks.install("adapter manager", self._manager, self)
         for model in self.models():
             _hooks.install("model", model, self)
-        worker.ultrakv_sample_weights = self._sample_for_name
+        worker.ultrakv_checksum_weights = self._checksum_for_name
         worker.ultrakv_name_weights = self._name
 
     def identity(self, adapter: Adapter | None) -> Identity:
@@ -174,14 +170,14 @@ class Weights:
             return
         is_due = self.may_have_changed
         self.may_have_changed = False
-        if is_due and self._base.is_known() and self._sampled().fixed != self._sample.fixed:
+        if is_due and self._base.is_known() and self._checksums().fixed != self._baseline.fixed:
             self._lose("parameters were changed in place")
 
     def models(self) -> list[Any]:
         models = [self._worker.get_model(), self._worker.get_draft_model() if self._draft else None]
         return [model for model in models if model is not None]
 
-    def _sampled(self) -> _Sample:
+    def _checksums(self) -> _Checksums:
         models = self.models()
         moving = []
         if self._balances_experts:
@@ -189,35 +185,30 @@ class Weights:
         fixed = []
         balanced = []
         for parameter in (parameter for model in models for parameter in model.parameters()):
-            # Subclasses for packed weights may not support slicing.
-            if type(parameter.data) is not torch.Tensor or parameter.is_meta:
+            if parameter.is_meta:
                 continue
-            address = parameter.data_ptr()
-            if any(address in span for span in moving):
+            if any(parameter.data_ptr() in span for span in moving):
                 balanced.append(parameter)
             else:
                 fixed.append(parameter)
-        return _Sample(
-            tensor_digest(fixed, is_sampled=True),
-            tensor_digest(balanced, is_sampled=True) if balanced else "",
-        )
+        return _Checksums(tensor_digest(fixed), tensor_digest(balanced) if balanced else "")
 
-    def _sample_for_name(self) -> tuple[str | None, bool]:
-        """A sample of the weights, and whether files identify them.
+    def _checksum_for_name(self) -> tuple[str | None, bool]:
+        """A checksum of the weights, and whether files identify them.
 
         It covers balanced experts too, because a trainer may have changed nothing else.
         """
         if not self._is_mapped:
             logger.warning("UltraKV ignores a version that is set while the weights sleep")
             return None, False
-        sample = self._sampled()
-        is_unchanged = bool(self._base.checkpoints) and sample == self._sample
-        return sample.fixed + sample.balanced, is_unchanged and self._base.digest() is not None
+        found = self._checksums()
+        is_unchanged = bool(self._base.checkpoints) and found == self._baseline
+        return found.fixed + found.balanced, is_unchanged and self._base.digest() is not None
 
     def _name(self, version: str) -> None:
         if version != self._base.version:
             self._base = Identity((), self.step, version=version)
-            self._sample = self._sampled()
+            self._baseline = self._checksums()
             logger.info("UltraKV identifies the weights by their version, as %s", version[:16])
 
     def _checkpoint(self, model: Any, loaded_ns: int, fallback: str | None) -> Checkpoint:
@@ -255,11 +246,11 @@ class Weights:
             return method(*arguments, **options)
         # `verify` cannot tell new experts from moved ones. But even the asynchronous balancer
         # writes to them only on this thread, so none moves during the call.
-        before = self._sampled()
+        before = self._checksums()
         try:
             return method(*arguments, **options)
         finally:
-            if self._sampled() != before:
+            if self._checksums() != before:
                 self._lose("parameters were changed in place")
 
     def on_sleep(self, method: Callable[..., Any], level: int = 1) -> Any:
@@ -290,7 +281,7 @@ class Weights:
         result = method(None, *arguments, **options)
         model = self._worker.vllm_config.model_config
         self._base = Identity((self._checkpoint(model, began_ns, None), *self._draft), self.step)
-        self._sample = self._sampled()
+        self._baseline = self._checksums()
         if not self._is_complete(is_quantized=model.quantization is not None):
             self._lose(f"{model.model} may have only some of them")
         elif self._draft and not was_known:

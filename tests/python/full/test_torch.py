@@ -1,5 +1,6 @@
 """torch tensors as buffers, the Transformers integration, and the torch half of the connector's GPU path."""
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -7,7 +8,7 @@ import torch
 import transformers
 from harness import testbed
 from harness.testbed import chain
-from ultrakv import RequestError
+from ultrakv import RequestError, _tensors
 from ultrakv.transformers import PrefixCache
 
 SHAPE = {"vocab_size": 99, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 3, "num_attention_heads": 4}
@@ -102,9 +103,27 @@ def test_only_equal_weights_share_blocks_also_after_training(node, connect):
     past = model(prompt, past_key_values=prefix.restore(prompt)).past_key_values
     assert prefix.save(prompt, past) == 32
     assert [cache_of(seed)[1].restore(prompt).get_seq_length() for seed in (1, 2)] == [32, 0]
-    with torch.no_grad():
-        model.model.layers[0].self_attn.k_proj.weight[1, 1] += 1
+    # This leaves the tensor's version as it is.
+    model.model.layers[0].self_attn.k_proj.weight.data[1, 1] += 1
     assert prefix.restore(prompt).get_seq_length() == prefix.save(prompt, past) == 0
+
+
+def test_a_digest_covers_every_byte_whatever_the_strides(monkeypatch):
+    tensor = torch.randn(2, 5, 7).bfloat16()
+    whole = _tensors.tensor_digest([tensor])
+    monkeypatch.setattr(_tensors, "_PIECE_BYTES", 8)
+    assert _tensors.tensor_digest([tensor.mT.contiguous().mT]) == whole
+    tensor[1, 4, 6] *= -1
+    assert _tensors.tensor_digest([tensor]) != whole
+
+
+def test_the_checksum_for_gpus_notices_flipped_signs_and_exchanged_numbers():
+    numbers = torch.arange(1.0, 18.0)
+    changed = [numbers, numbers.roll(2), numbers[[2, 3, 0, 1, *range(4, 17)]]]
+    for pair in itertools.combinations(range(len(numbers)), 2):
+        changed.append(numbers.clone())
+        changed[-1][list(pair)] *= -1
+    assert len({int(_tensors._checksum(it.view(torch.uint8))) for it in changed}) == len(changed)
 
 
 def test_nothing_is_saved_that_another_adapter_may_have_computed(node, connect):

@@ -71,6 +71,11 @@ def scale(worker, factor=2):
     next(tensor for name, tensor in worker.get_model().named_parameters() if name.endswith("0.input_layernorm.weight")).data.mul_(factor)
 
 
+def flip_two_signs(worker):
+    weight = next(tensor for name, tensor in worker.get_model().named_parameters() if name.endswith("embed_tokens.weight"))
+    weight.data[5, 1:5:2] *= -1
+
+
 def from_some_files(worker, quantization=None):
     import torch
     from safetensors.torch import save_file
@@ -82,7 +87,9 @@ def from_some_files(worker, quantization=None):
     worker.reload_weights(weights_path=folder)
 
 
-@pytest.mark.parametrize("update", [from_an_iterator, scale, from_some_files, functools.partial(from_some_files, quantization="fp8")])
+@pytest.mark.parametrize(
+    "update", [from_an_iterator, scale, flip_two_signs, from_some_files, functools.partial(from_some_files, quantization="fp8")]
+)
 def test_weights_of_unknown_origin_neither_load_nor_save(models, connector, own_node, update):
     def apply(llm):
         import torch

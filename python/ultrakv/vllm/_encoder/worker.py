@@ -61,7 +61,7 @@ class Worker:
         self._weights.may_have_changed |= may_have_changed
         self._weights.verify()
         weights = self._weights.target_identity(adapter).digest()
-        return weights and digest_of([self._attributes, weights])
+        return weights and digest_of([self._attributes, weights, self._options.revision])
 
     def take_counts(self) -> tuple[dict[str, float], bool]:
         """Also returns whether a running save will add to them."""
