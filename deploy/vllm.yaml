@@ -18,6 +18,7 @@ spec:
       hostPID: true
       # Otherwise the service `vllm` sets VLLM_PORT, which vLLM misreads.
       enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
       containers:
         - name: vllm
           # vLLM's image, with UltraKV's Python package installed.
@@ -25,6 +26,8 @@ spec:
           args:
             - Qwen/Qwen3-8B
             - --enable-prompt-tokens-details
+            # Time to finish the requests, and to save the prompts that only this engine has.
+            - --shutdown-timeout=20
             # Any node names the socket, and the node behind it is this machine's.
             - --kv-transfer-config
             - >-

@@ -29,10 +29,13 @@ services:
     pid: host
     command:
       - ${VLLM_MODEL:-Qwen/Qwen3-8B}
+      # Time to finish the requests, and to save the prompts that only this engine has.
+      - --shutdown-timeout=20
       - --kv-transfer-config
       - >-
         {"kv_connector": "UltraKVConnector", "kv_connector_module_path": "ultrakv.vllm", "kv_role": "kv_both",
         "kv_connector_extra_config": {"url": "http://node-1:7800", "token_file": "/run/secrets/token"}}
+    stop_grace_period: 30s
     secrets:
       - token
     ports:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from vllm import SamplingParams
 from vllm.config import set_current_vllm_config
-from vllm.v1.engine.core import EngineCore
+from vllm.v1.engine.core import EngineCore, EngineCoreProc, EngineShutdownState
 from vllm.v1.request import Request
 
 from .clock import LockstepClock, WallClock
@@ -44,6 +44,18 @@ class Unanswered(NamedTuple):
     on_end: Callable[[Answer], None] | None
 
 
+class Server(EngineCore):
+    """An engine core that stops as the one in a server's process does."""
+
+    engines_running = False
+    shutdown_state = EngineShutdownState.RUNNING
+    _handle_shutdown = EngineCoreProc._handle_shutdown
+    has_work = EngineCoreProc.has_work
+
+    def _send_abort_outputs(self, requests):
+        assert not requests, "a stop aborts requests unless the engine has a `shutdown_timeout`"
+
+
 class Core:
     def __init__(self, setup, config):
         self._clock = WallClock(setup.stretch) if setup.stretch else LockstepClock()
@@ -52,7 +64,7 @@ class Core:
         self.unanswered = {}
         adapt_constants(setup.cache.scale, self._clock)
         with set_current_vllm_config(config):
-            self.vllm = EngineCore(config, functools.partial(PacedExecutor, setup, self._clock, self._meter), True)
+            self.vllm = Server(config, functools.partial(PacedExecutor, setup, self._clock, self._meter), True)
         self._executor = self.vllm.model_executor
         self._executor.scheduler = self.vllm.scheduler
         if setup.connector:
@@ -134,9 +146,10 @@ class Core:
         return self._executor.counts()
 
     def begin_stop(self):
-        """Tells the connector that the engine would leave its loop, as vLLM's engine process does. It may then have more work."""
-        if half := getattr(self.vllm.scheduler.connector, "_scheduler", None):
-            half.on_stop(self.has_work)
+        """Requests a stop, as a signal would. The engine may then have more work."""
+        if self.vllm.shutdown_state == EngineShutdownState.RUNNING:
+            self.vllm.shutdown_state = EngineShutdownState.REQUESTED
+        self.vllm._handle_shutdown()
 
     def shut_down(self):
         self.drain()

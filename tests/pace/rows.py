@@ -77,7 +77,7 @@ ROWS = {
     "changing": Row(6144, {"agents": (0, 1), "trace": (0, 1)}, restarts=True, doubles=True),
     # A quarter of `steady`.
     "pages": Row(256, {"agents": (1, 1)}, engines=2, page_tokens=16, scale=256),
-    # Each has as many sessions as need 2 TiB by `sessions.needed_bytes`, and engines that would then be busy a quarter to a third of the time.
+    # Each has as many sessions as need 2 TiB by `sessions.needed_bytes`. Its engines would then be busy a third of the time.
     "llama": Row(1024, {"sessions": (1, 1)}, engines=4, sessions=178),
     "kimi-k3": _KIMI_K3,
     "kimi-k3-context": _KIMI_K3._replace(context_ranks=8),

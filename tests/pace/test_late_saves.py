@@ -76,6 +76,25 @@ def test_an_engine_that_stops_saves_what_only_it_has(cache):
     assert loaded_by_a_new_engine(cache) == LENGTH
 
 
+def stop_during_a_long_answer(core):
+    """Returns the tokens that were saved late before that answer ended."""
+    core.add(workloads.tokens("a long answer", 20), 200)
+    while core.unanswered:
+        saved = core._meter.read()["late_save_tokens"]
+        core.begin_stop()
+        core.step()
+    return saved
+
+
+def test_a_busy_engine_saves_from_the_moment_of_its_stop_request(cache):
+    with small_engine(cache, vllm_arguments={"shutdown_timeout": 20}) as engine:
+        engine.run(workloads.batch, [PROMPT])
+        flood(cache)
+        saved, _ = engine.run(stop_during_a_long_answer)
+    assert saved >= LENGTH
+    assert loaded_by_a_new_engine(cache) == LENGTH
+
+
 def order_around_late_saves(core):
     before = tiers.free_pages(core)
     tiers.release_all(core)

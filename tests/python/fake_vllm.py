@@ -267,12 +267,12 @@ class Engine:
         if change:
             change(self.config)
         own_heads = heads and geometry["shape"][1]
-        specs = [spec(page_size_bytes=geometry["page_bytes"], block_size=self.block_tokens, num_kv_heads=own_heads) for spec in specs]
+        fields = {"num_kv_heads": own_heads, "max_tp_shards": ranks // replicas if replicas > 1 else None}
+        specs = [spec(page_size_bytes=geometry["page_bytes"], block_size=self.block_tokens, **fields) for spec in specs]
         group = {"layer_names": list(geometry["offsets"]), "host_resident": False, "enable_kv_transfer": True}
         cache_config = Object(
             kv_cache_groups=[Object(kv_cache_spec=spec, **group) for spec in specs],
             num_blocks=geometry["pages"],
-            kv_tp_replicas=replicas,
             hash_block_size=self.block_tokens * self.config.parallel_config.decode_context_parallel_size,
             prefix_cache_retention_interval=0,
         )
@@ -301,12 +301,22 @@ class Engine:
         self.scheduler._scheduler.events.publisher = publisher
 
     def step(self, scheduled=None, call=vllm_calls.settled, answered=(), **options):
-        """Runs a step in which the model finishes `answered`, and returns the pages and the requests that failed to load."""
-        output = scheduler_output(scheduled or {}, **options)
-        self.metadata = self.scheduler.build_connector_meta(output)
+        """Runs a step in which the model finishes `answered`, and the idle ones that start its saves.
+
+        Returns the pages and the requests that failed to load.
+        """
+        self.metadata, failed = self._one_step(scheduler_output(scheduled or {}, **options), call, answered)
+        if self.scheduler._scheduler.saves.waiting:
+            failed |= self._one_step(scheduler_output({}), call, ())[1]
+        if self.scheduler._scheduler.saves.waiting and len(self.workers) > 1:
+            failed |= self._one_step(scheduler_output({}), call, ())[1]
+        return failed
+
+    def _one_step(self, output, call, answered):
+        metadata = self.scheduler.build_connector_meta(output)
         failed, finished, report = set(), set(), None
         for worker in self.workers:
-            worker.bind_connector_metadata(self.metadata)
+            worker.bind_connector_metadata(metadata)
             worker.start_load_kv(None)
             worker.wait_for_save()
         for worker in self.workers:
@@ -317,7 +327,7 @@ class Engine:
             report = report.aggregate(own) if report else own
         result = Object(kv_connector_worker_meta=report, finished_recving=finished, answered=answered)
         self.responses += [it.request_id for it in self.core.scheduler.update_from_output(output, result)[0].outputs]
-        return failed
+        return metadata, failed
 
     def __enter__(self):
         return self

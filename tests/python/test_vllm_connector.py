@@ -74,10 +74,13 @@ def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, mon
                     arguments = [request(*recorded[0]), recorded[1]]
                 case "build_connector_meta":
                     scheduled = {request(*changes).request_id: (tokens, pages) for changes, tokens, pages in recorded[0]}
-                    arguments, engine.pool.free = [fake_vllm.scheduler_output(scheduled, recorded[1])], recorded[2]
+                    output = fake_vllm.scheduler_output(scheduled, recorded[1])
+                    arguments, engine.pool.free = [output], recorded[2]
                 case "update_connector_output":
                     report = results.pop("build_connector_worker_meta")
-                    arguments = [Object(kv_connector_worker_meta=report, finished_recving=recorded[0])]
+                    result = Object(kv_connector_worker_meta=report, finished_recving=recorded[0], answered=())
+                    engine.core.scheduler.update_from_output(output, result)
+                    continue
                 case "bind_connector_metadata":
                     forward(scheduled)
                     connector, arguments = worker, [results.pop("build_connector_meta")]

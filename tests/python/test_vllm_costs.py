@@ -16,19 +16,25 @@ BUSY = Situation(is_running=True, has_prompts=True, backlog=0)
 
 
 @pytest.fixture
-def costs(monkeypatch):
+def costs(monkeypatch, request):
     """Steps take 10 ms, and the last ones have prefilled 2 048 tokens in 66 ms more."""
+    block_tokens = getattr(request, "param", 16)
     elapsed = []
     monkeypatch.setattr(_costs, "monotonic", lambda: sum(elapsed))
     config = fake_vllm.config("", 1, {})
     config.model_config.hf_text_config = Object(hidden_size=4096)
     config.device_config.device_type = "cuda"
-    costs = Costs(config, Options(), Object(block_tokens=16, attachments={}, hit_bytes=lambda start, end: (end - start) << 21))
+    costs = Costs(config, Options(), Object(block_tokens=block_tokens, attachments=[], hit_bytes=lambda start, end: (end - start) << 21))
     for tokens in (0, 2048, 2048):
         costs.begin_step(step := object(), tokens, 1)
         elapsed.append(0.010 + tokens * 32e-6)
         costs.end_step(step)
     return costs
+
+
+@pytest.mark.parametrize("costs", [12_288], indirect=True)
+def test_a_prefill_is_timed_although_a_block_is_longer_than_a_step(costs):
+    assert costs.prefill_seconds(0, 1) == pytest.approx(costs.work(0, 12_288) * 32e-6)
 
 
 def time_link(costs, gbit):

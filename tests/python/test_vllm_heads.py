@@ -152,9 +152,13 @@ def test_pages_that_are_not_divided_are_shared_only_with_equal_engines(node, opt
         assert (matched(equal, new_request(keys)), matched(other, new_request(keys))) == (12, 0)
 
 
-def test_ranks_with_equal_heads_each_store_their_own_states(node):
-    with start(node, 8, specs=[FullAttentionSpec, MambaSpec]) as engine:
-        assert all(worker._worker._shard.is_writer for worker in engine.workers)
+@pytest.mark.parametrize(("ranks", "states", "sharing"), [(8, 1, 2), (16, 16, 4), (16, 17, 2), (16, 33, 1)])
+def test_ranks_with_equal_heads_share_a_chain_as_far_as_a_lookup_can_name_their_states(node, ranks, states, sharing):
+    with start(node, ranks, specs=[FullAttentionSpec, *[MambaSpec] * states]) as engine:
+        heads = [worker._worker._shard._heads for worker in engine.workers]
+    assert [it.writes(0) for it in heads] == [rank % sharing == 0 for rank in range(ranks)]
+    assert all(it.writes(1) for it in heads)
+    assert len({(it.position, it.variant(1)) for it in heads}) == ranks
 
 
 def test_with_decode_context_parallelism_a_block_spans_the_ranks(node):

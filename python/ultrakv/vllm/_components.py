@@ -14,12 +14,11 @@ from typing import Any, NamedTuple
 
 from ..errors import RequestError
 from ..keys import KEYS_MAX
+from ._heads import ATTACHMENTS_MAX
 from ._messages import Run
 from ._release import cache_groups, dropped_blocks, lookahead_tokens
 from ._types import KVCacheConfig, Request, Tables
 from ._vllm_config import VllmConfig
-
-_ATTACHMENTS_MAX = 64
 
 # A recurrent state that can be saved: its group, its page, and the tokens that it follows.
 OfferedState = tuple[int, int, int]
@@ -36,6 +35,10 @@ class Component(NamedTuple):
     stride: int = 1
     attachment: str | None = None
     is_state: bool = False
+
+    def name(self, variant: int) -> str:
+        """The attachment of the ranks that have this one of `Heads.variants`."""
+        return f"{self.attachment}/{variant}" if variant else f"{self.attachment}"
 
     def pages(self, tables: Tables, start: int, end: int) -> list[int]:
         """Its pages of blocks `start` to `end`, from a request's block tables."""
@@ -69,21 +72,38 @@ class Components:
                     Component(number, offset, stride, f"{number}.{offset}")
                     for offset in range(stride)
                 ]
-        if len(attachments) > _ATTACHMENTS_MAX:
-            raise RequestError(
-                "model_unsupported",
-                f"a block would have over {_ATTACHMENTS_MAX} pages of windows and states",
-            )
         self.chains = chains or [Component(None)]
         self.all = self.chains + attachments
-        self.attachments = {
-            component.attachment: component for component in attachments if component.attachment
-        }
+        # In the scheduler, only those that a hit reads.
+        self.attachments = attachments
+        self._by_attachment = {it.attachment: it for it in attachments}
         self._page_bytes = [
             sum(it.page_size_bytes for it in group.specs.values()) for group in self.groups
         ]
         # vLLM's manager of each group. Only the scheduler has them.
-        self.managers: Any = None
+        self._managers: Any = None
+
+    def bind(self, managers: Any) -> None:
+        """Takes vLLM's managers. A window shorter than a block needs only its last pages."""
+        self._managers = managers
+        self.attachments = [it for it in self.attachments if self.first_needed(it, 1) < 1]
+        if len(self.attachments) > ATTACHMENTS_MAX:
+            raise RequestError(
+                "model_unsupported",
+                f"a hit would need over {ATTACHMENTS_MAX} pages of windows and states in a block",
+            )
+
+    def attachment_of(self, name: str) -> Component:
+        return self._by_attachment[name.partition("/")[0]]
+
+    def attachment_names(self, variants: tuple[int, ...]) -> dict[str, Component]:
+        """The attachments of a chain with this `Name.variants`."""
+        return {
+            component.name(variant): component
+            for component in self.attachments
+            if variants and component.group is not None
+            for variant in range(variants[component.group])
+        }
 
     def keys(self, request: Request, count: int, tokens: int | None = None) -> list[bytes]:
         """The keys of the first `count` blocks, or of `count` pages of `tokens` tokens each."""
@@ -117,7 +137,7 @@ class Components:
         if component.attachment is None:
             return 0
         skipped: int = (
-            self.managers[component.group].get_num_skipped_tokens(end * self.block_tokens)
+            self._managers[component.group].get_num_skipped_tokens(end * self.block_tokens)
             * component.stride
             // self.block_tokens
         )
@@ -136,7 +156,7 @@ class Components:
         """The bytes of a worker's largest window or state in a hit of `end` blocks."""
         sizes = (
             (end - self.first_needed(component, end)) * self._page_bytes[component.group]
-            for component in self.attachments.values()
+            for component in self.attachments
             if component.group is not None
         )
         return max(sizes, default=0)
@@ -148,7 +168,8 @@ class Components:
             if component.attachment:
                 # Page 0 stands for those that a draft's window will not read.
                 pages = list(itertools.dropwhile(lambda page: not page, pages))
-            runs.append(Run(number, end - len(pages), pages))
+            if pages or not component.attachment:
+                runs.append(Run(number, end - len(pages), pages))
         return runs
 
     def chain_runs(self, tables: Tables, start: int, end: int) -> list[Run]:

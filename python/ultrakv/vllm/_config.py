@@ -70,7 +70,7 @@ class Options(EngineOptions):
         return self.lookup_timeout / 2
 
 
-def preferred_layout(config: VllmConfig) -> str | None:
+def preferred_layout(config: VllmConfig, specs: list[Any]) -> str | None:
     """On a GPU, a layout in which a page is one piece.
 
     vLLM ignores it if a backend does not support it.
@@ -82,7 +82,9 @@ def preferred_layout(config: VllmConfig) -> str | None:
     # With all layers of a page together, vLLM refuses to start if a kernel splits pages. Every
     # kernel takes these sizes whole, but workers enlarge pages to fit unequal layers.
     may_split = cache.kv_cache_dtype_skip_layers or cache.block_size not in (16, 32, 64)
-    return (None if model.use_mla else "LBHNC") if may_split else "BLHNC"
+    # It would also pad the groups of such layers, which costs cache.
+    is_unequal = len({spec.page_size_bytes for spec in specs}) > 1 and not model.use_mla
+    return (None if model.use_mla else "LBHNC") if may_split or is_unequal else "BLHNC"
 
 
 def hashes_cover_media(config: VllmConfig) -> bool:

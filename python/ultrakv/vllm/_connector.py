@@ -97,7 +97,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: VllmConfig) -> str | None:
         with _release.refusing():
-            layout = preferred_layout(vllm_config)
+            layout = preferred_layout(vllm_config, _release.specs_to_lay_out())
             # A `MultiConnector` refuses children that prefer different layouts.
             for parent in _hooks.variables(_MULTI_CONNECTOR, "vllm_config"):
                 if not all(sibling.accepts_layout(layout) for sibling in siblings(parent)):
@@ -159,6 +159,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         )
         self._worker = Worker(shard, weights, self._options, self._counters)
         _hooks.install("worker's memory", worker, self._worker)
+        worker.ultrakv_start_saves = self._worker.start_saves
 
     def unregister_kv_caches(self) -> None:
         self._worker.release_pages()
@@ -178,7 +179,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         """Does nothing: all layers are saved together, after the step."""
 
     def wait_for_save(self) -> None:
-        self._worker.start_saves(self._get_connector_metadata())
+        self._worker.end(self._get_connector_metadata())
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         loads = self._worker.finished_loads()
@@ -220,7 +221,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         )
         # Without a core, nothing can give the weights a version.
         core = next(_hooks.callers(lambda it: isinstance(it, _release.engine_core())), None)
-        self._components.managers = manager.coordinator.single_type_managers
+        self._components.bind(manager.coordinator.single_type_managers)
         self._scheduler = Scheduler(
             self._vllm_config,
             self._options,

@@ -18,6 +18,8 @@ from ._vllm_config import VllmConfig
 
 _STEP_SAMPLES = 32
 _LINK_SAMPLES = 3
+# With less work than this, or than its decodes, a step mostly shows its fixed time.
+_PREFILL_TOKENS_MIN = 32
 # Until a prefill has been timed, it is taken to fill a worker's pages this quickly.
 _CPU_BYTES_PER_SECOND = 16e6
 _GPU_BYTES_PER_SECOND = 2e9
@@ -192,7 +194,7 @@ class Costs:
         self._declines += self._has_declined
         self._has_declined = False
         if prefill_work or decodes:
-            is_prefill = prefill_work >= max(2 * self._components.block_tokens, decodes)
+            is_prefill = prefill_work >= max(_PREFILL_TOKENS_MIN, decodes)
             self._running.append(_Step(output, monotonic(), prefill_work, is_prefill))
 
     def end_step(self, output: object) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from fractions import Fraction
 from typing import Any, NamedTuple
 
@@ -12,6 +13,8 @@ from ._vllm_config import VllmConfig
 
 # Blocks of engines with more distinct ranks than this are not looked for.
 _RANGES_MAX = 16
+# A node looks for so many attachments at once.
+ATTACHMENTS_MAX = 64
 
 
 class Rank(NamedTuple):
@@ -19,17 +22,21 @@ class Rank(NamedTuple):
 
     number: int
     ranks: int
-    # So many consecutive ranks have equal pages according to vLLM, which knows that only for MLA.
-    replicas: int
 
 
 class Heads(NamedTuple):
-    """A rank has page number `position` of the `distinct` different pages of a block."""
+    """A rank has page number `position` of the `distinct` different pages of a chain's block."""
 
     position: int
     distinct: int
     # The largest number of equal ranges into which the model's heads can be cut.
     units: int
+    # It is number `replica` of the `replicas` consecutive ranks that have that page.
+    replica: int
+    replicas: int
+    # For each cache group, the different pages that those ranks have of it. That is 1 in a chain,
+    # and can be more for a window or a state.
+    variants: tuple[int, ...]
     # Otherwise only an equal rank can use the page.
     is_portable: bool = False
     # The number of ranges that follows from `head_ranges`, if that is set.
@@ -39,6 +46,14 @@ class Heads(NamedTuple):
     def written(self) -> int:
         """The number of ranges in which this engine stores a block."""
         return self.fixed or self.distinct
+
+    def variant(self, group: int) -> int:
+        return self.replica * self.variants[group] // self.replicas
+
+    def writes(self, group: int | None) -> bool:
+        """Of the ranks that have equal pages of a group, only the first saves them."""
+        variants = 1 if group is None else self.variants[group]
+        return self.replica % (self.replicas // variants) == 0
 
     def readable(self) -> list[int]:
         """The numbers of ranges from which this rank can put its page together."""
@@ -83,6 +98,36 @@ def _layer_heads(models: list[Any], ranks: int) -> dict[str, int]:
     return totals
 
 
+def _replicas(config: VllmConfig, group: Group, totals: dict[str, int], ranks: int) -> int:
+    """So many consecutive ranks have equal pages of a group. It is 0 if they have none."""
+    is_divided = config.parallel_config.decode_context_parallel_size > 1
+
+    def of_layer(name: str, spec: Any) -> int:
+        # With decode context parallelism, ranks with equal heads have different tokens.
+        if group.kind == "state" or (is_divided and spec.dcp_sharded):
+            return 1
+        shards: int = spec.max_tp_shards or totals.get(name) or ranks
+        return max(1, ranks // shards)
+
+    return math.gcd(*(of_layer(name, spec) for name, spec in group.specs.items() if group.kind))
+
+
+def _variants(groups: list[Group], replicas: list[int]) -> tuple[int, tuple[int, ...]]:
+    """The ranks that share a chain, and `Heads.variants`. Each variant is an attachment."""
+    full = (count for group, count in zip(groups, replicas, strict=True) if group.kind == "full")
+    most = math.gcd(*full) or math.gcd(*replicas)
+    block_tokens = math.lcm(*(group.page_tokens for group in groups))
+    pages = [
+        block_tokens // group.page_tokens if group.kind == "window" else group.kind == "state"
+        for group in groups
+    ]
+    for shared in (count for count in range(most, 0, -1) if most % count == 0):
+        variants = tuple(shared // math.gcd(shared, count) for count in replicas)
+        if max(variants) == 1 or sum(map(operator.mul, pages, variants)) <= ATTACHMENTS_MAX:
+            break
+    return shared, variants
+
+
 def divide(
     config: VllmConfig,
     groups: list[Group],
@@ -92,23 +137,26 @@ def divide(
     wanted: int | None,
 ) -> Heads:
     """`wanted` is the option `head_ranges`."""
-    totals = _layer_heads(models, rank.ranks)
-    specs = {name: spec for group in groups for name, spec in group.specs.items()}
+    specs = {name: spec for group in groups if group.kind for name, spec in group.specs.items()}
+    totals = {
+        name: total
+        for name, total in _layer_heads(models, rank.ranks).items()
+        if getattr(specs.get(name), "num_kv_heads", None) == max(1, total // rank.ranks)
+    }
+    by_group = [_replicas(config, group, totals, rank.ranks) for group in groups]
+    replicas, variants = _variants(groups, by_group)
+    distinct = rank.ranks // replicas
+    position, replica = divmod(rank.number, replicas)
+    fixed = distinct if wanted else None
+    whole = Heads(position, distinct, distinct, replica, replicas, variants, fixed=fixed)
     is_known = (
-        # With decode context parallelism, ranks with equal heads have different tokens.
         config.parallel_config.decode_context_parallel_size == 1
         and all(group.kind != "state" for group in groups)
-        and totals.keys() >= specs.keys()
-        and all(it.num_kv_heads == max(1, totals[name] // rank.ranks) for name, it in specs.items())
+        and totals.keys() == specs.keys()
     )
-    replicas = rank.replicas
-    if is_known:
-        replicas = math.gcd(*(max(1, rank.ranks // totals[name]) for name in specs))
-    distinct = rank.ranks // replicas
-    whole = Heads(rank.number // replicas, distinct, distinct, fixed=distinct if wanted else None)
-    if not is_known or not has_plain_heads(config, specs):
+    if not is_known or max(variants) > 1 or not has_plain_heads(config, specs):
         return whole
-    units = math.gcd(*(totals[name] for name in specs))
+    units = math.gcd(*totals.values())
     has_head_axis = all(
         tuple(tensors[name].shape[1:-2]) == (spec.num_kv_heads,) for name, spec in specs.items()
     )

@@ -156,7 +156,9 @@ class Holds:
         self._taken_pages = 0
         # Whether the window must be read again, however few pages were taken.
         self._is_window_stale = True
-        # The end of the time in which an engine that stops may save.
+        # The last step that filled a held page.
+        self.filled_step = -1
+        # The end of the time in which an engine that stops may save. Each new chain renews it.
         self._stop_at = math.inf
 
     # A request runs, and finishes.
@@ -176,7 +178,7 @@ class Holds:
 
     def saves_head_late(self, state: RequestState) -> bool:
         """Whether a head that the nodes lack can wait. A full node would evict it again at once."""
-        return self._marks.is_full() and self.can_hold(state)
+        return self._marks.is_full() and not self._is_stopping() and self.can_hold(state)
 
     def add(self, state: RequestState, pages: list[int]) -> None:
         """Takes a finished request, with the pages of its computed blocks."""
@@ -187,6 +189,9 @@ class Holds:
         cached = len(hashes) if all(hashes) else hashes.index(None)
         if not names or not cached:
             return
+        if self._is_stopping():
+            self._stop_at = monotonic() + self._stop_seconds
+        self.filled_step = max(self.filled_step, state.filled_step)
         request = state.request
         chain = _Chain(
             names,

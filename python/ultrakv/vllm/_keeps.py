@@ -164,7 +164,7 @@ class Keeps:
                 kept = self._open(name, order.scope).keep_prefix(
                     keys[: min(blocks, mark.blocks)],
                     mark.seconds,
-                    self._components.attachments if name.has_attachments else (),
+                    self._components.attachment_names(name.variants),
                     reserve=None if is_stored else self._sizes(name, blocks),
                     count_as=self._model,
                     is_partial=refusal is not None or (mark, name) != calls[-1],

@@ -146,7 +146,7 @@ class Lookups:
         query = lookup.query
         return self._open(name, query.scope).match(
             query.keys,
-            self._components.attachments if name.has_attachments else (),
+            self._components.attachment_names(name.variants),
             prefetch=query.prefetch,
             count_as=count_as,
             timeout=max(lookup.deadline - monotonic(), self._timeout / 2),
@@ -178,7 +178,7 @@ class Lookups:
         attached = [pair for match in lookup.complete(division) for pair in match.attached.items()]
 
         def is_complete(name: str, flags: bytes, end: int) -> bool:
-            first = components.first_needed(components.attachments[name], end)
+            first = components.first_needed(components.attachment_of(name), end)
             return flags.find(0, max(local, first), end) < 0
 
         for end in range(cached, local, -1):

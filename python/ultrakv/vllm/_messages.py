@@ -65,15 +65,17 @@ class Save(Transfer):
 
 @dataclass
 class Step(KVConnectorMetadata):
-    """The transfers to start: loads by request id, and saves by number."""
+    """The new transfers: loads by request id, and saves by number."""
 
     number: int = 0
     keys: list[NewKeys] = field(default_factory=list)
     loads: dict[str, Load] = field(default_factory=dict)
     saves: dict[int, Save] = field(default_factory=dict)
+    # The saves, of this step or an earlier one, that may start now.
+    started: list[int] = field(default_factory=list)
     # Prompts that have no transfer after this step.
     ended: list[int] = field(default_factory=list)
-    # Saves whose pages the engine needs.
+    # Saves whose pages the engine needs, or a failed step filled.
     given_up: list[int] = field(default_factory=list)
     # The adapters whose names the scheduler requests, by id. The base model is 0.
     adapters: dict[int, Adapter | None] = field(default_factory=dict)
@@ -93,7 +95,7 @@ class Names(NamedTuple):
     step: int
     # `None` if it cannot cache.
     naming: Naming | None
-    # Of the ranks that have equal pages, only the first saves.
+    # Of the ranks that have equal pages in the chains, only the first saves those.
     is_writer: bool
     site: Site
     # The id of its nearest node.

@@ -43,8 +43,8 @@ class Name(NamedTuple):
     layout: Layout | None
     part_bytes: int
     parts: int = 1
-    # Windows and states are attached to the chain of the first cache group.
-    has_attachments: bool = False
+    # `Heads.variants`, only for the first chain, to which windows and states are attached.
+    variants: tuple[int, ...] = ()
 
 
 class Format(NamedTuple):
@@ -87,7 +87,7 @@ def chains_by_range(naming: Naming, division: Division) -> dict[int, tuple[Name,
     for number in naming.heads.needed(ranges):
         digest = digest_of([settings[number - number % division.parts], naming.weights])
         chains[number] = tuple(
-            Name(f"vllm/{digest}/{at}", *shape, division.parts, has_attachments=at == 0)
+            Name(f"vllm/{digest}/{at}", *shape, division.parts, () if at else naming.heads.variants)
             for at, shape in enumerate(shapes)
         )
     return chains

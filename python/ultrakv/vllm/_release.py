@@ -17,6 +17,7 @@ import numpy as np
 import vllm
 
 from ..errors import RequestError
+from . import _hooks
 from ._types import KVCacheConfig
 from ._vllm_config import ModelConfig, VllmConfig
 
@@ -200,6 +201,12 @@ def cache_groups(config: VllmConfig, kv_cache_config: KVCacheConfig) -> list[Gro
     if not any(group.kind for group in groups):
         raise _unsupported("a model without a K/V cache that prefixes can share")
     return groups
+
+
+def specs_to_lay_out() -> list[Any]:
+    """The layers' specs, while vLLM asks its connector for a layout."""
+    module = "vllm.v1.attention.backends.utils"
+    return list(next(_hooks.variables(module, "kv_cache_specs"), ()))
 
 
 def check_parallelism(config: VllmConfig) -> None:

@@ -187,6 +187,8 @@ class RequestState:
     computed: int = 0
     saved: int = 0
     unsaved: int = 0
+    # The last step that filled one of those blocks, or a state.
+    filled_step: int = -1
     # A save has left blocks out, and none has begun since.
     has_gap: bool = False
     # The number of its last save.
@@ -218,9 +220,13 @@ class RequestState:
 
     def can_save(self) -> bool:
         """Whether it has computed blocks that may be stored."""
-        if not self.may_save or not self.computed:
-            return False
-        return self.since != SUSPECT and self.has_own_media()
+        return self.may_save and self.computed > 0 and self.refusal() is None
+
+    def refusal(self) -> str | None:
+        """The counter of the reason why its pages may be wrong, if there is one."""
+        if self.since == SUSPECT:
+            return "saves_skipped_origin"
+        return None if self.has_own_media() else "saves_skipped_media"
 
     def first_to_store(self, division: Division | None) -> int:
         """The first block whose page a save must name. The workers skip those that are cached."""

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from time import monotonic
+from typing import NamedTuple
 
 from ._messages import Save, adapter_id
+from ._steps import Steps
 from ._types import Page, PagePool
 
 _SAVES_MAX = 1024
@@ -35,9 +37,19 @@ class _Save:
     is_given_up: bool = False
 
 
+class After(NamedTuple):
+    """What a save waits for: the last step that filled its pages, and an earlier save."""
+
+    step: int
+    save: int | None = None
+
+
 class Saves:
-    def __init__(self, pool: PagePool, workers: int) -> None:
+    def __init__(self, pool: PagePool, workers: int, steps: Steps) -> None:
         self._pool = pool
+        self._steps = steps
+        # Those that the workers may not start yet.
+        self.waiting: dict[int, After] = {}
         self._workers = workers
         self._saves: dict[int, _Save] = {}
         self._ended: deque[_Save] = deque(maxlen=_ENDED_MAX)
@@ -58,9 +70,12 @@ class Saves:
     def is_full(self) -> bool:
         return len(self._saves) >= _SAVES_MAX
 
-    def add(self, save: Save, keys: list[bytes], on_stored: Callable[[int], None]) -> int:
+    def add(
+        self, save: Save, keys: list[bytes], after: After, on_stored: Callable[[int], None]
+    ) -> int:
         """Returns the save's number."""
         number = next(self._numbers)
+        self.waiting[number] = after
         pages = [page for run in save.runs for page in run.pages]
         self._saves[number] = _Save(
             adapter_id(save.adapter), keys, pages, self._workers, save.blocks, on_stored
@@ -69,6 +84,17 @@ class Saves:
         self._references.update(pages)
         return number
 
+    def take_ready(self) -> list[int]:
+        """The numbers of the saves that have nothing more to wait for."""
+        ready = [
+            number
+            for number, after in self.waiting.items()
+            if self._steps.has_ended(after.step) and after.save not in self._saves
+        ]
+        for number in ready:
+            del self.waiting[number]
+        return ready
+
     def finished(self, number: int, blocks: int) -> None:
         save = self._saves[number]
         save.workers_left -= 1
@@ -76,6 +102,7 @@ class Saves:
         if save.workers_left:
             return
         save.ended = monotonic()
+        self.waiting.pop(number, None)
         self._ended.append(self._saves.pop(number))
         self._pool.free_blocks(self._blocks(save.pages[::-1]))
         for page in save.pages:
@@ -117,6 +144,7 @@ class Saves:
         save = self._saves[number]
         was_wanted = not save.is_given_up
         save.is_given_up = True
+        self.waiting.pop(number, None)
         return was_wanted
 
     def hold(self, stalled: list[int], released: list[int]) -> None:

@@ -25,13 +25,14 @@ from ._keeps import Keeps
 from ._lookups import Lookups, OpenCache, Query
 from ._marks import Marks
 from ._media import Media
-from ._messages import Load, Report, Save, Step, adapter_id
+from ._messages import Load, Report, Run, Save, Step, adapter_id
 from ._names import Division, Scope
 from ._origins import Origins
 from ._queue import Queue
 from ._requests import Prompt, RequestState, Skip, save_options, scope_of
-from ._saves import Saves
+from ._saves import After, Saves
 from ._stats import Counters
+from ._steps import Steps
 from ._types import (
     Allocation,
     CacheManager,
@@ -81,13 +82,15 @@ class Scheduler:
         self._retention = manager.kv_cache_config.prefix_cache_retention_interval
 
         workers = config.parallel_config.world_size
+        self._has_one_worker = workers == 1
         model = config.model_config.served_model_name
         self._media = Media()
         self._origins = Origins(components, len(self._pool.blocks))
         self._catalog = Catalog(workers)
         self._costs = Costs(config, options, components)
         self._health = Health(options, down, self._costs.round_trips)
-        self.saves = Saves(self._pool, workers)
+        self._steps = Steps()
+        self.saves = Saves(self._pool, workers, self._steps)
         self._lookups = Lookups(
             components,
             self._catalog,
@@ -301,6 +304,7 @@ class Scheduler:
             if blocks != state.computed:
                 # Speculative tokens have no hash until they are accepted.
                 state.computed = min(blocks, self._components.hashed_blocks(request))
+                state.filled_step = self._step.number
             if start < request.num_prompt_tokens:
                 prefill_work += self._costs.work(start, start + tokens)
                 self._prefill(
@@ -310,7 +314,10 @@ class Scheduler:
                 decodes += 1
                 if not state.is_running or request_id in victims or request_id in offers:
                     self._decode(state, output, is_victim=request_id in victims)
+        self._mark_offers(offers)
         step = self._step
+        self._steps.begin(step.number, output)
+        step.started += self.saves.take_ready()
         step.is_idle = not scheduled
         self._costs.begin_step(output, prefill_work, decodes)
         step.may_wait = self._steps_alone and not self._costs.is_model_running()
@@ -319,6 +326,13 @@ class Scheduler:
         self._step = Step(step.number + 1)
         self._lacks_pages = False
         return step
+
+    def _mark_offers(self, offers: dict[str, list[OfferedState]]) -> None:
+        """A state that a kernel exports within a step has a page outside the request's tables."""
+        for request_id, states in offers.items():
+            state = self._requests.get(request_id)
+            if state and state.is_running:
+                self._origins.mark(state, [[page for _, page, _ in states]])
 
     def _prefill(self, state: RequestState, output: SchedulerOutput, *, ends_prompt: bool) -> None:
         request_id = state.request.request_id
@@ -387,15 +401,17 @@ class Scheduler:
         running = sum(it.is_running and it.request.num_computed_tokens > 0 for it in states)
         return max(len(pinned) / len(self._pool.blocks), 1 - scheduled / max(running, 1))
 
-    def _give_up(self, numbers: list[int]) -> None:
+    def _give_up(self, numbers: list[int], counter: str = "saves_given_up") -> None:
         for number in numbers:
+            # The workers count those that they have started.
+            if number in self.saves.waiting:
+                self._counters.skip(counter)
             if not self.saves.give_up(number):
                 continue
             if self._step.saves.pop(number, None) is None:
                 self._step.given_up.append(number)
             else:
                 self.saves.cancel(number)
-                self._counters.skip("saves_given_up")
 
     def _victims(self, scheduled: dict[str, int]) -> set[str]:
         """The requests that vLLM may soon preempt. It reuses their pages within the same step."""
@@ -437,12 +453,11 @@ class Scheduler:
 
         Returns the save's number, unless it is skipped.
         """
-        if not state.can_save():
+        if not state.may_save or not state.computed:
             return None
-        is_down = self._health.down.is_open()
-        if is_down or self.saves.is_full():
+        if reason := state.refusal() or self._obstacle():
             if state.unsaved != state.computed:
-                self._counters.skip("saves_skipped_down" if is_down else "saves_skipped_backlog")
+                self._counters.skip(reason)
             state.unsaved = state.computed
             return None
         first = state.first_to_store(self._catalog.own)
@@ -451,9 +466,31 @@ class Scheduler:
             state.has_gap = True
             return None
         prompt = self._send_keys(state)
-        runs = self._components.chain_runs(tables, first, state.computed)
-        runs += self._components.window_runs(tables, ends, state.saved)
-        runs += self._components.state_runs(states, state.computed)
+        if states:
+            state.filled_step = self._step.number
+        chains = self._components.chain_runs(tables, first, state.computed)
+        attachments = self._components.window_runs(tables, ends, state.saved)
+        attachments += self._components.state_runs(states, state.computed)
+        if self._has_one_worker or not attachments:
+            self._add_save(state, prompt, chains + attachments, After(state.filled_step))
+        else:
+            # An attachment needs its block, which another worker may store.
+            if first < state.computed:
+                self._add_save(state, prompt, chains, After(state.filled_step))
+            runs = self._components.chain_runs(tables, state.computed, state.computed) + attachments
+            self._add_save(state, prompt, runs, After(state.filled_step, state.last_save))
+        state.saved = state.computed
+        prompt.stored = state.computed
+        state.has_gap = False
+        return state.last_save
+
+    def _obstacle(self) -> str | None:
+        """The counter of the reason why nothing can be saved now, if there is one."""
+        if self._health.down.is_open():
+            return "saves_skipped_down"
+        return "saves_skipped_backlog" if self.saves.is_full() else None
+
+    def _add_save(self, state: RequestState, prompt: Prompt, runs: list[Run], after: After) -> None:
         save = Save(
             prompt.number,
             state.computed,
@@ -466,18 +503,13 @@ class Scheduler:
             via=self._catalog.via,
         )
         on_stored = functools.partial(self._on_stored, state, prompt, state.computed)
-        number = self.saves.add(save, prompt.keys, on_stored)
-        self._step.saves[number] = save
-        state.saved = state.computed
-        prompt.stored = state.computed
-        state.has_gap = False
-        state.last_save = number
-        return number
+        state.last_save = self.saves.add(save, prompt.keys, after, on_stored)
+        self._step.saves[state.last_save] = save
 
     def _start_late_save(self, prompt: Prompt, save: Save, on_stored: Callable[[int], None]) -> int:
         self._step.keys.append(prompt.take_new_keys())
         self._step.ended.append(prompt.number)
-        number = self.saves.add(save, prompt.keys, on_stored)
+        number = self.saves.add(save, prompt.keys, After(self._holds.filled_step), on_stored)
         self._step.saves[number] = save
         return number
 
@@ -523,11 +555,22 @@ class Scheduler:
         self, update: Callable[..., Any], output: SchedulerOutput, *arguments: Any, **options: Any
     ) -> Any:
         self._costs.end_step(output)
+        if not self._steps.end(output):
+            self._give_up(list(self.saves.waiting), "saves_skipped_fault")
+            self._holds.forget()
         with self.events.lock:
             batches = update(output, *arguments, **options)
         self._holds.note_free_pages()
         self.handovers.filter(batches)
+        if self.saves.waiting and not self._requests:
+            self._start_last_saves()
         return batches
+
+    def _start_last_saves(self) -> None:
+        """An engine in its caller's process takes no step after its last response."""
+        if self._core is not None and not hasattr(self._core, "_handle_shutdown"):
+            self._step.started += self.saves.take_ready()
+            self._core.collective_rpc("ultrakv_start_saves", args=(self._step.started,))
 
     def update(self, output: WorkerOutput) -> None:
         if report := output.kv_connector_worker_meta:
@@ -592,11 +635,12 @@ class Scheduler:
         return bool(self.saves or self.handovers) or self._holds.has_work()
 
     def on_stop(self, keeps_running: Callable[[], bool]) -> bool:
-        """Keeps an engine that would leave its loop in there, until it has saved what it holds."""
-        if keeps_running():
-            return True
-        self._holds.stop()
-        return self.has_work()
+        """Saves what the engine holds once its stop is requested, and keeps it in its loop."""
+        is_running = keeps_running()
+        assert self._core is not None, "only a core calls this"
+        if self._core.shutdown_state.name != "RUNNING":
+            self._holds.stop()
+        return is_running or self.has_work()
 
     def close(self) -> None:
         self._health.close()

@@ -59,13 +59,13 @@ class Shard:
         self._client = client
         self._open = open_cache
         tensor = get_tp_group()
-        rank = Rank(tensor.rank_in_group, tensor.world_size, cache_config.kv_tp_replicas)
+        rank = Rank(tensor.rank_in_group, tensor.world_size)
         self.rank: int = get_pp_group().rank_in_group * rank.ranks + rank.number
         # A pipeline stage may have no layer of a group.
         cached = {number: it for number, it in enumerate(components.groups) if it.kind and it.specs}
-        heads = divide(config, list(cached.values()), tensors, models, rank, options.head_ranges)
+        heads = divide(config, components.groups, tensors, models, rank, options.head_ranges)
         self._heads = heads
-        self.is_writer = rank.number % (rank.ranks // heads.distinct) == 0
+        self.is_writer = heads.writes(None)
         # The pages of each group as their own bytes, and with a layout where one is known.
         self.groups = {
             number: pages_of(
@@ -87,7 +87,7 @@ class Shard:
         self.copier = Copier(
             client,
             list(self.groups.values()),
-            load_threads + self.is_writer,
+            load_threads + any(map(heads.writes, cached)),
             options.timeout,
             staging_reason(config, options),
         )
@@ -111,6 +111,8 @@ class Shard:
         if parallel.decode_context_parallel_size > 1:
             stage.append(parallel.cp_kv_cache_interleave_size)
         attributes = page_attributes(config, self.groups, self._heads.share(ranges))
+        if max(self._heads.variants) > 1:
+            attributes.append(self._heads.variants)
         revision = self._options.revision
         return tuple(digest_of([attributes, at, ranges, stage, revision]) for at in range(ranges))
 
@@ -167,10 +169,16 @@ class Shard:
         self.find_site()
         return Division(None, parts_within(self._heads.distinct, self.site.parts_max))
 
+    def _attachment(self, number: int) -> str | None:
+        component = self._components.all[number]
+        if component.attachment is None or component.group is None:
+            return None
+        return component.name(self._heads.variant(component.group))
+
     def _ranges(self, transfer: Transfer, naming: Naming, component: int) -> list[Range]:
         """The stored ranges that have this worker's heads."""
         division = self._division(transfer)
-        attachment = self._components.all[component].attachment
+        attachment = self._attachment(component)
         ranges = []
         for number, chains in chains_by_range(naming, division).items():
             name = chains[0 if attachment else component]
@@ -205,20 +213,28 @@ class Shard:
             if job.loaded < end:
                 return
 
+    def _own_attachments(self, save: Save) -> list[Run]:
+        runs = save.runs[len(self._components.chains) :]
+        return [it for it in runs if self._heads.writes(self._components.all[it.component].group)]
+
+    def writes(self, save: Save) -> bool:
+        return self.is_writer or bool(self._own_attachments(save))
+
     def save(self, job: Job, save: Save, naming: Naming) -> int:
         """Stores what the cluster lacks. Returns how many blocks of the chains it has now.
 
         That is 0 if the blocks before the save's own are gone.
         """
         chains = save.runs[: len(self._components.chains)]
-        attachments = save.runs[len(chains) :]
+        attachments = self._own_attachments(save)
+        own_names = {self._attachment(run.component) or "" for run in attachments}
         # The block before the first shows whether the chain still reaches that far.
         checked = max(min(run.start for run in save.runs) - 1, 0)
         blocks = save.blocks
         attached: list[dict[str, bytes]] = []
         for run in chains:
             ranges = self._ranges(save, naming, run.component)
-            names = self._components.attachments if attachments and run is chains[0] else ()
+            names = own_names if run is chains[0] else ()
             found = [
                 it.cache.match(job.keys, names, start=checked, timeout=job.time_left())
                 for it in ranges
@@ -230,7 +246,7 @@ class Shard:
             if first < blocks:
                 blocks = first + self._store(job, ranges, run, range(first, blocks))
         for run in attachments:
-            name = self._components.all[run.component].attachment or ""
+            name = self._attachment(run.component) or ""
             first = min(
                 it[name].ljust(save.blocks + 1, b"\0").index(0, run.start) for it in attached
             )

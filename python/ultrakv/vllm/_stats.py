@@ -27,6 +27,9 @@ SKIPS = {
     "saves_skipped_down": "Saves that were skipped, because no node responds.",
     "saves_skipped_backlog": "Saves that were skipped, because earlier ones had not ended.",
     "saves_given_up": "Saves that were given up, because the engine needed their pages.",
+    "saves_skipped_origin": "Saves that were refused, because pages of unknown origin came before.",
+    "saves_skipped_media": "Saves that were refused, because two media had one identifier.",
+    "saves_skipped_fault": "Saves that were refused, because a step of the model failed.",
     "handovers_skipped": "Prefills that were answered before their prompts were stored.",
 }
 _COUNTERS = {
@@ -47,6 +50,8 @@ _COUNTERS = {
     "save_bytes": "Bytes that those saves stored.",
     "save_seconds": "Time of those saves.",
     "save_failures": "Saves that ended with an error.",
+    "saves_skipped_weights": "Saves that were refused, because their weights are not identified.",
+    "saves_incomplete": "Saves after which blocks were still lacking: declined or evicted ones.",
     "late_save_tokens": "Tokens that were saved again, shortly before vLLM dropped their pages.",
     "loads_skipped_short": "Requests that were computed, because a load would miss a long step.",
     **SKIPS,

@@ -131,7 +131,6 @@ class PagePool(Protocol):
 class KVCacheConfig(Protocol):
     num_blocks: int
     hash_block_size: int
-    kv_tp_replicas: int
     # Their class differs between releases.
     kv_cache_groups: Sequence[Any]
     prefix_cache_retention_interval: int | None
@@ -154,4 +153,7 @@ class CacheManager(Protocol):
 
 
 class EngineCore(Protocol):
+    # Only in a process of its own.
+    shutdown_state: Any
+
     def collective_rpc(self, method: str, *, args: tuple[object, ...] = ()) -> list[Any]: ...

@@ -4,6 +4,7 @@ and reports their ends.
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 from collections import deque
@@ -84,6 +85,8 @@ class Worker:
         self._prompts: dict[int, _Prompt] = {}
         self._loads: dict[str, _Task[Load]] = {}
         self._saves: dict[int, _Task[Save]] = {}
+        # For each save that the scheduler has not started yet, what starts it.
+        self._waiting: dict[int, Callable[[], _Task[Save]]] = {}
         self._stalled_loads: list[_Task[Load]] = []
         self._stalled_saves: list[_Task[Save]] = []
         self._load_meter = LinkMeter()
@@ -109,10 +112,12 @@ class Worker:
         self._ended_prompts = step.ended
         for new in step.keys:
             self._prompts.setdefault(new.prompt, _Prompt()).extend(new)
+        self.start_saves(step.started)
         if step.is_reset:
             # So that a prompt that is sent again finds its blocks.
             wait([save.future for save in self._saves.values()], self._options.patience)
             self._weights.may_have_changed = True
+        self._drop_waiting(step.given_up)
         for number in step.given_up:
             save = self._saves.get(number)
             if save and not save.future.done():
@@ -143,20 +148,35 @@ class Worker:
         future = self._loader.submit(self._load, job, load, prompt, weights)
         self._loads[request_id] = _Task(future, job, load, prompt)
 
-    def start_saves(self, step: Step) -> None:
-        if not self._shard.is_writer:
-            self._report.saves += [(number, save.blocks) for number, save in step.saves.items()]
-        elif step.saves:
-            fence = self._shard.fence()
-            for number, save in step.saves.items():
-                job = self._job(fence, save.ttl)
-                prompt = self._prompts[save.prompt]
-                earlier = [it.future for it in self._saves.values() if _adds_to(it, prompt, save)]
-                future = self._saver.submit(
-                    self._save, job, save, prompt, self._weights_of(save), earlier
-                )
-                self._saves[number] = _Task(future, job, save, prompt)
+    def end(self, step: Step) -> None:
+        """Takes the step's saves, once the model's work is in its stream."""
+        own = {number: save for number, save in step.saves.items() if self._shard.writes(save)}
+        self._report.saves += [(at, it.blocks) for at, it in step.saves.items() if at not in own]
+        fence = self._shard.fence() if own else None
+        for number, save in own.items():
+            self._waiting[number] = functools.partial(
+                self._start_save, save, self._prompts[save.prompt], self._weights_of(save), fence
+            )
+        self.start_saves(step.started)
         self._weights.step = step.number + 1
+
+    def start_saves(self, numbers: list[int]) -> None:
+        for number in numbers:
+            if start := self._waiting.pop(number, None):
+                self._saves[number] = start()
+
+    def _start_save(
+        self, save: Save, prompt: _Prompt, weights: Identity, fence: GpuEvent | None
+    ) -> _Task[Save]:
+        job = self._job(fence, save.ttl)
+        earlier = [it.future for it in self._saves.values() if _adds_to(it, prompt, save)]
+        future = self._saver.submit(self._save, job, save, prompt, weights, earlier)
+        return _Task(future, job, save, prompt)
+
+    def _drop_waiting(self, numbers: list[int]) -> None:
+        for number in numbers:
+            if self._waiting.pop(number, None):
+                self._report.saves.append((number, 0))
 
     def _weights_of(self, save: Save) -> Identity:
         """The weights that computed a save's pages."""
@@ -184,6 +204,7 @@ class Worker:
     def _end_saves(self) -> None:
         """Gives the saves a moment to finish, and abandons the rest, before the pages go."""
         self._discarded_before = self._weights.step
+        self._drop_waiting(list(self._waiting))
         saves = [*self._saves.values(), *self._stalled_saves]
         wait([save.future for save in saves], self._options.lookup_timeout)
         for save in saves:
@@ -343,10 +364,13 @@ class Worker:
         try:
             naming = self._shard.naming(weights)
             if not naming:
+                self._counters.skip("saves_skipped_weights")
                 return 0
             job.keys = with_handles(prompt.keys[: save.blocks], prompt.handles)
             with self._save_meter.timing(job):
                 blocks = self._shard.save(job, save, naming)
+            if blocks < save.blocks and not job.is_abandoned:
+                self._counters.skip("saves_incomplete")
         except Exception as error:  # It only costs a later miss.
             if not job.is_abandoned:
                 self._counters.warn("A save to UltraKV failed: %s", error)

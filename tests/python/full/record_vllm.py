@@ -65,7 +65,7 @@ class Recorder(UltraKVConnector):
             {
                 "vllm": vllm.__version__,
                 "pages": self._kv_cache_config.num_blocks,
-                "block_tokens": self._parts.block_tokens,
+                "block_tokens": self._components.block_tokens,
                 "page_bytes": self._kv_cache_config.kv_cache_groups[0].kv_cache_spec.page_size_bytes,
                 "storage_bytes": storage.nbytes(),
                 "shape": list(first.shape),

@@ -1,5 +1,7 @@
 """Each family of models gives the tokens of an engine without a connector, from a second engine that loads most of the prompt."""
 
+from concurrent.futures import wait
+
 import pytest
 from engine import Engine, generate, prompt, scheduler, write_model
 from harness import testbed, vllm_servers
@@ -23,6 +25,12 @@ def release(_):
     return vllm.__version_tuple__[:2]
 
 
+def await_transfers(_):
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    wait(get_kv_transfer_group()._worker.pending())
+
+
 def capacity(llm):
     config = scheduler(llm).kv_cache_config
     return config.num_blocks, [str(group) for group in config.kv_cache_groups]
@@ -39,6 +47,28 @@ def test_a_second_engine_loads_the_prompt_and_gives_the_same_tokens(cluster, tmp
         with Engine(model, vllm_servers.connector(testbed.url(node), lookup_timeout=30, salt=setup), **options) as engine:
             result = engine.generate([PROMPT])
             assert (result.tokens, result.cached, engine.run(capacity)) == (expected.tokens, [cached], pages)
+
+
+@pytest.mark.parametrize("family", ["gemma3_text", "gemma4_text", "gpt_oss", "qwen3_5_text", "qwen3_next", "granitemoehybrid", "lfm2"])
+def test_a_second_engine_loads_a_conversation_whose_turns_hit_in_the_first(own_node, tmp_path, family):
+    model, connector = write_model(family, tmp_path), vllm_servers.connector(testbed.url(own_node), lookup_timeout=30)
+    turns = [PROMPT[:length] for length in (97, 217, 337, 457, 577)]
+    with Engine(model, connector, **options_of(family)) as first:
+        cached = [first.generate([turn], tokens=2).cached[0] for turn in turns]
+        # From its own cache, so that both engines compute the same tokens.
+        expected, block = first.generate([PROMPT]), first.run(lambda llm: scheduler(llm).block_size)
+    assert cached[-1] > 0
+    with Engine(model, connector, **options_of(family)) as second:
+        result = second.generate([PROMPT])
+    assert (result.tokens, result.cached) == (expected.tokens, [576 // block * block])
+
+
+def test_an_engine_in_its_callers_process_saves_without_a_further_step(own_node, tmp_path):
+    model, connector = write_model("llama", tmp_path), vllm_servers.connector(testbed.url(own_node), lookup_timeout=30)
+    with Engine(model, connector) as first, Engine(model, connector) as second:
+        first.generate([PROMPT], tokens=1, drain=False)
+        first.run(await_transfers)
+        assert second.generate([PROMPT]).cached == [576]
 
 
 @pytest.mark.parametrize("family", ["mistral", "gemma4_text", "granitemoehybrid"])

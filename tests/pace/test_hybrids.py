@@ -1,0 +1,133 @@
+"""Models with recurrent states or windows: what is saved, how often, and that a request reads the right pages and states."""
+
+import random
+
+import pytest
+
+from pace import DEEPSEEK_V4, GEMMA_3, GEMMA_4, KIMI_K3, QWEN_3_5, Cache, Engine, WrongPagesError, tiers, workloads
+
+# Each has the scale of its bytes, the tokens of a block, and its engine's fields.
+SHAPES = {
+    "kimi-k3": (576, 1536, {"model": KIMI_K3, "ranks": 8}),
+    "kimi-k3-context": (576, 11_520, {"model": KIMI_K3, "ranks": 2, "context_ranks": 2}),
+    "qwen3.5": (256, 1056, {"model": QWEN_3_5, "ranks": 8}),
+    "deepseek-v4": (146, 256, {"model": DEEPSEEK_V4, "ranks": 2}),
+    "gemma-3": (128, 16, {"model": GEMMA_3, "ranks": 2}),
+    "gemma-4": (256, 32, {"model": GEMMA_4, "ranks": 4}),
+}
+TURNS = 5
+
+
+def hybrid_engine(cache, shape, gpu_tokens=600_000, **fields):
+    _, block, shape_fields = SHAPES[shape]
+    arguments = {"max_model_len": max(4096, 8 * block), "max_num_batched_tokens": max(1024, 2 * block)} | fields.pop("arguments", {})
+    options = {"load_margin": 60} | fields.pop("options", {})
+    return Engine(cache, gpu_tokens=gpu_tokens, checks_pages=True, options=options, vllm_arguments=arguments, **shape_fields | fields)
+
+
+def conversation(shape):
+    """Each turn adds more than a block."""
+    each = max(SHAPES[shape][1], 512) + 70
+    return [workloads.tokens("a conversation", turn * each) for turn in range(1, TURNS + 1)]
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_another_engine_loads_a_conversation_whose_turns_hit_on_the_gpu(shape):
+    scale, block, _ = SHAPES[shape]
+    prompts = conversation(shape)
+    with Cache(scale=scale) as cache:
+        with hybrid_engine(cache, shape) as writer:
+            writer.run(workloads.one_by_one, prompts, output_tokens=2)
+        with hybrid_engine(cache, shape) as reader:
+            (answer,), counts = reader.run(workloads.batch, [prompts[-1] + workloads.tokens("next turn", 10)], output_tokens=2)
+    assert answer.loaded >= len(prompts[-1]) // block * block
+    assert counts["checked_tokens"] >= answer.loaded
+
+
+@pytest.mark.parametrize("path", [{}, {"transport": "tcp"}], ids=["ipc", "tcp"])
+@pytest.mark.parametrize("shape", ["kimi-k3", "qwen3.5", "gemma-4"])
+def test_what_is_equal_on_several_ranks_is_stored_once(shape, path):
+    scale, block, fields = SHAPES[shape]
+    prompt = workloads.prompt(max(2048, 6 * block))
+    with Cache(scale=scale) as cache, hybrid_engine(cache, shape, options=path) as engine:
+        _, saved = engine.run(workloads.batch, [prompt])
+        engine.forget()
+        (answer,), _ = engine.run(workloads.batch, [prompt])
+    assert answer.loaded == len(prompt) - 1
+    needed = answer.loaded * fields["model"].token_bytes + fields["model"].checkpoint_bytes
+    # vLLM pads a state to the size of a page.
+    assert needed <= saved["save_bytes"] * scale < 1.1 * needed
+
+
+def crowded_turns(core, seed, block):
+    """Turns of a few chats, some of which rewrite their last turn or are aborted. Returns the aborts and the preemptions."""
+    rng = random.Random(seed)
+    system = workloads.tokens("system prompt", block + 50)
+    histories = [system] * 6
+    requests = []
+    aborts = 0
+    resets = 0
+    while len(requests) < 40 or core.unanswered:
+        if len(requests) < 40 and len(core.unanswered) < 6:
+            chat = rng.randrange(len(histories))
+            kept = histories[chat][: -rng.choice([1, 1, 1, block // 2])] if len(histories[chat]) < 5 * block else system
+            histories[chat] = kept + workloads.tokens(f"turn {len(requests)}", rng.randrange(block // 4, block))
+            core.add(histories[chat], rng.randrange(1, 6))
+            requests.append(next(reversed(core.vllm.scheduler.requests.values())))
+        if core.unanswered and rng.random() < 0.03:
+            core.abort(rng.choice(list(core.unanswered)))
+            aborts += 1
+        if core.vllm.scheduler.running and rng.random() < 0.03:
+            core.vllm.scheduler._preempt_request(core.vllm.scheduler.running.pop(), 0.0)
+        core.step()
+        # Otherwise vLLM's own cache may serve every hit.
+        if len(requests) % 10 == 0 and len(requests) > resets * 10:
+            core.forget()
+            resets += 1
+    return aborts, sum(request.num_preemptions for request in requests)
+
+
+@pytest.mark.parametrize(
+    ("shape", "gpu_tokens", "gib", "arguments"),
+    [("qwen3.5", 32_000, 3, {}), ("qwen3.5", 32_000, 2, {"prefix_match_unit": 176}), ("gemma-4", 100_000, 1, {})],
+    ids=["states", "states inside blocks", "windows"],
+)
+def test_a_crowd_beside_a_full_node_reads_the_right_pages_and_leaks_none(shape, gpu_tokens, gib, arguments):
+    scale, block, _ = SHAPES[shape]
+    with Cache(gib=gib, scale=scale) as cache, hybrid_engine(cache, shape, gpu_tokens, arguments=arguments) as engine:
+        (aborts, preemptions), counts = engine.run(crowded_turns, 1, max(block, 512))
+        assert aborts and preemptions and counts["hit_tokens"]
+        assert counts["save_bytes"] * scale > gib << 30, "the node was full"
+        assert engine.run(tiers.leaked_pages)[0] == 0
+
+
+def spoil_states(core):
+    """Flips a bit of the first layer's state in each page that holds one. Other groups' pages share that memory."""
+    manager = core.vllm.scheduler.kv_cache_manager
+    layer = core.vllm.model_executor._own_rank._contents._layers[0]
+    for page in manager.block_pool.blocks:
+        if page.block_hash and int.from_bytes(page.block_hash[-4:]) == layer._group:
+            layer.array[page.block_id, 0, 0, 0] ^= 1
+
+
+def test_the_check_notices_a_wrong_state():
+    prompt = workloads.prompt(QWEN_3_5.page_tokens(1))
+    with Cache(nodes=0, scale=256) as cache, Engine(cache, model=QWEN_3_5, connector=None, checks_pages=True) as engine:
+        engine.run(workloads.batch, [prompt])
+        engine.run(spoil_states)
+        with pytest.raises(WrongPagesError):
+            engine.run(workloads.batch, [prompt])
+
+
+def capacity(core):
+    return core.vllm.vllm_config.cache_config.kv_cache_size_tokens
+
+
+@pytest.mark.parametrize("shape", ["gemma-3", "gemma-4", "deepseek-v4"])
+def test_the_connector_takes_nothing_from_vllms_cache(shape):
+    with Cache(scale=SHAPES[shape][0]) as cache:
+        sizes = []
+        for connector in ({"connector": None}, {}):
+            with hybrid_engine(cache, shape, ranks=1, **connector) as engine:
+                sizes.append(engine.run(capacity)[0])
+    assert sizes[1] >= sizes[0] > 0
