@@ -18,6 +18,9 @@ def register() -> None:
     """
     from vllm.config import VllmConfig
 
+    # Every vLLM in the environment loads this, so it must not fail in a release that the connector does not know.
+    if not hasattr(VllmConfig, "_resolve_mm_embedding_inputs"):
+        return
     resolve = VllmConfig._resolve_mm_embedding_inputs
 
     def resolve_without_the_cache(config: Any) -> None:

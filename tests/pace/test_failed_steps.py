@@ -13,25 +13,31 @@ SOUND = workloads.prompt(LENGTH, "sound")
 SPOILT = workloads.prompt(LENGTH, "spoilt")
 
 
-def fail_a_step(core):
-    """The ranks finish all steps that are queued, but the scheduler gets no output. vLLM then aborts the requests."""
-    core.add(SPOILT, 10)
-    while not core.step():
-        pass
+def fail_a_step(core, reaches_the_hooks):
+    """The scheduler gets no output of the steps that are queued. vLLM then aborts the requests."""
+    executor = core.vllm.model_executor
+    call_ranks = executor._call_ranks
+    if not reaches_the_hooks:
+        executor._call_ranks = lambda *_, **__: []
+    core.add(SPOILT, 10, loads=False)
+    while not core.vllm.batch_queue:
+        core.step()
+    executor._call_ranks = call_ranks
     while core.vllm.batch_queue:
         future, *_ = core.vllm.batch_queue.pop()
-        future.result()
+        if reaches_the_hooks:
+            future.result()
     EngineCoreSentinel._clear_contaminated_blocks(SimpleNamespace(engine=core.vllm))
     core.vllm.scheduler.finish_requests(None, RequestStatus.FINISHED_ABORTED)
     core.vllm.scheduler.processed_step_seq = core.vllm.scheduler.sched_step_seq
     core.unanswered.clear()
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_no_other_engine_loads_the_pages_of_a_failed_step(ranks):
+@pytest.mark.parametrize(("ranks", "reaches_the_hooks"), [(1, True), (2, True), (2, False)])
+def test_no_other_engine_loads_the_pages_of_a_failed_step(ranks, reaches_the_hooks):
     with Cache() as cache:
         with Engine(cache, ranks=ranks, gpu_tokens=4 * LENGTH) as engine:
-            _, counts = engine.run(fail_a_step)
+            _, counts = engine.run(fail_a_step, reaches_the_hooks)
             engine.run(workloads.batch, [SOUND])
             assert engine.run(tiers.leaked_pages)[0] == 0
             engine.run(tiers.stop)

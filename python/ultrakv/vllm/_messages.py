@@ -113,8 +113,8 @@ class Sample(NamedTuple):
 class Report(KVConnectorWorkerMetadata):
     """The work that the workers have finished."""
 
-    # A save's number and its chain's cached blocks, once for each worker that is done with it.
-    saves: list[tuple[int, int]] = field(default_factory=list)
+    # A save's number, the rank of a worker that is done with it, and its chain's cached blocks.
+    saves: list[tuple[int, int, int]] = field(default_factory=list)
     names: list[Names] = field(default_factory=list)
     load_samples: list[Sample] = field(default_factory=list)
     save_samples: list[Sample] = field(default_factory=list)

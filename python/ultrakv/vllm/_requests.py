@@ -210,10 +210,13 @@ class RequestState:
         keys = self._prompt.keys
         # Streamed input can replace the last tokens. A key covers all tokens before it.
         if keys and keys[-1] != self.components.key(hashed, len(keys) - 1):
-            self._prompt = Prompt()
-            self.lookup = None
+            self.forget_keys()
         self._prompt.keys += self.components.keys_from(hashed, len(self._prompt.keys))
         return self._prompt
+
+    def forget_keys(self) -> None:
+        self._prompt = Prompt()
+        self.lookup = None
 
     def has_unsaved(self) -> bool:
         return self.computed > self.saved or self.has_gap

@@ -28,7 +28,8 @@ class _Save:
     adapter: int
     keys: list[bytes]
     pages: list[int]
-    workers_left: int
+    # The ranks that have not reported its end.
+    ranks: set[int]
     # The blocks that all workers have stored, as far as they have reported, and the callback that
     # gets the final count.
     blocks: int
@@ -78,7 +79,7 @@ class Saves:
         self.waiting[number] = after
         pages = [page for run in save.runs for page in run.pages]
         self._saves[number] = _Save(
-            adapter_id(save.adapter), keys, pages, self._workers, save.blocks, on_stored
+            adapter_id(save.adapter), keys, pages, set(range(self._workers)), save.blocks, on_stored
         )
         self._pool.touch(self._blocks(pages))
         self._references.update(pages)
@@ -95,11 +96,14 @@ class Saves:
             del self.waiting[number]
         return ready
 
-    def finished(self, number: int, blocks: int) -> None:
-        save = self._saves[number]
-        save.workers_left -= 1
+    def finished(self, number: int, rank: int, blocks: int) -> None:
+        """Only a rank's first report counts. It reports again if the save is then given up."""
+        save = self._saves.get(number)
+        if save is None or rank not in save.ranks:
+            return
+        save.ranks.remove(rank)
         save.blocks = min(save.blocks, blocks)
-        if save.workers_left:
+        if save.ranks:
             return
         save.ended = monotonic()
         self.waiting.pop(number, None)
@@ -113,8 +117,8 @@ class Saves:
 
     def cancel(self, number: int) -> None:
         """Ends a save that no worker has got."""
-        self._saves[number].workers_left = 1
-        self.finished(number, 0)
+        for rank in range(self._workers):
+            self.finished(number, rank, 0)
 
     def stored_at(self, adapter: int, block: int, key: bytes | None) -> float:
         """When a recent save stored this block: infinity if one is in progress, and 0 if there
@@ -146,6 +150,12 @@ class Saves:
         save.is_given_up = True
         self.waiting.pop(number, None)
         return was_wanted
+
+    def forget_messages(self) -> list[int]:
+        """Returns all numbers. The workers may have missed the order to give one up."""
+        for save in self._saves.values():
+            save.is_given_up = False
+        return list(self._saves)
 
     def hold(self, stalled: list[int], released: list[int]) -> None:
         """Also keeps the pages of stalled transfers from being reused, once for each worker."""

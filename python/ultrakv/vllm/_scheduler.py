@@ -556,8 +556,7 @@ class Scheduler:
     ) -> Any:
         self._costs.end_step(output)
         if not self._steps.end(output):
-            self._give_up(list(self.saves.waiting), "saves_skipped_fault")
-            self._holds.forget()
+            self._recover()
         with self.events.lock:
             batches = update(output, *arguments, **options)
         self._holds.note_free_pages()
@@ -565,6 +564,13 @@ class Scheduler:
         if self.saves.waiting and not self._requests:
             self._start_last_saves()
         return batches
+
+    def _recover(self) -> None:
+        """A step has failed. Its pages may be wrong, and the workers may lack its message."""
+        self._give_up(self.saves.forget_messages(), "saves_skipped_fault")
+        self._holds.forget()
+        for state in self._requests.values():
+            state.forget_keys()
 
     def _start_last_saves(self) -> None:
         """An engine in its caller's process takes no step after its last response."""
@@ -586,8 +592,8 @@ class Scheduler:
         self._costs.learn(report)
         if report.held or report.released:
             self.saves.hold(report.held, report.released)
-        for number, blocks in report.saves:
-            self.saves.finished(number, blocks)
+        for number, rank, blocks in report.saves:
+            self.saves.finished(number, rank, blocks)
         for names in report.names:
             self._catalog.learn(names)
         for cause in report.outages:

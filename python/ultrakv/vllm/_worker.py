@@ -117,13 +117,8 @@ class Worker:
             # So that a prompt that is sent again finds its blocks.
             wait([save.future for save in self._saves.values()], self._options.patience)
             self._weights.may_have_changed = True
-        self._drop_waiting(step.given_up)
         for number in step.given_up:
-            save = self._saves.get(number)
-            if save and not save.future.done():
-                self._give_up(self._saves.pop(number), self._stalled_saves)
-                self._report.saves.append((number, 0))
-                self._counters.skip("saves_given_up")
+            self._give_up_save(number)
         # An engine that sleeps can have empty steps, in which its weights are not mapped.
         if step.loads or not step.is_idle:
             self._weights.verify()
@@ -151,7 +146,8 @@ class Worker:
     def end(self, step: Step) -> None:
         """Takes the step's saves, once the model's work is in its stream."""
         own = {number: save for number, save in step.saves.items() if self._shard.writes(save)}
-        self._report.saves += [(at, it.blocks) for at, it in step.saves.items() if at not in own]
+        for number in step.saves.keys() - own.keys():
+            self._report_save(number, step.saves[number].blocks)
         fence = self._shard.fence() if own else None
         for number, save in own.items():
             self._waiting[number] = functools.partial(
@@ -173,10 +169,19 @@ class Worker:
         future = self._saver.submit(self._save, job, save, prompt, weights, earlier)
         return _Task(future, job, save, prompt)
 
-    def _drop_waiting(self, numbers: list[int]) -> None:
-        for number in numbers:
-            if self._waiting.pop(number, None):
-                self._report.saves.append((number, 0))
+    def _report_save(self, number: int, blocks: int) -> None:
+        self._report.saves.append((number, self._shard.rank, blocks))
+
+    def _give_up_save(self, number: int) -> None:
+        """Also reports an unknown one: a failed step may have lost the save, or its report."""
+        save = self._saves.get(number)
+        if save and save.future.done():
+            return
+        if save:
+            self._give_up(self._saves.pop(number), self._stalled_saves)
+            self._counters.skip("saves_given_up")
+        self._waiting.pop(number, None)
+        self._report_save(number, 0)
 
     def _weights_of(self, save: Save) -> Identity:
         """The weights that computed a save's pages."""
@@ -204,7 +209,9 @@ class Worker:
     def _end_saves(self) -> None:
         """Gives the saves a moment to finish, and abandons the rest, before the pages go."""
         self._discarded_before = self._weights.step
-        self._drop_waiting(list(self._waiting))
+        for number in list(self._waiting):
+            self._give_up_save(number)
+            self._counters.skip("saves_given_up")
         saves = [*self._saves.values(), *self._stalled_saves]
         wait([save.future for save in saves], self._options.lookup_timeout)
         for save in saves:
@@ -241,7 +248,7 @@ class Worker:
         self._give_up_late_loads()
         for number in [number for number, save in self._saves.items() if save.future.done()]:
             save = self._saves.pop(number)
-            report.saves.append((number, save.future.result()))
+            self._report_save(number, save.future.result())
         shard = self._shard
         for adapter, (step, naming) in list(self._names.items()):
             if naming.done():

@@ -27,6 +27,7 @@ _HARMLESS_CALLS = (
     "take_draft_token_ids",
     "execute_dummy_batch",
     "check_health",
+    "ultrakv_start_saves",
     NAME_CALL,
     COUNTS_CALL,
 )
