@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from harness import testbed
 
 from pace import DEEPSEEK_V4, GEMMA_3, GEMMA_4, KIMI_K3, QWEN_3_5, Cache, Engine, WrongPagesError, tiers, workloads
 
@@ -89,15 +90,15 @@ def crowded_turns(core, seed, block):
 
 @pytest.mark.parametrize(
     ("shape", "gpu_tokens", "gib", "arguments"),
-    [("qwen3.5", 32_000, 3, {}), ("qwen3.5", 32_000, 2, {"prefix_match_unit": 176}), ("gemma-4", 100_000, 0.5, {})],
+    [("qwen3.5", 32_000, 3, {}), ("qwen3.5", 32_000, 2, {"prefix_match_unit": 176}), ("gemma-4", 100_000, 8, {})],
     ids=["states", "states inside blocks", "windows"],
 )
 def test_a_crowd_beside_a_full_node_reads_the_right_pages_and_leaks_none(shape, gpu_tokens, gib, arguments):
     scale, block, _ = SHAPES[shape]
-    with Cache(gib=gib, scale=scale) as cache, hybrid_engine(cache, shape, gpu_tokens, arguments=arguments) as engine:
+    with Cache(gib=gib, scale=scale, policy="lru") as cache, hybrid_engine(cache, shape, gpu_tokens, arguments=arguments) as engine:
         (aborts, preemptions), counts = engine.run(crowded_turns, 1, max(block, 512))
         assert aborts and preemptions and counts["hit_tokens"]
-        assert counts["save_bytes"] * scale > gib * 2**30, "the node was full"
+        assert testbed.metric(cache.nodes[0], "ultrakv_blocks_evicted_total") > 0, "the node was full"
         assert engine.run(tiers.leaked_pages)[0] == 0
 
 
