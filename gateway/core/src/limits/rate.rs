@@ -294,7 +294,8 @@ fn rate_limited(rate: Rate, allowance: Allowance) -> Problem {
 
 /// Adds the `RateLimit` headers to a response.
 fn add_rate_headers(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
-    let (mut requests, mut window) = (NumBuffer::new(), NumBuffer::new());
+    let mut requests = NumBuffer::new();
+    let mut window = NumBuffer::new();
     let policy = [
         rate.requests.format_into(&mut requests),
         ";w=",
