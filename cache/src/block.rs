@@ -22,7 +22,7 @@ const HEADER_VERSION: u8 = 1;
 pub struct BlockHeader {
     /// The shape of the block's decoded payload.
     pub layout: BlockLayout,
-    /// Tokens the block covers; counted against the token budget.
+    /// Tokens the block covers; counted against the token budget. An attachment covers none.
     pub tokens: u32,
     /// The codec in which the block's payload is encoded.
     pub codec: Codec,
@@ -82,6 +82,11 @@ impl BlockHeader {
         header.payload_bytes = to_u64(plain.len());
         header.checksum = header.checksum_of(key, plain);
         header
+    }
+
+    /// Whether the block is an attachment of its parent, such as a recurrent state, and continues no chain.
+    pub const fn is_attachment(&self) -> bool {
+        self.tokens == 0
     }
 
     /// Whether the block's values are bit-exact: neither this encoding nor an earlier one was lossy.

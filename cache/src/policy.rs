@@ -84,7 +84,8 @@ pub struct BlockInfo {
     pub bytes: u64,
     /// Number of blocks before this one in its chain, including those that are absent or on other nodes.
     pub depth: u32,
-    /// Cost of recomputing the block, in a unit that is the same for all blocks, such as that of [`price::recompute_cost`].
+    /// Cost of recomputing the block, in a unit that is the same for all blocks, such as that of [`price::recompute_cost`]. A byte
+    /// of an attachment costs as much as one of its parent.
     pub cost: f32,
 }
 
@@ -153,6 +154,12 @@ pub trait Policy: fmt::Debug + Send {
 
     /// Adds a new block with normal rank. Storing counts for recency, but not as a use.
     fn admit(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo);
+
+    /// Adds a new attachment of a block, such as a recurrent state. The default treats it as the next block of the chain.
+    #[doc(hidden)]
+    fn admit_attachment(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo) {
+        self.admit(forest, id, info);
+    }
 
     /// Records a use of the block, and so of its ancestors.
     fn touch(&mut self, forest: &Forest, id: BlockId);

@@ -34,6 +34,7 @@ use crate::time::Now;
 
 mod adopt;
 mod capacity;
+mod checkpoints;
 pub(crate) mod chunks;
 mod demote;
 mod entries;
@@ -190,6 +191,7 @@ pub struct Shard {
     remains: BTreeMap<AllocationId, Remains>,
     demoting: demote::Demoting,
     marks: holds::Marks,
+    checkpoints: checkpoints::Checkpoints,
     reservations: Reservations,
     entries: Entries,
     shared: SharedBudget,
@@ -268,6 +270,7 @@ impl Shard {
             remains: BTreeMap::new(),
             demoting: demote::Demoting::default(),
             marks: holds::Marks::default(),
+            checkpoints: checkpoints::Checkpoints::default(),
             reservations: Reservations::default(),
             entries: Entries::default(),
             shared: SharedBudget::default(),

@@ -72,6 +72,8 @@ def _members(nodes: list[dict[str, Any]]) -> list[Member]:
 @functools.lru_cache(256)
 def _members_by_placement(nodes: bytes) -> dict[int, Member]:
     return {number | flag: member for number, member in enumerate(_members(json.loads(nodes))) for flag in (0, _HELD)}
+# The version of the options of a prompt that brought each one.
+_PROMPT_VERSIONS = {"engine": 2, "prefix": 2, "reserve": 2, "spans": 4, "tails": 4}
 
 
 def _options(options: Mapping[str, Any]) -> bytes:
@@ -242,7 +244,10 @@ class Connection:
         options = b'%s%s%s,"timeout_ms":%d}' % (chain.options, options, prompt, timeout_ms)
         kept = min(count, handle.keys) if handle.number else 0
         reference = _HANDLE.pack(handle.number, kept) if self.version > 1 else b""
-        return _U32.pack(len(options)) + options + reference + chain.encode_keys(kept, count)
+        return _U32.pack(len(options)) + options + reference + chain.encode_keys(kept, count, self._tail_keys(chain))
+
+    def _tail_keys(self, chain: Chain) -> Sequence[str]:
+        return chain.tails.keys if chain.tails and self._prompts_version >= _PROMPT_VERSIONS["tails"] else ()
 
     def _prompt_options(self, chain: Chain) -> bytes:
         """Those that the node knows; it would refuse the others."""
@@ -251,9 +256,7 @@ class Connection:
             raise RequestError("hold_unsupported", "the node does not take late saves", "upgrade it")
         if not self._prompts_version or not (chain.user or chain.prompt):
             return b""
-        prompt = chain.prompt
-        if self._prompts_version == 1:
-            prompt = {name: value for name, value in prompt.items() if name not in ("engine", "prefix", "reserve")}
+        prompt = {name: value for name, value in chain.prompt.items() if _PROMPT_VERSIONS.get(name, 1) <= self._prompts_version}
         return _options({"user": chain.user, "prompt": prompt})
 
     def _request(self, kind: int, chain: Chain, positions: Sequence[int], views: list[memoryview], addresses: BufferAddresses) -> bytes:
@@ -287,6 +290,7 @@ class Connection:
             placements = struct.unpack_from(f"<{count}H", body, first)
             cached = count - (placements[-1] < _HELD)
             flags = cached * len(query["attachments"]) if query else 0
+            flags += len(self._tail_keys(chain))
         rest = body[first + 2 * count :]
         members = list(map(_members_by_placement(rest[flags:]).__getitem__, placements))
         if placements[-1] < _HELD:

@@ -17,7 +17,7 @@ from ._batches import batches_of, first_undone, stripes_of
 from ._cluster import Cluster, Node
 from ._connection import Batch, Connection
 from .errors import RequestError, UnavailableError
-from .keys import Chain, Location, Match
+from .keys import Chain, Checkpoints, Location
 
 logger = logging.getLogger("ultrakv")
 T = TypeVar("T")
@@ -130,7 +130,7 @@ class Router:
         for future in futures:
             future.result()
 
-    def match(self, chain: Chain, names: list[str], prefetch: bool, count_as: str | None, deadline: float, start: int = 0) -> Match:
+    def match(self, chain: Chain, names: list[str], prefetch: bool, count_as: str | None, deadline: float, start: int = 0) -> Checkpoints:
         # Without a handle to fill, the node hashes the keys only up to the first missing block.
         chain.needs_handle = chain.is_reused
         cluster = self._cluster
@@ -150,12 +150,15 @@ class Router:
                 locations.append(self._run(node, chain, lambda c: c.locate(chain, start, query)[0], deadline, cluster.response_timeout))
         blocks = min(locations[0].end, chain.count) if locations else 0
         attached = dict.fromkeys(names, bytes(blocks))
+        tails = bytes(len(chain.tails.keys) if chain.tails else 0)
         for location in locations:
             count = location.end - start
+            if cached_tails := location.attached[len(names) * count :]:
+                tails = bytes(map(operator.or_, tails, cached_tails))
             for at, name in enumerate(names):
                 flags = (bytes(start) + location.attached[at * count : (at + 1) * count]).ljust(blocks, b"\0")
                 attached[name] = bytes(map(operator.or_, attached[name], flags))
-        return Match(blocks, attached)
+        return Checkpoints(blocks, attached, tails)
 
     def hold(self, located: Chain, chain: Chain, deadline: float) -> Any:
         """Goes to the node that has the end of the chain, or should get it."""

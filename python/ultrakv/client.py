@@ -23,7 +23,7 @@ from ._connection import LOAD, STORE, VERSION_MAX, Hello
 from ._router import Router
 from .errors import RequestError, UnavailableError
 from .gpu import GpuPages, GpuTensor, needs_ipc_handles, open_gpu
-from .keys import Chain, Keys, Match, Part, RecentChains
+from .keys import Chain, Checkpoints, Keys, Match, Part, RecentChains, Tails
 from .layout import Layout
 
 Segments = Sequence[tuple[int, int]]
@@ -390,9 +390,34 @@ class Namespace:
         The node's statistics count the result only if `count_as` names a model.
         Blocks before `start` are taken to be cached, without attachments.
         """
+        found = self.find_checkpoints(keys, attachments, start=start, prefetch=prefetch, count_as=count_as, timeout=timeout)
+        return Match(found.blocks, found.attached)
+
+    def find_checkpoints(
+        self,
+        keys: Sequence[bytes],
+        attachments: Iterable[str],
+        *,
+        spans: Sequence[int] = (),
+        tails: Tails | None = None,
+        start: int = 0,
+        prefetch: bool = False,
+        count_as: str | None = None,
+        timeout: float | None = None,
+    ) -> Checkpoints:
+        """As `match`, for a model whose turns resume from windows or states. It also finds `tails`.
+
+        `spans` says, for each attachment, of how many last blocks a turn needs it. Pass it once for each turn:
+        the last checkpoint then counts as used, and earlier ones are evicted first, unless chains fork after them.
+        """
         if start and not 0 < start < _length(keys):
             raise RequestError("option_invalid", "start must be the index of a key")
         chain = self._chain(keys)
+        if spans:
+            chain.prompt["spans"] = list(spans)
+        if tails:
+            chain.tails = tails
+            chain.prompt["tails"] = {"count": len(tails.keys), "after": tails.after, "each": tails.each, "attachments": tails.attachments}
         deadline = self._client._deadline(timeout)
         return self._client._router.match(chain, list(attachments), prefetch, count_as, deadline, start)
 

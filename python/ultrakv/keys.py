@@ -31,7 +31,7 @@ class Location(NamedTuple):
     start: int
     end: int
     members: list[Member]
-    # The node that was queried, and its flag for each attachment and each cached block.
+    # The node that was queried, its flag for each attachment and each cached block, and then one for each tail.
     source: str = ""
     attached: bytes = b""
 
@@ -41,6 +41,26 @@ class Match(NamedTuple):
 
     blocks: int
     attached: dict[str, bytes]
+
+
+class Tails(NamedTuple):
+    """Positions inside blocks, at which a turn could resume. The first follows `after` whole blocks, and a block has `each` of them.
+
+    A tail has `attachments` at the last whole block before it. Their names begin with its key.
+    """
+
+    after: int
+    each: int
+    keys: list[str]
+    attachments: tuple[str, ...] = ()
+
+
+class Checkpoints(NamedTuple):
+    """A `Match`, and a byte for each tail: 1 if it is cached. Some of the earlier ones may be left out."""
+
+    blocks: int
+    attached: dict[str, bytes]
+    tails: bytes
 
 
 class Handle(NamedTuple):
@@ -204,6 +224,7 @@ class Chain:
         # More options, for the nodes that take them.
         self.user: str | None = None
         self.prompt: dict[str, object] = {}
+        self.tails: Tails | None = None
         self.part = Part()
         # Called with a transport, and the number of blocks that it has loaded.
         self.on_load: Callable[[str, int], None] | None = None
@@ -215,6 +236,7 @@ class Chain:
         unsent = self.count - handle.keys
         return unsent > 0 if self.is_reused else self._is_continued and unsent >= 2 * _KEPT_KEYS_MIN
 
-    def encode_keys(self, start: int, end: int) -> bytes:
+    def encode_keys(self, start: int, end: int, tails: Sequence[str] = ()) -> bytes:
         keys = self._keys._keys[start:end]
+        keys += map(str.encode, tails)
         return struct.pack(f"<I{len(keys)}H", len(keys), *map(len, keys)) + b"".join(keys)

@@ -46,6 +46,38 @@ def test_another_engine_loads_a_conversation_whose_turns_hit_on_the_gpu(shape):
 
 
 @pytest.mark.parametrize("path", [{}, {"transport": "tcp"}], ids=["ipc", "tcp"])
+@pytest.mark.parametrize(("shape", "unit"), [("kimi-k3", 128), ("kimi-k3-context", 128), ("qwen3.5", 176)])
+def test_a_turn_resumes_inside_a_block(shape, unit, path):
+    scale, block, _ = SHAPES[shape]
+    # The first three end in one block, and the last rewrites the end of the fourth.
+    prompts = [workloads.tokens("a conversation", 2 * block + units * unit + 5) for units in (1, 2, 4, 15)]
+    prompts.append(prompts[-1][: -2 * unit] + workloads.tokens("rewritten", block))
+    resumed = []
+    with Cache(scale=scale) as cache, hybrid_engine(cache, shape, arguments={"prefix_match_unit": unit}, options=path) as engine:
+        for prompt in prompts:
+            engine.forget()
+            (answer,), counts = engine.run(workloads.batch, [prompt], output_tokens=2)
+            assert counts["checked_tokens"] >= answer.loaded
+            resumed.append(answer.loaded)
+    assert resumed[:4] == [0, *(len(prompt) - 5 for prompt in prompts[:3])]
+    assert resumed[4] >= resumed[3]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"prefix_match_unit": 128}], ids=["blocks", "tails"])
+def test_old_checkpoints_do_not_crowd_out_another_conversation(arguments):
+    scale, block, _ = SHAPES["kimi-k3"]
+    idle = workloads.tokens("an idle conversation", 3 * block + 200)
+    busy = [workloads.tokens("a busy conversation", turn * block + 200) for turn in range(1, 8)]
+    # Five checkpoints fit, and all pages.
+    with Cache(gib=3, scale=scale) as cache, hybrid_engine(cache, "kimi-k3", arguments=arguments) as engine:
+        engine.run(workloads.one_by_one, [idle, *busy])
+        assert testbed.metric(cache.nodes[0], "ultrakv_blocks_evicted_total") > 0, "the node was full"
+        engine.forget()
+        loaded, _ = engine.run(workloads.one_by_one, [idle, busy[-1]])
+    assert [tokens // block for tokens in loaded] == [3, 7]
+
+
+@pytest.mark.parametrize("path", [{}, {"transport": "tcp"}], ids=["ipc", "tcp"])
 @pytest.mark.parametrize("shape", ["kimi-k3", "qwen3.5", "gemma-4"])
 def test_what_is_equal_on_several_ranks_is_stored_once(shape, path):
     scale, block, fields = SHAPES[shape]
@@ -95,7 +127,7 @@ def crowded_turns(core, seed, block):
 )
 def test_a_crowd_beside_a_full_node_reads_the_right_pages_and_leaks_none(shape, gpu_tokens, gib, arguments):
     scale, block, _ = SHAPES[shape]
-    with Cache(gib=gib, scale=scale, policy="lru") as cache, hybrid_engine(cache, shape, gpu_tokens, arguments=arguments) as engine:
+    with Cache(gib=gib, scale=scale) as cache, hybrid_engine(cache, shape, gpu_tokens, arguments=arguments) as engine:
         (aborts, preemptions), counts = engine.run(crowded_turns, 1, max(block, 512))
         assert aborts and preemptions and counts["hit_tokens"]
         assert testbed.metric(cache.nodes[0], "ultrakv_blocks_evicted_total") > 0, "the node was full"

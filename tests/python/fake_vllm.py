@@ -283,7 +283,7 @@ class Engine:
             self.runners.append(Worker(self.config, worker, self.memories[rank].tensors, heads))
         self.manager = Object(
             block_pool=self.pool,
-            coordinator=Object(single_type_managers=specs),
+            coordinator=Object(single_type_managers=specs, enable_partial_hash_hits=False),
             kv_cache_config=cache_config,
             enable_kv_cache_events=False,
             kv_cache_event_metadata=[("full_attention", None)] * len(specs),

@@ -1,7 +1,7 @@
 //! What engines report about their own caches: their hits, the chains that they hold, and whether a late save is still allowed.
 
-use ultrakv_cache::BlockAddress;
 use ultrakv_cache::internal::Hold;
+use ultrakv_cache::{BlockAddress, BlockKey};
 
 use super::CacheHandle;
 use crate::clock::Deadline;
@@ -32,6 +32,20 @@ impl CacheHandle {
             }
         }
         Ok(is_here)
+    }
+
+    /// Records that a turn resumes at a block, so that these earlier attachments of its chain may be evicted first.
+    ///
+    /// # Errors
+    /// As [`CacheHandle::get`].
+    pub async fn replace_checkpoints(
+        &self,
+        resumed: BlockKey,
+        earlier: Vec<BlockKey>,
+        deadline: Deadline,
+    ) -> Result<(), RequestError> {
+        self.call_block_shard((resumed, earlier), deadline, ShardMsg::Replace)
+            .await
     }
 
     /// Records how much of a chain an engine holds. Returns the chain's length up to its last block in host memory.

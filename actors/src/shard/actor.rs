@@ -119,6 +119,9 @@ fn step(state: &mut ShardState, message: ShardMsg) -> bool {
             state.refresh_quotas();
             state.shard.hold_chain(&hold, state.link.port.clock.now())
         }),
+        ShardMsg::Replace(request) => respond(state, request, |state, (resumed, earlier)| {
+            state.shard.replace_checkpoints(&resumed, &earlier);
+        }),
         ShardMsg::Describe(request) => respond(state, request, |state, key| {
             Some((state.shard.describe(&key)?, state.shard.children(&key)))
         }),

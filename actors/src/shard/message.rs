@@ -41,6 +41,8 @@ pub(crate) enum ShardMsg {
     Touch(ShardRequest<Vec<BlockKey>, Vec<bool>>),
     /// Records how much of a chain an engine holds, and returns its length up to its last present block.
     Hold(ShardRequest<Hold, usize>),
+    /// Records that a turn resumes at a block, and does not need these earlier attachments.
+    Replace(ShardRequest<(BlockKey, Vec<BlockKey>), ()>),
     /// Returns a block's position in its chain and its number of children, if it is present.
     Describe(ShardRequest<BlockKey, Option<(Listed, u32)>>),
     /// Returns the capacity for this arena's blocks.
@@ -141,6 +143,7 @@ impl ShardMsg {
                 | Self::Use(_)
                 | Self::Touch(_)
                 | Self::Hold(_)
+                | Self::Replace(_)
                 | Self::Describe(_)
                 | Self::Capacity(_)
                 | Self::Get(_)

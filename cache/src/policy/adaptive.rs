@@ -24,29 +24,28 @@
 //!    evicting such blocks by score leaves gaps in every prefix. They are therefore evicted in exact LRU order, and only the
 //!    oldest competes with the chains. They share one class, so that its score reflects the end of the queue and not one block's
 //!    history.
+//! 8. *Attachments* join that queue, since a chain is of no use without its last ones. One that was evicted never returns, so nothing is
+//!    learned from them: each is scored as the end of a chain of its age.
 // Indices are in range: every id is reached when it is admitted; lists of leaves are two.
 
-use std::collections::VecDeque;
 use std::fmt;
 
-use ultrakv_base::{to_u64, to_usize};
+use ultrakv_base::to_usize;
 
 use crate::forest::{BlockId, Forest};
 use crate::key::begins_run;
-use crate::policy::adaptive::curve::{ClassSummary, Curves};
+use crate::policy::adaptive::curve::Curves;
 use crate::policy::adaptive::hints::Hints;
 use crate::policy::adaptive::leaves::Leaves;
 use crate::policy::adaptive::pool::{Candidate, Pool};
 use crate::policy::adaptive::record::{
-    CLASSES, EXPECTED, History, LAST, LEAF, NOWHERE, POOLED, PRESENT, QUEUED, Record, SPREAD,
-    SUSPENDED,
+    EXPECTED, History, LAST, LEAF, POOLED, PRESENT, QUEUED, Record, SPREAD, SUSPENDED,
 };
-use crate::policy::explain::{self, PREVIEW_SCAN_MAX};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::rng::SplitMix64;
 use crate::policy::{
-    AbsentBlocks, BlockInfo, BlockUses, ClassStats, Explanation, IncomingBlock, Policy,
-    PolicyDescriptor, PolicyStats, Rank, Setup, as_f64, path,
+    AbsentBlocks, BlockInfo, BlockUses, Explanation, IncomingBlock, Policy, PolicyDescriptor,
+    PolicyStats, Rank, Setup, path,
 };
 use crate::slab::Slab;
 use crate::time::Now;
@@ -58,6 +57,7 @@ mod hints;
 mod leaves;
 mod pool;
 mod record;
+mod report;
 
 pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "adaptive",
@@ -94,9 +94,6 @@ const ESTIMATE_BLOCKS: u32 = 2_048;
 /// Between two reuse estimates, at least one in this many present blocks must also be used or stored: a large cache's statistics change no
 /// faster.
 const ESTIMATE_SHARE: u32 = 8;
-
-/// The most block classes that the policy's statistics report.
-const CLASSES_SHOWN: usize = 32;
 
 /// After a run arrives whose parent is on another shard, this many blocks count as part of chains spread over shards. With two shards, the
 /// probability that one gets this many without another such run is at most 1 in 65 536.
@@ -240,6 +237,27 @@ impl Adaptive {
         }
     }
 
+    fn end_history(&mut self, hash: u64, history: History, keep_ghost: bool) {
+        if keep_ghost {
+            self.add_ghost(hash, history);
+        } else {
+            self.curves
+                .record_censored(history.class(), self.age(&history));
+        }
+    }
+
+    fn add_record(&mut self, forest: &Forest, id: BlockId, history: History, info: &BlockInfo) {
+        self.records.grow_to(id.0);
+        self.slots = self.slots.max(id.0 + 1);
+        self.present += 1;
+        self.records[id.0] = Record::new(history, history.weigh(info.value()));
+        self.set_state(id.0, PRESENT, true);
+        self.set_state(id.0, LEAF, forest.is_leaf(id));
+        if let Some(BlockId(parent)) = forest.parent(id) {
+            self.set_state(parent, LEAF, false);
+        }
+    }
+
     fn remove_block(
         &mut self,
         forest: &Forest,
@@ -252,11 +270,8 @@ impl Adaptive {
         self.clear_hint(id.0);
         self.records[id.0] = Record::default();
         self.present -= 1;
-        if keep_ghost {
-            self.add_ghost(hash_of(forest.key(id)), history);
-        } else {
-            self.curves
-                .record_censored(history.class(), self.age(&history));
+        if !history.is_attachment() {
+            self.end_history(hash_of(forest.key(id)), history, keep_ghost);
         }
         if let Some(BlockId(parent)) = parent
             && forest.children(BlockId(parent)) == 1
@@ -288,7 +303,7 @@ impl Adaptive {
         drawn.or(oldest).map(|candidate| BlockId(candidate.id))
     }
 
-    /// Returns the least recently used standalone leaf without a hint. A hinted block leaves the queue only on reaching its end,
+    /// Returns the least recently used queued leaf without a hint. A hinted block leaves the queue only on reaching its end,
     /// and competes by score from then on, so a hint never causes an earlier eviction.
     fn oldest_queued(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
         loop {
@@ -446,15 +461,9 @@ impl Policy for Adaptive {
         if history.is_spread() && history.children() == 0 && begins_run(depth + 1) {
             history.gain_child();
         }
-        self.records.grow_to(id.0);
-        self.slots = self.slots.max(id.0 + 1);
-        self.present += 1;
         self.work += 1;
-        self.records[id.0] = Record::new(history, history.weigh(info.value()));
-        self.set_state(id.0, PRESENT, true);
-        self.set_state(id.0, LEAF, forest.is_leaf(id));
+        self.add_record(forest, id, history, info);
         if let Some(BlockId(parent)) = parent {
-            self.set_state(parent, LEAF, false);
             let above = self.records[parent].history_mut();
             // The end of a spread run has its child counted already, as has the parent of a block that is saved late.
             let is_counted = is_late_save || above.is_spread() && begins_run(depth);
@@ -465,12 +474,18 @@ impl Policy for Adaptive {
         self.newest = Some(id);
     }
 
+    fn admit_attachment(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo) {
+        let block = forest.parent(id).map(|it| self.records[it.0].history());
+        let history = History::of_attachment(self.request, block.unwrap_or_default());
+        self.add_record(forest, id, history, info);
+    }
+
     fn touch(&mut self, forest: &Forest, id: BlockId) {
         let mut path = path(forest, id);
         let mut ahead: [Option<BlockId>; PATH_AHEAD] =
             std::array::from_fn(|_| self.prefetch_next(&mut path));
         let record = self.records[id.0];
-        if record.history().is_standalone() && !record.has(SUSPENDED) {
+        if record.history().is_queued() && !record.has(SUSPENDED) {
             // Moves it to the recent end of the queue.
             self.set_state(id.0, SUSPENDED, true);
             self.set_state(id.0, SUSPENDED, false);
@@ -487,8 +502,10 @@ impl Policy for Adaptive {
             if history.used == self.request {
                 return; // This request has already counted all its ancestors too.
             }
-            self.work += 1;
-            self.curves.record_use(history.class(), self.age(&history));
+            if !history.is_attachment() {
+                self.work += 1;
+                self.curves.record_use(history.class(), self.age(&history));
+            }
             self.records[id].history_mut().hit(self.request);
         }
     }
@@ -497,7 +514,7 @@ impl Policy for Adaptive {
         self.set_state(id.0, SUSPENDED, true);
     }
 
-    /// Makes a block evictable again. A standalone one becomes the most recently used, as under LRU, even if it was not suspended.
+    /// Makes a block evictable again. A queued one becomes the most recently used, as under LRU, even if it was not suspended.
     fn resume(&mut self, id: BlockId, rank: Rank) {
         self.set_state(id.0, SUSPENDED, true);
         self.set_state(id.0, LAST, rank == Rank::Last);
@@ -535,8 +552,12 @@ impl Policy for Adaptive {
 
     fn admits(&mut self, _forest: &Forest, incoming: &IncomingBlock<'_>, victim: BlockId) -> bool {
         let is_root = incoming.info().depth == 0 && !incoming.is_orphan;
-        if is_root && self.records[victim.0].position == QUEUED {
+        let rival = self.records[victim.0];
+        if is_root && rival.position == QUEUED {
             return true; // LRU admits every block.
+        }
+        if rival.history().is_attachment() {
+            return !incoming.is_orphan;
         }
         let hash = hash_of(incoming.key);
         let turn = self.turn_after(incoming.parent);
@@ -553,7 +574,7 @@ impl Policy for Adaptive {
         if history.children() == 0 {
             history.gain_child();
         }
-        let least = self.score_of(victim.0, &self.records[victim.0]);
+        let least = self.score_of(victim.0, &rival);
         let is_admitted = !incoming.is_orphan
             && self.score(&history, history.weigh(incoming.info().value())) >= least;
         if !is_admitted {
@@ -598,89 +619,15 @@ impl Policy for Adaptive {
     }
 
     fn explain(&self, forest: &Forest, id: BlockId) -> Explanation {
-        let record = &self.records[id.0];
-        let history = record.history();
-        let value = record.value;
-        Explanation {
-            class: record::describe_class(history.class()),
-            score: f64::from(self.score_of(id.0, record)),
-            because: vec![
-                ("hits", f64::from(history.hits())),
-                ("depth", f64::from(history.depth())),
-                ("children ever", f64::from(history.children())),
-                ("turn", f64::from(history.turn())),
-                (
-                    "requests since its last use",
-                    as_f64(u64::from(self.age(&history))),
-                ),
-                ("value a byte", f64::from(value)),
-                ("expected", f64::from(u8::from(record.has(EXPECTED)))),
-            ],
-            // A block that was linked to an older child may still be in the leaf list.
-            can_go: record.position != NOWHERE && forest.is_leaf(id),
-        }
+        self.explanation(forest, id)
     }
 
-    /// Orders the pooled candidates and the first [`PREVIEW_SCAN_MAX`] leaves by score, and merges the queue with them in its own
-    /// order. The next random draw may find other victims.
     fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
-        let mut found = Vec::new();
-        for (list, leaves) in self.leaves.iter().enumerate() {
-            let queued = explain::leaves(forest, leaves.queued(), PREVIEW_SCAN_MAX);
-            let drawn = self.pools[list].ids();
-            let leaves = (0..leaves.len()).map_while(|position| leaves.get(position));
-            let scanned = leaves.take(PREVIEW_SCAN_MAX).chain(drawn);
-            let newest = self.newest.map(|BlockId(id)| id);
-            let mut candidates: Vec<Candidate> = scanned
-                .chain(newest)
-                .filter(|id| forest.is_leaf(BlockId(*id)))
-                .filter_map(|id| self.candidate(id, list))
-                .collect();
-            candidates.sort_by(Candidate::order);
-            candidates.dedup_by_key(|candidate| candidate.id);
-            let mut candidates = VecDeque::from(candidates);
-            for BlockId(id) in queued {
-                let oldest = self.scored(id, &self.records[id]);
-                let before = candidates.partition_point(|it| it.evicts_before(&oldest));
-                if self.records[id].has(EXPECTED) {
-                    candidates.insert(before, oldest);
-                } else {
-                    found.extend(candidates.drain(..before).chain([oldest]));
-                }
-            }
-            found.extend(candidates);
-        }
-        found.iter().take(limit).map(|it| BlockId(it.id)).collect()
+        self.preview(forest, limit)
     }
 
-    /// Reports the block classes with the most tracked blocks, with their expected uses per request right after a use.
     fn stats(&self) -> PolicyStats {
-        let mut classes: Vec<(usize, ClassSummary)> = (0..CLASSES)
-            .filter_map(|class| Some((class, self.curves.seen(class)?)))
-            .collect();
-        classes.sort_by(|a, b| b.1.alive.total_cmp(&a.1.alive).then(a.0.cmp(&b.0)));
-        classes.truncate(CLASSES_SHOWN);
-        let shown = |(class, seen): (usize, ClassSummary)| ClassStats {
-            name: record::describe_class(class),
-            numbers: vec![
-                ("blocks and ghosts, estimated", f64::from(seen.alive)),
-                ("uses, faded", f64::from(seen.uses)),
-                ("uses to come a request after a use", f64::from(seen.index)),
-            ],
-        };
-        PolicyStats {
-            numbers: vec![
-                ("blocks", f64::from(self.present)),
-                ("ghosts", as_f64(to_u64(self.ghosts.len()))),
-                ("requests", f64::from(self.request)),
-                (
-                    "requests since the last estimate",
-                    f64::from(self.request.wrapping_sub(self.estimated)),
-                ),
-                ("hints", as_f64(to_u64(self.hints.len()))),
-            ],
-            classes: classes.into_iter().map(shown).collect(),
-        }
+        self.statistics()
     }
 }
 

@@ -4,9 +4,10 @@ use ultrakv_base::to_u64;
 
 use super::Shard;
 use super::orders::Order;
+use super::store::admit;
 use crate::event::{ArenaId, Pin};
 use crate::forest::BlockId;
-use crate::policy::{BlockInfo, Lru, Policy, PolicyKind, Rank, as_f64, price};
+use crate::policy::{Lru, Policy, PolicyKind, Rank, as_f64};
 use crate::quota::{Account, DomainLocation, Quota};
 
 impl Shard {
@@ -90,7 +91,8 @@ impl Shard {
                 next.begin(self.now);
             }
             for id in chain {
-                next.admit(&self.forest, id, &self.info_of(id));
+                let header = self.table.records[id.0].header();
+                admit(next, &self.forest, id, &header, &self.info_of(id));
             }
         }
         for &id in &blocks {
@@ -103,17 +105,5 @@ impl Shard {
             }
         }
         to_u64(blocks.len())
-    }
-
-    /// Returns the size, depth and recompute cost of a present block.
-    pub(super) fn info_of(&self, id: BlockId) -> BlockInfo {
-        let depth = u32::from(self.forest.depth(id));
-        let tokens = self.table.records[id.0].tokens();
-        let extents = self.table.extents(id, self.config.page_bytes);
-        BlockInfo {
-            bytes: self.bytes_of(&extents),
-            depth,
-            cost: price::recompute_cost(tokens, u64::from(depth) * u64::from(tokens)),
-        }
     }
 }

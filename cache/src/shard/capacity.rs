@@ -48,18 +48,18 @@ impl Shard {
                 <= self.budget.blocks_max
     }
 
-    /// Evicts until `need` fits: blocks first, as long as the policy admits the incoming block over them, then cached entries. A
-    /// pinned block is always admitted, and the incoming block's parent is never evicted.
+    /// Evicts until `need` fits: blocks first, as long as the policy admits the incoming block over them, then cached entries. The
+    /// incoming block's parent is never evicted.
     pub(super) fn make_space(
         &mut self,
         need: &Need,
         order: Order,
         incoming: &IncomingBlock<'_>,
-        is_pinned: bool,
+        is_admitted: bool,
     ) -> Result<(), Denied> {
         while !self.fits(need) {
             if let Some(victim) = self.victim(Some((order, incoming)), incoming.parent) {
-                if !is_pinned && !self.admits(order, incoming, victim) {
+                if !is_admitted && !self.admits(order, incoming, victim) {
                     return Err(Denied::NotAdmitted);
                 }
                 self.evict_victim(victim);
@@ -82,9 +82,9 @@ impl Shard {
     pub(super) fn evict_victim(&mut self, id: BlockId) -> (u64, u64) {
         let bytes = self.usage.bytes;
         let tokens = self.usage.tokens;
+        self.demoting.dropped += u64::from(!self.is_replaced(id));
         self.drop_block(id, true);
         self.counters.evicted += 1;
-        self.demoting.dropped += 1;
         (bytes - self.usage.bytes, tokens - self.usage.tokens)
     }
 
@@ -157,6 +157,7 @@ impl Shard {
 
     /// Removes a block from every table. Its history passes to its parent. Its pages are freed now, or when the last lease ends.
     pub(super) fn drop_block(&mut self, id: BlockId, is_evicted: bool) {
+        self.detach(id, is_evicted);
         self.newest.take_if(|newest| *newest == id);
         self.cut_next.take_if(|next| *next == id);
         self.unverified.remove(id);

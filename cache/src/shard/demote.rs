@@ -94,7 +94,7 @@ impl Shard {
 
     /// Evicts a victim, by demotion if that is on. Returns the bytes and tokens that it frees, now or later.
     pub(super) fn demote(&mut self, id: BlockId) -> (u64, u64) {
-        if self.demoting.mode == Demotion::Off {
+        if self.demoting.mode == Demotion::Off || self.is_replaced(id) {
             return self.evict_victim(id);
         }
         let block = self.listed(id);

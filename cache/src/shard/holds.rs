@@ -2,6 +2,8 @@
 //!
 //! An engine that holds a block holds its ancestors too. So a chain has one *mark*, on its deepest held block, and a removed block
 //! passes its mark to its parent. A mark is only a hint: losing one makes its chain an ordinary one.
+//!
+//! The shard itself marks what its [checkpoints](super::checkpoints) make useless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -52,6 +54,18 @@ pub(super) struct Marks {
 }
 
 impl Marks {
+    /// Marks a block. It is evicted after those that are marked already.
+    pub(super) fn set(&mut self, id: BlockId, holder: &Holder, arena: ArenaId) {
+        self.clear(id);
+        self.last_number += 1;
+        let mark = Mark {
+            holder: Arc::downgrade(&holder.0),
+            arena,
+            number: self.last_number,
+        };
+        self.insert(id, mark);
+    }
+
     fn insert(&mut self, id: BlockId, mark: Mark) {
         self.queue.insert((mark.arena, mark.number, id));
         self.by_block.insert(id, mark);
@@ -67,7 +81,7 @@ impl Marks {
         self.take(id);
     }
 
-    /// Whether a block has the mark of an engine that is still connected.
+    /// Whether a block has a mark whose holder still exists.
     pub(super) fn is_held(&self, id: BlockId) -> bool {
         let mark = self.by_block.get(&id);
         mark.is_some_and(|mark| mark.holder.strong_count() > 0)
@@ -114,13 +128,7 @@ impl Shard {
         // A mark would evict the block that the late save continues from.
         let is_parent = is_released && present <= hold.held;
         if !is_parent && let Some(id) = last_held {
-            self.marks.last_number += 1;
-            let mark = Mark {
-                holder: Arc::downgrade(&hold.holder.0),
-                arena: self.arena_of(id),
-                number: self.marks.last_number,
-            };
-            self.marks.insert(id, mark);
+            self.marks.set(id, &hold.holder, self.arena_of(id));
         }
         let absent = AbsentBlocks {
             keys: &hold.keys[present..],

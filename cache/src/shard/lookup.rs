@@ -146,7 +146,7 @@ impl Shard {
         }
     }
 
-    fn find_all(&self, keys: &[BlockKey]) -> Vec<BlockId> {
+    pub(super) fn find_all(&self, keys: &[BlockKey]) -> Vec<BlockId> {
         keys.iter().filter_map(|key| self.find_live(key)).collect()
     }
 

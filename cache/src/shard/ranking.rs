@@ -46,7 +46,8 @@ fn rank_similar_by_uses(mut leaves: &mut [Leaf]) {
 }
 
 impl Shard {
-    /// All visible blocks as chains, the most valuable first. A chain ends at a leaf, and begins behind the blocks of earlier ones.
+    /// All visible blocks but replaced checkpoints as chains, the most valuable first. A chain ends at a leaf, and begins behind the
+    /// blocks of earlier ones.
     pub fn chains_by_value(&self) -> Vec<Vec<RankedBlock>> {
         let ranked = |id: BlockId| {
             let header = self.table.records[id.0].header();
@@ -61,7 +62,7 @@ impl Shard {
         let visible = |chain: Vec<BlockId>| {
             chain
                 .into_iter()
-                .filter(|id| self.is_live(*id))
+                .filter(|id| self.is_live(*id) && !self.is_replaced(*id))
                 .map(ranked)
                 .collect()
         };

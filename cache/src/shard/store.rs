@@ -4,11 +4,12 @@ use ultrakv_base::to_u64;
 
 use super::{Backing, Demotion, Shard};
 use crate::arena::Parts;
+use crate::block::BlockHeader;
 use crate::effect::{Effect, PutRefusal};
 use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, TTL_ADMITTED, Ticket};
-use crate::forest::{BlockId, Inserted};
+use crate::forest::{BlockId, Forest, Inserted};
 use crate::key::BlockKey;
-use crate::policy::{BlockInfo, IncomingBlock, Rank, price};
+use crate::policy::{BlockInfo, IncomingBlock, Policy, Rank, price};
 use crate::record::{NEVER, NewRecord, PAYLOAD_BYTES_MAX};
 use crate::reservation::Reservation;
 use crate::shard::capacity::Need;
@@ -29,6 +30,21 @@ pub(super) enum Denied {
 impl From<PutRefusal> for Denied {
     fn from(why: PutRefusal) -> Self {
         Self::Refused(why)
+    }
+}
+
+/// Registers a block or an attachment with a policy.
+pub(super) fn admit(
+    policy: &mut dyn Policy,
+    forest: &Forest,
+    id: BlockId,
+    header: &BlockHeader,
+    info: &BlockInfo,
+) {
+    if header.is_attachment() {
+        policy.admit_attachment(forest, id, info);
+    } else {
+        policy.admit(forest, id, info);
     }
 }
 
@@ -86,6 +102,8 @@ impl Shard {
         }
         self.count_working(order);
         let is_pinned = block.retain.pin != Pin::None || block.retain.ttl_ms == Some(TTL_ADMITTED);
+        // The blocks that were admitted are of no use without it.
+        let completes_chain = block.header.is_attachment() && parent.is_some();
         let space = self
             .make_quota_space(block.arena, &need, parent)
             .and_then(|()| {
@@ -93,7 +111,7 @@ impl Shard {
                     &need,
                     order,
                     &self.incoming_block(&block, parent),
-                    is_pinned,
+                    is_pinned || completes_chain,
                 )
             })
             .and_then(|()| self.make_region_space(arena, pages, parent));
@@ -148,19 +166,27 @@ impl Shard {
 
     /// Returns a new block's size, depth and recompute cost.
     fn info(&self, block: &ReserveBlock, parent: Option<BlockId>) -> BlockInfo {
-        let ReserveBlock { header, depth, .. } = block;
-        let depth = parent.map_or(*depth, |id| {
-            // The block that it is linked to can be an earlier ancestor.
-            u32::from(self.forest.depth(id))
-                .saturating_add(1)
-                .max(*depth)
-        });
-        let tokens_before = u64::from(depth) * u64::from(header.tokens);
-        BlockInfo {
-            bytes: self.pages(header.payload_bytes) * u64::from(self.config.page_bytes),
-            depth,
-            cost: price::recompute_cost(header.tokens, tokens_before),
-        }
+        // The block that it is linked to can be an earlier ancestor.
+        let after_parent = parent.map_or(0, |id| u32::from(self.forest.depth(id)) + 1);
+        self.info_at(&block.header, after_parent.max(block.depth), parent)
+    }
+
+    /// Returns the size, depth and recompute cost of a present block.
+    pub(super) fn info_of(&self, id: BlockId) -> BlockInfo {
+        let header = self.table.records[id.0].header();
+        let depth = self.forest.depth(id).into();
+        self.info_at(&header, depth, self.forest.parent(id))
+    }
+
+    fn info_at(&self, header: &BlockHeader, depth: u32, parent: Option<BlockId>) -> BlockInfo {
+        let bytes = self.pages(header.payload_bytes) * u64::from(self.config.page_bytes);
+        let cost = if header.is_attachment() {
+            let block = parent.filter(|id| !self.is_attachment(*id));
+            block.map_or(0.0, |id| self.info_of(id).value()) * price::as_f32(bytes)
+        } else {
+            price::recompute_cost(header.tokens, u64::from(depth) * u64::from(header.tokens))
+        };
+        BlockInfo { bytes, depth, cost }
     }
 
     /// Returns the resources that a block needs. Fails if it is malformed, too large for an empty shard, or over the hard pin quota.
@@ -362,6 +388,11 @@ impl Shard {
             self.forest.insert(&block.key, parent_key.as_ref());
         self.forest
             .set_depth(id, u16::try_from(info.depth).unwrap_or(u16::MAX));
+        if block.header.is_attachment()
+            && let Some(parent) = parent
+        {
+            self.checkpoints.attach(parent);
+        }
         self.newest = block.parent.map(|_| id);
         let new = NewRecord {
             header: &block.header,
@@ -387,7 +418,7 @@ impl Shard {
         self.timed_blocks += u64::from(new.expires.is_some());
         let pin = block.retain.pin;
         self.notify_policies(id, |policy, forest| {
-            policy.admit(forest, id, &info);
+            admit(policy, forest, id, &block.header, &info);
             match pin {
                 Pin::None => {}
                 Pin::Soft => policy.resume(id, Rank::Last),

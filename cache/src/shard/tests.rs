@@ -16,6 +16,7 @@ use crate::quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 mod adopt;
 mod blocks;
 mod check;
+mod checkpoints;
 mod chunks;
 mod demote;
 mod entries;

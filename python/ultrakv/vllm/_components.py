@@ -3,17 +3,20 @@
 A block covers as many tokens as vLLM aligns its hits to, and so one or more pages of each group.
 Each of those pages is a *component*. Components of full attention are chains. Those of windows and
 states are needed only near the end of a hit, and are attachments of the first chain.
+
+Where vLLM's own cache can hit inside a block, so can this one. Such a *tail* has the states and
+the partly filled pages. All are attachments of the last whole block, named by the tail's hash.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from ..errors import RequestError
-from ..keys import KEYS_MAX
+from ..keys import KEYS_MAX, Tails
 from ._heads import ATTACHMENTS_MAX
 from ._messages import Run
 from ._release import cache_groups, dropped_blocks, lookahead_tokens
@@ -22,6 +25,8 @@ from ._vllm_config import VllmConfig
 
 # A recurrent state that can be saved: its group, its page, and the tokens that it follows.
 OfferedState = tuple[int, int, int]
+# A lookup asks for so many tails, from the prompt's end backwards.
+_TAILS_MAX = 8192
 
 
 class Component(NamedTuple):
@@ -40,12 +45,29 @@ class Component(NamedTuple):
         """The attachment of the ranks that have this one of `Heads.variants`."""
         return f"{self.attachment}/{variant}" if variant else f"{self.attachment}"
 
+    def of_tail(self, key: str) -> Component:
+        own = self.attachment or f"{self.group}.{self.offset}"
+        return self._replace(attachment=key + own)
+
     def pages(self, tables: Tables, start: int, end: int) -> list[int]:
         """Its pages of blocks `start` to `end`, from a request's block tables."""
         if self.group is None:
             return []
         first = start * self.stride + self.offset
         return list(tables[self.group][first : end * self.stride : self.stride])
+
+
+def _tail_key(block_hash: bytes) -> str:
+    return f"{block_hash[:16].hex()}/"
+
+
+def _names(components: Iterable[Component], variants: tuple[int, ...]) -> dict[str, Component]:
+    return {
+        component.name(variant): component
+        for component in components
+        if variants and component.group is not None
+        for variant in range(variants[component.group])
+    }
 
 
 class Components:
@@ -82,10 +104,18 @@ class Components:
         ]
         # vLLM's manager of each group. Only the scheduler has them.
         self._managers: Any = None
+        self._has_tails = False
 
-    def bind(self, managers: Any) -> None:
+    def bind(self, coordinator: Any) -> None:
         """Takes vLLM's managers. A window shorter than a block needs only its last pages."""
-        self._managers = managers
+        self._managers = coordinator.single_type_managers
+        self._has_tails = (
+            coordinator.enable_partial_hash_hits
+            and self._hash_tokens < self.block_tokens
+            and not self.dropped
+            and all(it.is_state for it in self.attachments)
+            and self.chains[0].group is not None
+        )
         self.attachments = [it for it in self.attachments if self.first_needed(it, 1) < 1]
         if len(self.attachments) > ATTACHMENTS_MAX:
             raise RequestError(
@@ -98,12 +128,26 @@ class Components:
 
     def attachment_names(self, variants: tuple[int, ...]) -> dict[str, Component]:
         """The attachments of a chain with this `Name.variants`."""
-        return {
-            component.name(variant): component
-            for component in self.attachments
-            if variants and component.group is not None
-            for variant in range(variants[component.group])
-        }
+        return _names(self.attachments, variants)
+
+    def tail_names(self, variants: tuple[int, ...], key: str = "") -> tuple[str, ...]:
+        """The attachments of a tail, or none if a node cannot look for so many."""
+        names = _names((it.of_tail(key) for it in self.all), variants)
+        return tuple(names) if len(names) <= ATTACHMENTS_MAX else ()
+
+    def spans(self, components: Iterable[Component]) -> list[int]:
+        """Of how many last blocks a hit needs each. None are known if that depends on its end."""
+        spans = []
+        for component in components:
+            first = self.first_needed(component, KEYS_MAX)
+            if self.dropped or first != self.first_needed(component, KEYS_MAX - 1) + 1:
+                return []
+            spans.append(KEYS_MAX - first)
+        return spans
+
+    def of(self, run: Run) -> Component:
+        component = self.all[run.component]
+        return component.of_tail(run.tail) if run.tail else component
 
     def keys(self, request: Request, count: int, tokens: int | None = None) -> list[bytes]:
         """The keys of the first `count` blocks, or of `count` pages of `tokens` tokens each."""
@@ -132,6 +176,46 @@ class Components:
             - self.dropped
         )
 
+    def _takes_tails(self, blocks: int) -> bool:
+        """A tail needs a block to be attached to, and its key counts against a lookup's limit."""
+        return self._has_tails and 0 < blocks < KEYS_MAX - _TAILS_MAX
+
+    def reach(self, tokens: int) -> float:
+        """As `last_hit`, with the fraction of a block that a tail adds."""
+        blocks = self.last_hit(tokens)
+        if not self._takes_tails(blocks):
+            return blocks
+        hashes = (tokens - max(1, self.lookahead)) // self._hash_tokens
+        return hashes * self._hash_tokens / self.block_tokens
+
+    def tail_key(self, request: Request, tokens: int) -> str:
+        """The key of the tail that ends after so many tokens, or "" if there can be none."""
+        hashes, rest = divmod(tokens, self._hash_tokens)
+        is_inside_block = tokens > self.block_tokens and tokens % self.block_tokens
+        if self._has_tails and is_inside_block and not rest and hashes <= len(request.block_hashes):
+            return _tail_key(request.block_hashes[hashes - 1])
+        return ""
+
+    def tails(self, request: Request, tokens: int) -> Tails | None:
+        """The tails at which a prompt of so many tokens could resume."""
+        blocks = self.last_hit(tokens)
+        if not self._takes_tails(blocks):
+            return None
+        each = self.block_tokens // self._hash_tokens
+        after = max(1, blocks + 1 - max(1, _TAILS_MAX // each))
+        end = self.tokens(self.reach(tokens)) // self._hash_tokens
+        hashes = request.block_hashes[after * each : end]
+        del hashes[each - 1 :: each]
+        return Tails(after, each - 1, list(map(_tail_key, hashes))) if hashes else None
+
+    def tail_position(self, tails: Tails, number: int) -> float:
+        """In blocks."""
+        blocks, within = divmod(number, tails.each)
+        return tails.after + blocks + (within + 1) / (tails.each + 1)
+
+    def tokens(self, position: float) -> int:
+        return round(position * self.block_tokens)
+
     def first_needed(self, component: Component, end: int) -> int:
         """The first block of which a hit of `end` blocks needs this component."""
         if component.attachment is None:
@@ -143,8 +227,9 @@ class Components:
         )
         return -((component.offset - skipped) // component.stride)
 
-    def hit_bytes(self, start: int, end: int) -> int:
-        """The bytes that a worker loads for the blocks `start` to `end`."""
+    def hit_bytes(self, start: int, position: float) -> int:
+        """The bytes that a worker loads for a hit from block `start` on, with its tail."""
+        end = math.ceil(position)
         total = 0
         for component in self.all:
             if component.group is not None:
@@ -161,7 +246,13 @@ class Components:
         )
         return max(sizes, default=0)
 
-    def runs_to_load(self, tables: Tables, start: int, end: int) -> list[Run]:
+    def runs_to_load(self, request: Request, tables: Tables, start: int, tokens: int) -> list[Run]:
+        """The runs from block `start` on, of a hit of so many tokens."""
+        end = tokens // self.block_tokens
+        if key := self.tail_key(request, tokens):
+            chains = self.chain_runs(tables, start, end) if start < end else []
+            tail = self._tail_runs(tables, tokens, key)
+            return chains + [run for run, is_filled in tail if is_filled]
         runs = []
         for number, component in enumerate(self.all):
             pages = component.pages(tables, max(start, self.first_needed(component, end)), end)
@@ -171,6 +262,19 @@ class Components:
             if pages or not component.attachment:
                 runs.append(Run(number, end - len(pages), pages))
         return runs
+
+    def _tail_runs(self, tables: Tables, tokens: int, key: str) -> Iterator[tuple[Run, bool]]:
+        """Yields each component's page of a tail, and whether the tail has tokens in it.
+
+        Every tail has the same names, so a chain's last page also stands for those beyond it.
+        """
+        block = tokens // self.block_tokens
+        for number, it in enumerate(self.all):
+            assert it.group is not None, "a model with tails has no placeholders"
+            last = (tokens - 1) // self.groups[it.group].page_tokens
+            own = block * it.stride + it.offset
+            page = tables[it.group][min(own, last)]
+            yield Run(number, block - 1, [page], key), it.is_state or own <= last
 
     def chain_runs(self, tables: Tables, start: int, end: int) -> list[Run]:
         return [
@@ -193,14 +297,23 @@ class Components:
                     runs.append(Run(number, end - len(pages), pages[::-1]))
         return runs
 
-    def state_runs(self, states: Iterable[OfferedState], computed: int) -> list[Run]:
-        """The states that lie at the end of one of the computed blocks."""
+    def state_runs(
+        self, request: Request, tables: Tables, states: Iterable[OfferedState], computed: int
+    ) -> list[Run]:
+        """The states that end one of the computed blocks, and the tails that follow one."""
         numbers = {it.group: number for number, it in enumerate(self.all) if it.is_state}
         runs = []
+        tails = {}
         for group, page, tokens in states:
             end, rest = divmod(tokens, self.block_tokens)
-            if group in numbers and not rest and end <= computed:
-                runs.append(Run(numbers[group], end - 1, [page]))
+            key = self.tail_key(request, tokens)
+            if group in numbers and end <= computed and (key or not rest):
+                runs.append(Run(numbers[group], end - 1, [page], key))
+                if key:
+                    tails[key] = tokens
+        for key, tokens in tails.items():
+            pages = itertools.islice(self._tail_runs(tables, tokens, key), len(self.chains))
+            runs += [run for run, _ in pages]
         return runs
 
     def states_at(self, tables: Tables, end: int) -> list[OfferedState]:

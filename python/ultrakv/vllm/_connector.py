@@ -18,7 +18,7 @@ from vllm.v1.worker.worker_base import WorkerBase
 from ..client import Namespace
 from . import _access, _hooks, _release
 from ._breaker import outage_breaker
-from ._components import Components
+from ._components import Components, OfferedState
 from ._config import Options, preferred_layout
 from ._messages import Report, Step
 from ._names import Name, Scope
@@ -91,7 +91,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: KVTransferConfig) -> bool:
-        """Only whole pages are stored, so no unwritten slot comes back."""
+        """Only a model with states has partly filled pages, and vLLM zeroes those before use."""
         return True
 
     @classmethod
@@ -221,7 +221,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         )
         # Without a core, nothing can give the weights a version.
         core = next(_hooks.callers(lambda it: isinstance(it, _release.engine_core())), None)
-        self._components.bind(manager.coordinator.single_type_managers)
+        self._components.bind(manager.coordinator)
         self._scheduler = Scheduler(
             self._vllm_config,
             self._options,
@@ -263,6 +263,15 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def update_connector_output(self, connector_output: WorkerOutput) -> None:
         self._scheduler.update(connector_output)
+
+    def register_finished_partial_tail(
+        self,
+        request: Request,
+        block_ids: tuple[list[int], ...],
+        partial_tail_offloads: list[OfferedState],
+    ) -> bool:
+        self._scheduler.save_tail(request, block_ids, partial_tail_offloads)
+        return False
 
     def request_finished(
         self, request: Request, block_ids: list[int]

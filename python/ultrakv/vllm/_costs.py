@@ -95,7 +95,7 @@ class Costs:
 
     # The rule.
 
-    def pays(self, start: int, end: int, seconds: float, situation: Situation) -> bool:
+    def pays(self, start: int, end: float, seconds: float, situation: Situation) -> bool:
         """Whether waiting so long for the blocks `start` to `end` is better than computing them.
 
         A request that waits misses whole steps. But the engine works off its backlog meanwhile,
@@ -113,12 +113,12 @@ class Costs:
         last_steps = 1 if step < self._polled_step_max else 2
         return (seconds // step + last_steps) * step
 
-    def should_await_lookup(self, start: int, end: int, situation: Situation) -> bool:
+    def should_await_lookup(self, start: int, end: float, situation: Situation) -> bool:
         """Whether a whole hit could still pay if its request misses this step for its lookup."""
         delay = self._in_whole_steps(self.round_trip(), situation)
         return self.pays(start, end, delay + self.round_trip(), situation)
 
-    def should_load(self, start: int, end: int, situation: Situation) -> bool:
+    def should_load(self, start: int, end: float, situation: Situation) -> bool:
         """Whether a load pays, with its wait for the loads before it."""
         if self._declines >= _DECLINES_MAX and not self._loading:
             return True
@@ -126,7 +126,7 @@ class Costs:
         seconds = queued + self._load_seconds(start, end)
         return seconds < self._options.timeout and self.pays(start, end, seconds, situation)
 
-    def trial_blocks(self, start: int, end: int, situation: Situation) -> int:
+    def trial_blocks(self, start: int, end: float, situation: Situation) -> int:
         """How many blocks of a declined hit to load all the same, to time the link again."""
         blocks = math.ceil(2 * _SAMPLE_BYTES_MIN / self._block_bytes)
         # Windows and states are not stored at every block.
@@ -144,17 +144,17 @@ class Costs:
         seconds = min(self._saves, default=0.0) * self._block_bytes
         return seconds <= _LATE_SHARE * self._components.block_tokens * self._token_seconds
 
-    def late_wait_seconds(self, start: int, end: int) -> float:
+    def late_wait_seconds(self, start: int, end: float) -> float:
         """How long a load of these blocks may wait for the late saves of its pages."""
         return min(_LATE_SHARE * self.prefill_seconds(start, end), _LATE_WAIT_SECONDS_MAX)
 
     # Estimates.
 
-    def work(self, start: int, end: int) -> float:
+    def work(self, start: int, end: float) -> float:
         """The cost of the tokens `start` to `end`, in tokens at depth 0."""
         return (end - start) * (1 + (start + end) / 2 / self._doubling_depth)
 
-    def prefill_seconds(self, start: int, end: int) -> float:
+    def prefill_seconds(self, start: int, end: float) -> float:
         size = self._components.block_tokens
         return self.work(start * size, end * size) * self._token_seconds
 
@@ -163,7 +163,7 @@ class Costs:
             return min([*self._loads, *self._saves], default=0.0)
         return min(self._loads)
 
-    def _load_seconds(self, start: int, end: int) -> float:
+    def _load_seconds(self, start: int, end: float) -> float:
         byte_seconds = self._byte_seconds()
         return self._components.hit_bytes(start, end) * byte_seconds
 
@@ -174,7 +174,7 @@ class Costs:
         """The seconds that a transfer is allowed whatever its size."""
         return min(_ROUND_TRIPS * self.round_trip(), self._options.lookup_timeout / 5)
 
-    def time_limit(self, start: int, end: int) -> float:
+    def time_limit(self, start: int, end: float) -> float:
         """The seconds after which the engine stops waiting for a transfer of these blocks."""
         # Two loads can share the link.
         expected = max(self.prefill_seconds(start, end), 2 * self._load_seconds(start, end))
@@ -230,7 +230,7 @@ class Costs:
     def declined_load(self) -> None:
         self._has_declined = True
 
-    def begin_load(self, request_id: str, start: int, end: int) -> None:
+    def begin_load(self, request_id: str, start: int, end: float) -> None:
         self._loading[request_id] = self._components.hit_bytes(start, end)
         self._link_free_at = max(self._link_free_at, monotonic()) + self._load_seconds(start, end)
         self._declines = 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import threading
+from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any, NamedTuple
 
@@ -39,6 +40,8 @@ class Order(NamedTuple):
     keys: list[bytes]
     # Each is longer than the one before it.
     marks: list[Mark]
+    # The key of the tail that has the prompt's states, if it ends inside a block.
+    tail: str = ""
 
 
 def _marked_tokens(parameters: dict[str, Any], tokens: int) -> list[tuple[int, Any]]:
@@ -138,7 +141,8 @@ class Keeps:
                 blocks = len(keys)
             durations[blocks] = max(seconds, durations.get(blocks, 0))
         marks = sorted(Mark(blocks, seconds) for blocks, seconds in durations.items() if blocks)
-        return Order(state.scope, keys[: max(durations)], marks)
+        tail = components.tail_key(state.hashed(), components.tokens(components.reach(tokens)))
+        return Order(state.scope, keys[: max(durations)], marks, tail)
 
     def _keep(
         self, chains: list[Name], order: Order, reservation: Future[Retention] | None
@@ -164,7 +168,7 @@ class Keeps:
                 kept = self._open(name, order.scope).keep_prefix(
                     keys[: min(blocks, mark.blocks)],
                     mark.seconds,
-                    self._components.attachment_names(name.variants),
+                    self._attachments(name, order),
                     reserve=None if is_stored else self._sizes(name, blocks),
                     count_as=self._model,
                     is_partial=refusal is not None or (mark, name) != calls[-1],
@@ -180,6 +184,10 @@ class Keeps:
                 limit = kept.limit
         tokens = blocks * self._components.block_tokens
         return refusal or Retention(tokens, marks[-1].seconds, limit)
+
+    def _attachments(self, name: Name, order: Order) -> Iterable[str]:
+        of_tail = self._components.tail_names(name.variants, order.tail) if order.tail else ()
+        return of_tail or self._components.attachment_names(name.variants)
 
     def _sizes(self, name: Name, blocks: int) -> tuple[int, int]:
         return name.part_bytes, min(self._components.attachment_bytes(blocks), _RESERVED_BYTES_MAX)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ..client import Namespace
 from ..errors import UltraKVError
-from ..keys import Keys, Match
+from ..keys import Checkpoints, Keys, Tails
 from ._breaker import OUTAGES
 from ._catalog import Catalog
 from ._components import Components
@@ -39,11 +39,14 @@ class Query(NamedTuple):
     # The model under which the nodes count the result.
     count_as: str | None = None
     prefetch: bool = False
+    tails: Tails | None = None
+    # The one lookup of a request that counts as a use of its checkpoint.
+    is_turn: bool = False
 
 
 class Hit(NamedTuple):
-    # Every window and state is complete at this block.
-    end: int
+    # Every window and state is complete at this position, in blocks. A tail adds a fraction.
+    end: float
     # The blocks that all chains have.
     cached: int
     division: Division | None
@@ -58,7 +61,7 @@ class Lookup:
         self.ended = self.began
         self.deadline = self.began + timeout
         # A result for each chain of each division. `None` is a failure, or has not arrived.
-        self.matches: dict[Division | None, list[Match | None]] = {}
+        self.matches: dict[Division | None, list[Checkpoints | None]] = {}
         self._running = 0
         self._idle = threading.Condition()
 
@@ -78,7 +81,7 @@ class Lookup:
                 self._idle.wait_for(lambda: not self._running, wait_seconds)
         return not self._running or monotonic() >= self.deadline
 
-    def complete(self, division: Division | None) -> list[Match]:
+    def complete(self, division: Division | None) -> list[Checkpoints]:
         """The results of all chains of a division, or none if one is lacking."""
         matches = self.matches.get(division, [])
         return [match for match in matches if match] if all(matches) else []
@@ -142,11 +145,17 @@ class Lookups:
             self._counters.add(lookups=1, lookup_seconds=seconds, lookup_failures=match is None)
             lookup.end_request()
 
-    def _match(self, lookup: Lookup, name: Name, count_as: str | None = None) -> Match:
+    def _match(self, lookup: Lookup, name: Name, count_as: str | None = None) -> Checkpoints:
         query = lookup.query
-        return self._open(name, query.scope).match(
+        attachments = self._components.attachment_names(name.variants)
+        tails = query.tails
+        if tails:
+            tails = tails._replace(attachments=self._components.tail_names(name.variants))
+        return self._open(name, query.scope).find_checkpoints(
             query.keys,
-            self._components.attachment_names(name.variants),
+            attachments,
+            spans=self._components.spans(attachments.values()) if query.is_turn else (),
+            tails=tails if tails and tails.attachments else None,
             prefetch=query.prefetch,
             count_as=count_as,
             timeout=max(lookup.deadline - monotonic(), self._timeout / 2),
@@ -181,10 +190,23 @@ class Lookups:
             first = components.first_needed(components.attachment_of(name), end)
             return flags.find(0, max(local, first), end) < 0
 
-        for end in range(cached, local, -1):
+        tail = max(local, self._last_tail(lookup, division, cached))
+        for end in range(cached, int(tail), -1):
             if all(is_complete(name, flags, end) for name, flags in attached):
                 return Hit(end, cached, division)
-        return Hit(local, cached, division)
+        return Hit(tail, cached, division)
+
+    def _last_tail(self, lookup: Lookup, division: Division | None, cached: int) -> float:
+        """The position of the last tail that all chains have, or 0."""
+        tails = lookup.query.tails
+        flags = [match.tails for match in lookup.complete(division) if match.attached]
+        if tails is None or not flags:
+            return 0
+        number = max(0, cached + 1 - tails.after) * tails.each
+        while (number := flags[0].rfind(1, 0, number)) >= 0:
+            if all(others[number : number + 1] == b"\1" for others in flags):
+                return self._components.tail_position(tails, number)
+        return 0
 
     def note_outage(self, cause: str) -> None:
         ping = self._open(PING, Scope())
@@ -216,5 +238,6 @@ class Lookups:
         self._pool.shutdown(cancel_futures=True)
 
 
-def _is_whole(match: Match, blocks: int) -> bool:
-    return match.blocks == blocks and all(flags[-1] for flags in match.attached.values())
+def _is_whole(match: Checkpoints, blocks: int) -> bool:
+    has_last = all(flags[-1:] == b"\1" for flags in match.attached.values())
+    return match.blocks == blocks and (has_last or match.tails[-1:] == b"\1")

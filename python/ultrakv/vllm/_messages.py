@@ -31,6 +31,8 @@ class Run(NamedTuple):
     component: int
     start: int
     pages: list[int]
+    # The key of a tail, if this is its one page. `start` is then the last whole block before it.
+    tail: str = ""
 
 
 @dataclass

@@ -25,7 +25,8 @@ class Origins:
     def begin(self, state: RequestState, tables: Tables, output: SchedulerOutput) -> None:
         """Finds the origin of a request in its first step."""
         size = self._components.block_tokens
-        other_tokens = state.request.num_computed_tokens - state.restored * size
+        restored_tokens = state.restored * size + state.restored_tail
+        other_tokens = state.request.num_computed_tokens - restored_tokens
         if other_tokens > 0:
             if output.has_sync_kv_loads or state.request.lora_request:
                 # Another connector's load may yet fail, and it may take a retrained adapter for

@@ -100,7 +100,7 @@ class Queue:
         waiting.skipped = self._obstacle() if self._wants_load(state) else None
         if waiting.skipped or not self._wants_load(state):
             return 0
-        last = self._last_hit(state)
+        last = self._reach(state)
         situation = self._situation(state)
         # Not even a whole hit over an infinitely quick link would pay.
         if not self._costs.pays(state.local, last, 0.0, situation):
@@ -153,7 +153,7 @@ class Queue:
             return self._costs.trial_blocks(state.local, hit.end, situation) * self._size
         if self._waits_for_pages(state, hit):
             return None
-        return (hit.end - state.local) * self._size
+        return self._components.tokens(hit.end - state.local)
 
     def _situation(self, state: RequestState) -> Situation:
         own = state.request.num_tokens - state.local * self._size
@@ -168,13 +168,13 @@ class Queue:
     def _waits_for_load(self, state: RequestState, hit: Hit) -> bool:
         if hit.end == state.local:
             return False
-        must_wait = self._costs.must_time_link() or self._is_being_loaded(state, hit.end)
+        must_wait = self._costs.must_time_link() or self._is_being_loaded(state, int(hit.end))
         return must_wait and self._may_wait(state, Awaited.LOAD, self._timeout)
 
     def _waits_for_pages(self, state: RequestState, hit: Hit) -> bool:
         began = monotonic()
         wait_seconds = self._wait_left + self._costs.spare_seconds()
-        are_saved = self._holds.are_saved(hit.end - state.local, wait_seconds)
+        are_saved = self._holds.are_saved(math.ceil(hit.end) - state.local, wait_seconds)
         self._wait_left -= monotonic() - began
         seconds = self._costs.late_wait_seconds(state.local, hit.end)
         return not are_saved and self._may_wait(state, Awaited.PAGES, seconds)
@@ -228,6 +228,9 @@ class Queue:
     def _last_hit(self, state: RequestState) -> int:
         return self._components.last_hit(state.request.num_tokens)
 
+    def _reach(self, state: RequestState) -> float:
+        return self._components.reach(state.request.num_tokens)
+
     def _hit(self, state: RequestState, lookup: Lookup) -> Hit:
         hit = self._lookups.longest_hit(lookup, state.local, self._last_hit(state))
         if hit.division and hit.division != lookup.query.division:
@@ -238,7 +241,7 @@ class Queue:
         # vLLM repeats the lookup after a failed load. A retry could fail forever.
         is_retry = state.admitted == state.request.num_preemptions
         may_load = state.may_load and not is_retry and not skips_loads(state.request)
-        return may_load and self._last_hit(state) > state.local
+        return may_load and self._reach(state) > state.local
 
     def _obstacle(self) -> Skip | None:
         if self._health.down.is_open():
@@ -253,7 +256,8 @@ class Queue:
 
     def _query(self, state: RequestState) -> Query:
         keys = state.prompt().lookup_keys(self._last_hit(state) + self._components.dropped)
-        return Query(keys, state.adapter, state.scope, self._catalog.own)
+        tails = self._components.tails(state.hashed(), state.request.num_tokens)
+        return Query(keys, state.adapter, state.scope, self._catalog.own, tails=tails)
 
     def _counted(self, state: RequestState, query: Query, *, is_too_slow: bool) -> Query:
         scope = query.scope._replace(
@@ -261,7 +265,7 @@ class Queue:
             local_blocks=state.local,
             tail_tokens=state.request.num_tokens - len(query.keys) * self._size,
         )
-        return query._replace(count_as=self._model, scope=scope)
+        return query._replace(count_as=self._model, scope=scope, is_turn=True)
 
     def _is_fresh(self, state: RequestState, lookup: Lookup) -> bool:
         if not lookup.is_done():
@@ -284,7 +288,7 @@ class Queue:
         query = self._query(state)._replace(others=others, prefetch=prefetch)
         # An early result, or one that another division may beat, is counted at admission.
         if turn and not others and not waiting.is_counted:
-            pays = self._costs.should_load(state.local, self._last_hit(state), turn)
+            pays = self._costs.should_load(state.local, self._reach(state), turn)
             query = self._counted(state, query, is_too_slow=not pays)
             waiting.is_counted = True
         waiting.is_prefetched |= prefetch
@@ -292,7 +296,7 @@ class Queue:
         waiting.lookup_step = self._step
         return waiting.lookup
 
-    def admit(self, state: RequestState, end: int) -> Waiting:
+    def admit(self, state: RequestState, end: float) -> Waiting:
         """Notes that a request has got pages, for a hit of `end` blocks.
 
         Returns what it learned.
@@ -320,14 +324,14 @@ class Queue:
             return None
         query = self._query(state)
         scope = Scope(query.scope.cache_salt, local_blocks=state.local)
-        return self._lookups.start(query._replace(scope=scope), is_awaited=False)
+        return self._lookups.start(query._replace(scope=scope, is_turn=True), is_awaited=False)
 
-    def _count(self, state: RequestState, waiting: Waiting, end: int) -> None:
+    def _count(self, state: RequestState, waiting: Waiting, end: float) -> None:
         """Adds an admitted request to the statistics of the engine and of the nodes."""
         if waiting.skipped:
             self._counters.skip(waiting.skipped.value)
         else:
-            self._counters.add(missed_tokens=max(0, self._last_hit(state) - end) * self._size)
+            self._counters.add(missed_tokens=max(0, self._last_hit(state) - int(end)) * self._size)
         if waiting.skipped is Skip.SLOW and waiting.hit:
             self._costs.declined_load()
         if waiting.is_counted or waiting.skipped is Skip.DOWN or not self._is_ready(state):

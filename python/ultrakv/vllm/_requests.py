@@ -170,12 +170,13 @@ class RequestState:
     # The number of the prompt whose keys the workers have.
     sent_prompt: int | None = None
 
-    # The end of a load that is not counted yet.
+    # The tokens up to the end of a load that is not counted yet.
     loaded: int = 0
     # Blocks that vLLM's own prefix cache had at the last lookup.
     local: int = 0
-    # Blocks from that cache and from this connector's load together.
+    # Blocks from that cache and from this connector's load together, and the tokens of its tail.
     restored: int = 0
+    restored_tail: int = 0
     # `num_preemptions` when pages were last allocated, and the number of that allocation among
     # those of all requests.
     admitted: int = -1

@@ -217,7 +217,7 @@ class Scheduler:
     def allocated(self, request: Request, blocks: Allocation, external_tokens: int) -> None:
         state = self.state(request)
         self._count_load(state)
-        end = state.local + external_tokens // self._size
+        end = state.local + external_tokens / self._size
         is_continued_turn = state.local > 0 and self._queue.has_running()
         waited = self._queue.admit(state, end)
         state.lookup = waited.lookup or state.lookup
@@ -229,25 +229,28 @@ class Scheduler:
         if not request.num_computed_tokens:
             state.since = self._step.number
             state.restored = state.local
+            state.restored_tail = 0
         if external_tokens:
             self._load(
                 state, blocks.get_block_ids(), end, waited.hit.division if waited.hit else None
             )
 
     def _load(
-        self, state: RequestState, tables: Tables, end: int, division: Division | None
+        self, state: RequestState, tables: Tables, end: float, division: Division | None
     ) -> None:
         request = state.request
         self._origins.inherit(state, tables)
         prompt = self._send_keys(state)
-        runs = self._components.runs_to_load(tables, state.local, end)
+        state.loaded = self._components.tokens(end)
+        blocks = state.loaded // self._size
+        runs = self._components.runs_to_load(state.hashed(), tables, state.local, state.loaded)
         seconds = self._costs.time_limit(state.local, end)
-        load = Load(prompt.number, end, runs, request.lora_request, state.scope, division, seconds)
-        state.loaded = end
+        adapter = request.lora_request
+        load = Load(prompt.number, blocks, runs, adapter, state.scope, division, seconds)
         self.events.loads_from(division)
         self._step.loads[request.request_id] = load
         self._loads[request.request_id] = (load, prompt.keys)
-        self._queue.loading[request.request_id] = self._components.keys(request, end)
+        self._queue.loading[request.request_id] = self._components.keys(request, blocks)
         self._costs.begin_load(request.request_id, state.local, end)
 
     def _send_keys(self, state: RequestState) -> Prompt:
@@ -266,12 +269,14 @@ class Scheduler:
     def _count_load(self, state: RequestState) -> None:
         if not state.loaded:
             return
-        state.saved = min(state.loaded, state.request.num_computed_tokens // self._size)
+        tokens = min(state.loaded, state.request.num_computed_tokens)
+        state.saved, tail = divmod(tokens, self._size)
         state.restored = max(state.saved, state.local)
-        missed = state.loaded - state.restored
+        state.restored_tail = tail if tokens == state.loaded else 0
+        restored_tokens = state.restored * self._size + state.restored_tail
+        missed = state.loaded - restored_tokens
         self._counters.add(
-            hit_tokens=(state.restored - state.local) * self._size,
-            missed_tokens=missed * self._size,
+            hit_tokens=restored_tokens - state.local * self._size, missed_tokens=missed
         )
         if missed:
             state.forget_stored()
@@ -470,7 +475,7 @@ class Scheduler:
             state.filled_step = self._step.number
         chains = self._components.chain_runs(tables, first, state.computed)
         attachments = self._components.window_runs(tables, ends, state.saved)
-        attachments += self._components.state_runs(states, state.computed)
+        attachments += self._components.state_runs(state.hashed(), tables, states, state.computed)
         if self._has_one_worker or not attachments:
             self._add_save(state, prompt, chains + attachments, After(state.filled_step))
         else:
@@ -521,8 +526,11 @@ class Scheduler:
 
     def _hand_over(self, state: RequestState, save: int) -> None:
         keys = state.prompt().lookup_keys(state.computed)
-        query = Query(keys, state.adapter, Scope(state.scope.cache_salt), self._catalog.own)
-        last = self._components.last_hit(state.request.num_prompt_tokens)
+        tokens = state.request.num_prompt_tokens
+        tails = self._components.tails(state.hashed(), tokens)
+        scope = Scope(state.scope.cache_salt)
+        query = Query(keys, state.adapter, scope, self._catalog.own, tails=tails)
+        last = self._components.last_hit(tokens)
 
         def is_stored() -> bool:
             lookup = self._lookups.start(query, is_awaited=True)
@@ -531,6 +539,12 @@ class Scheduler:
 
         seconds = self._costs.time_limit(0, state.computed)
         self.handovers.add(state.request.request_id, save, seconds, is_stored)
+
+    def save_tail(self, request: Request, tables: Tables, states: list[OfferedState]) -> None:
+        """Takes the states of a request that has ended just as it reached its prompt's tail."""
+        state = self._requests.get(request.request_id)
+        if state and state.is_running:
+            self._save(state, tables, set(), states)
 
     def finished(self, request: Request, tables: Tables) -> dict[str, str] | None:
         """Returns the response's `kv_transfer_params`."""

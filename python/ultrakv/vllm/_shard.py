@@ -169,19 +169,19 @@ class Shard:
         self.find_site()
         return Division(None, parts_within(self._heads.distinct, self.site.parts_max))
 
-    def _attachment(self, number: int) -> str | None:
-        component = self._components.all[number]
+    def _attachment(self, run: Run) -> str | None:
+        component = self._components.of(run)
         if component.attachment is None or component.group is None:
             return None
         return component.name(self._heads.variant(component.group))
 
-    def _ranges(self, transfer: Transfer, naming: Naming, component: int) -> list[Range]:
+    def _ranges(self, transfer: Transfer, naming: Naming, run: Run) -> list[Range]:
         """The stored ranges that have this worker's heads."""
         division = self._division(transfer)
-        attachment = self._attachment(component)
+        attachment = self._attachment(run)
         ranges = []
         for number, chains in chains_by_range(naming, division).items():
-            name = chains[0 if attachment else component]
+            name = chains[0 if attachment else run.component]
             cache = self._open(name, transfer.scope)
             if isinstance(transfer, Save):
                 cache = cache.part(number % name.parts, join=transfer.join, via=transfer.via)
@@ -195,7 +195,7 @@ class Shard:
         return ranges
 
     def _move(self, job: Job, ranges: list[Range], run: Run, *, load: bool) -> Iterator[int]:
-        pages = self._pages(self._components.all[run.component])
+        pages = self._pages(self._components.of(run))
         assert pages is not None
         own = self._heads.span(self._heads.position, self._heads.distinct)
         for count in self.copier.move(
@@ -208,7 +208,7 @@ class Shard:
         """Fills the pages in order, up to the first miss, and counts them in `job.loaded`."""
         for run in self.own_runs(load.runs):
             end = job.loaded + len(run.pages)
-            for count in self._move(job, self._ranges(load, naming, run.component), run, load=True):
+            for count in self._move(job, self._ranges(load, naming, run), run, load=True):
                 job.loaded += count
             if job.loaded < end:
                 return
@@ -227,13 +227,13 @@ class Shard:
         """
         chains = save.runs[: len(self._components.chains)]
         attachments = self._own_attachments(save)
-        own_names = {self._attachment(run.component) or "" for run in attachments}
+        own_names = {self._attachment(run) or "" for run in attachments}
         # The block before the first shows whether the chain still reaches that far.
         checked = max(min(run.start for run in save.runs) - 1, 0)
         blocks = save.blocks
         attached: list[dict[str, bytes]] = []
         for run in chains:
-            ranges = self._ranges(save, naming, run.component)
+            ranges = self._ranges(save, naming, run)
             names = own_names if run is chains[0] else ()
             found = [
                 it.cache.match(job.keys, names, start=checked, timeout=job.time_left())
@@ -246,19 +246,20 @@ class Shard:
             if first < blocks:
                 blocks = first + self._store(job, ranges, run, range(first, blocks))
         for run in attachments:
-            name = self._attachment(run.component) or ""
+            name = self._attachment(run) or ""
             first = min(
                 it[name].ljust(save.blocks + 1, b"\0").index(0, run.start) for it in attached
             )
             if missing := range(first, min(run.start + len(run.pages), blocks)):
-                self._store(job, self._ranges(save, naming, run.component), run, missing)
+                self._store(job, self._ranges(save, naming, run), run, missing)
         return blocks
 
     def _store(self, job: Job, ranges: list[Range], run: Run, blocks: range) -> int:
         """Stores some blocks of a run, and returns how many of them can be read now."""
         if self._components.all[run.component].group in self.groups:
             pages = run.pages[blocks.start - run.start : blocks.stop - run.start]
-            return sum(self._move(job, ranges, Run(run.component, blocks.start, pages), load=False))
+            part = run._replace(start=blocks.start, pages=pages)
+            return sum(self._move(job, ranges, part, load=False))
         keys = job.keys[: blocks.stop]
         placeholders = [b"\0"] * len(blocks)
         return min(

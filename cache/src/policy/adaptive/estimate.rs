@@ -22,8 +22,8 @@ impl Adaptive {
             let ids = batch(left, || self.rng.below(self.slots));
             let records = ids.map(|id| id.map(|id| self.records[id]));
             for record in records.iter().flatten() {
-                if record.has(PRESENT) {
-                    let history = record.history();
+                let history = record.history();
+                if record.has(PRESENT) && !history.is_attachment() {
                     self.curves
                         .record_alive(history.class(), self.age(&history), weight);
                 }

@@ -1,4 +1,4 @@
-//! The leaves that may be evicted: an array to sample from, and an LRU queue of the standalone blocks.
+//! The leaves that may be evicted: an array to sample from, and an LRU queue of the standalone blocks and the attachments.
 
 use crate::forest::BlockId;
 use crate::policy::adaptive::record::{NOWHERE, QUEUED, Record};
@@ -11,7 +11,7 @@ pub(super) struct Leaves {
     /// The ids of the leaves from which eviction candidates are sampled, in no order.
     ids: Vec<u32>,
     queue: List,
-    /// The links of the LRU queue of standalone blocks, by block. They are kept apart from the records, which every hit on a chain reads.
+    /// The links of the queue, by block. They are kept apart from the records, which every hit on a chain reads.
     links: Slab<Links>,
 }
 
@@ -31,14 +31,14 @@ impl Leaves {
         self.ids.get(usize::try_from(position).ok()?).copied()
     }
 
-    /// The queue of standalone blocks, least recently used first.
+    /// The queue, least recently used first.
     pub(super) fn queued(&self) -> impl Iterator<Item = BlockId> {
         walk(self.queue.coldest, |id| self.links[id].hotter)
     }
 
-    /// Adds a standalone block to the queue as the most recently used, and any other to the sampled leaves.
+    /// Adds a standalone block or an attachment to the queue as the most recently used, and any other to the sampled leaves.
     pub(super) fn add(&mut self, records: &mut Slab<Record>, id: u32) {
-        if records[id].history().is_standalone() {
+        if records[id].history().is_queued() {
             records[id].position = QUEUED;
             self.links.grow_to(id);
             let hottest = self.queue.hottest;

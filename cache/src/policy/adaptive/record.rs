@@ -18,7 +18,7 @@ const TURNS: usize = 4;
 /// The sentinel for a block that is in no list of leaves.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
-/// The sentinel position of a block that is in the LRU queue of standalone blocks.
+/// The sentinel position of a block that is in the LRU queue of standalone blocks and attachments.
 pub(super) const QUEUED: u32 = NOWHERE - 1;
 
 /// The class of all standalone blocks. No chain uses this number, which would mean a childless root stored in the second turn.
@@ -50,6 +50,9 @@ const TURN_MAX: u32 = 7;
 const CHILDREN_MAX: u32 = 2;
 const HITS_MAX: u32 = 31;
 
+/// Stands in place of the children of an attachment, which has none.
+const ATTACHMENT: u32 = CHILDREN_MAX + 1;
+
 /// Lookup table from the packed hits, children and turn bits to the class at depth 0.
 const CLASS_OF: [u16; 1 << (DEPTH_SHIFT - STATE_BITS)] = {
     let mut classes = [0; 1 << (DEPTH_SHIFT - STATE_BITS)];
@@ -62,8 +65,8 @@ const CLASS_OF: [u16; 1 << (DEPTH_SHIFT - STATE_BITS)] = {
             _ => 3,
         };
         let children = match at >> 3 & 3 {
-            3 => 2,
-            children => children,
+            children @ 0..=2 => children,
+            _ => 0,
         };
         let hits = match at >> 5 {
             hits @ 0..=2 => hits,
@@ -86,6 +89,22 @@ impl History {
         }
     }
 
+    /// The history of a new attachment. Its class is that of its block when that was the unused end of a chain.
+    pub(super) fn of_attachment(used: u32, block: Self) -> Self {
+        let mut history = Self::new(used, u32::from(block.depth()).max(1), block.turn());
+        history.bits |= ATTACHMENT << CHILDREN_SHIFT;
+        history
+    }
+
+    pub(super) const fn is_attachment(self) -> bool {
+        self.bits >> CHILDREN_SHIFT & 3 == ATTACHMENT
+    }
+
+    /// Whether the block is evicted in LRU order.
+    pub(super) const fn is_queued(self) -> bool {
+        self.is_standalone() || self.is_attachment()
+    }
+
     /// Number of blocks before this one in its chain, up to 65 535.
     pub(super) const fn depth(self) -> u16 {
         (self.bits >> DEPTH_SHIFT) as u16
@@ -98,7 +117,7 @@ impl History {
 
     /// Number of children that the block ever had, up to 2.
     pub(super) const fn children(self) -> u32 {
-        self.bits >> CHILDREN_SHIFT & 3
+        (self.bits >> CHILDREN_SHIFT & 3) % ATTACHMENT
     }
 
     /// The conversation turn that stored the block, from 1 to 7.
@@ -126,10 +145,10 @@ impl History {
         }
     }
 
-    /// Records a use by `request`.
+    /// Records a use by `request`. An attachment keeps its class.
     pub(super) const fn hit(&mut self, request: u32) {
         self.used = request;
-        if self.hits() < HITS_MAX {
+        if self.hits() < HITS_MAX && !self.is_attachment() {
             self.bits += 1 << HITS_SHIFT;
         }
     }
@@ -148,7 +167,7 @@ impl History {
 
     /// Records a new child.
     pub(super) const fn gain_child(&mut self) {
-        if self.children() < CHILDREN_MAX {
+        if self.children() < CHILDREN_MAX && !self.is_attachment() {
             self.bits += 1 << CHILDREN_SHIFT;
         }
     }

@@ -8,12 +8,11 @@ use ultrakv_cache::internal::Hold;
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_gateway_core::problem::Problem;
 
+use super::checkpoint::Checkpoint;
 use super::namespace::Request;
 use super::options::invalid;
 use super::session::{Session, to_json};
 
-/// An engine's hit uses the windows and states of at most this many of its last blocks.
-const ATTACHED_BLOCKS_MAX: usize = 1_024;
 /// How often a connection passes on the size of its engine's cache.
 const SIZE_INTERVAL_MS: u64 = 60_000;
 
@@ -99,31 +98,45 @@ impl Request {
         }
     }
 
+    /// Whether this lookup is made for a request that uses the chain.
+    pub(super) fn is_turn(&self) -> bool {
+        self.engine_hit() > 0 || !self.prompt.spans.is_empty()
+    }
+
     /// Whether a load up to `end` follows this lookup, and counts as the use of the engine's own hit too.
     pub(super) fn will_load(&self, end: usize) -> bool {
         let is_wanted = self.count_as.is_some() && !self.prompt.too_slow;
         is_wanted && self.attachments.is_empty() && end > self.engine_hit()
     }
 
-    /// Counts the engine's own hit as a use, as far as it is within the `cached` blocks of the chain.
-    pub(super) async fn count_engine_hit(
+    /// Counts a use of the engine's own hit, as far as it is within the `cached` blocks of the chain, and of the chain's last checkpoint.
+    pub(super) async fn count_turn(
         &self,
         cluster: &ClusterHandle,
         cached: usize,
+        checkpoint: Option<Checkpoint>,
     ) -> Result<(), RequestError> {
-        let blocks = self.engine_hit().min(cached);
+        let checkpoint = checkpoint.filter(|it| !it.attachments.is_empty());
+        let resumed = checkpoint.as_ref().map_or(0, |it| it.blocks);
+        let blocks = self.engine_hit().min(cached).max(resumed);
         if blocks == 0 {
             return Ok(());
         }
         let chain = &self.addresses()[..blocks * self.parts];
         let mut used = chain.to_vec();
-        let first = blocks.saturating_sub(ATTACHED_BLOCKS_MAX);
-        for name in &self.attachments {
-            let (addresses, found) = self.find_attachments(cluster, chain, first, name).await?;
-            used.extend(self.last_attachments(&addresses, &found));
-        }
+        used.extend(checkpoint.iter().flat_map(|it| &it.attachments));
         cluster
             .count_engine_hit(&self.domain, chain, &used, self.deadline)
+            .await?;
+        let Some(checkpoint) = checkpoint.filter(|it| !it.earlier.is_empty()) else {
+            return Ok(());
+        };
+        // A client asks the chain's holder too, so each node tends to its own attachments.
+        let block = chain[resumed * self.parts - 1].key;
+        let earlier = checkpoint.earlier.iter().map(|it| it.key).collect();
+        let cache = cluster.cache();
+        cache
+            .replace_checkpoints(block, earlier, self.deadline)
             .await
     }
 

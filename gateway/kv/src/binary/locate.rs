@@ -7,7 +7,6 @@ use bytes::BufMut as _;
 use parking_lot::Mutex;
 use ultrakv_actors::RequestError;
 use ultrakv_base::DebugUnwrap as _;
-use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cluster::block::Location;
 use ultrakv_cluster::{ClusterHandle, NodeId};
@@ -17,6 +16,9 @@ use ultrakv_wire::client::{CACHED, KEYS_MAX};
 
 use super::namespace::Request;
 use super::session::{Session, to_json};
+
+/// An engine's own hit may end with windows and states of this many blocks before a lookup's `start`.
+const ATTACHED_BLOCKS_MAX: usize = 1_024;
 
 /// Where the whole blocks of a chain are, from a request's `start` on.
 #[derive(Clone)]
@@ -29,14 +31,6 @@ pub(super) struct Placement {
     pub(super) silent: Vec<NodeId>,
     /// The writers of a join also share one handle, for as long as it lasts.
     handle: Arc<Mutex<u64>>,
-}
-
-/// What an engine can use of a chain's cached blocks.
-struct Hit {
-    /// One byte for each attachment and cached block: 1 if that attachment of the block is cached too.
-    attachment_flags: Vec<u8>,
-    /// The blocks up to the last that has all attachments.
-    usable: usize,
 }
 
 impl Placement {
@@ -91,17 +85,8 @@ impl Session {
             // A busy prefetcher only costs time.
             let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
         }
-        let Hit {
-            attachment_flags,
-            usable,
-        } = self.describe_hit(&request, found.cached()).await?;
+        let (attachment_flags, usable) = request.use_hit(cluster, found.cached()).await?;
         request.count_lookup(cluster, unresolved, &found, usable);
-        if !request.will_load(request.start + usable) {
-            // A use that is lost only makes eviction less accurate.
-            let _busy = request
-                .count_engine_hit(cluster, request.start + found.cached())
-                .await;
-        }
         if let Some(span) = span {
             span.set("ultrakv.hit_blocks", usable);
         }
@@ -187,73 +172,35 @@ impl Session {
             request.extend(unresolved.split_off(..more).unwrap_or_default());
         }
     }
-
-    /// Finds the attachments of the cached blocks. If requested, it also prefetches the hit from disk.
-    async fn describe_hit(&self, request: &Request, cached: usize) -> Result<Hit, Problem> {
-        let cluster = &self.shared.state.cluster;
-        let chain = &request.addresses()[..(request.start + cached) * request.parts];
-        let hit = &chain[request.start * request.parts..];
-        let mut wanted = request.prefetch.then(|| hit.to_vec());
-        let mut flags = Vec::new();
-        let mut usable = cached;
-        for name in &request.attachments {
-            let (addresses, found) = request
-                .find_attachments(cluster, chain, request.start, name)
-                .await?;
-            let end = found
-                .iter()
-                .rposition(|is_cached| *is_cached)
-                .map_or(0, |last| last + 1);
-            usable = usable.min(end);
-            if let Some(wanted) = &mut wanted {
-                wanted.extend(request.last_attachments(&addresses, &found));
-                wanted.truncate(KEYS_MAX * request.parts);
-            }
-            flags.extend(found.iter().map(|is_cached| u8::from(*is_cached)));
-            tokio::task::yield_now().await;
-        }
-        if let Some(wanted) = wanted {
-            cluster.cache().prefetch_from_disk(request.domain, wanted);
-        }
-        Ok(Hit {
-            attachment_flags: flags,
-            usable,
-        })
-    }
 }
 
 impl Request {
-    /// The addresses of all parts of an attachment of the blocks from `first` on, and whether each block has them all.
-    pub(super) async fn find_attachments(
+    /// Returns the flags of the cached blocks' attachments, and how many of those blocks a turn can use. It counts the turn's use, and
+    /// prefetches the hit from disk if that is requested.
+    async fn use_hit(
         &self,
         cluster: &ClusterHandle,
-        chain: &[BlockAddress],
-        first: usize,
-        name: &str,
-    ) -> Result<(Vec<BlockAddress>, Vec<bool>), RequestError> {
-        let mut addresses = Vec::new();
-        for block in first..chain.len() / self.parts {
-            let prefix = &chain[..(block + 1) * self.parts];
-            addresses.extend((0..self.parts).filter_map(|part| self.attached(prefix, name, part)));
+        cached: usize,
+    ) -> Result<(Vec<u8>, usize), RequestError> {
+        let end = self.start + cached;
+        let first = match self.is_turn() {
+            true => self.start.saturating_sub(ATTACHED_BLOCKS_MAX),
+            false => self.start,
+        };
+        let attached = self.find_attached(cluster, first..end).await?;
+        let checkpoint = attached.checkpoint();
+        let resumed = checkpoint.as_ref().map_or(0, |it| it.blocks);
+        if self.prefetch {
+            let mut wanted = self.addresses()[self.start * self.parts..end * self.parts].to_vec();
+            wanted.extend(checkpoint.iter().flat_map(|it| &it.attachments));
+            wanted.truncate(KEYS_MAX * self.parts);
+            cluster.cache().prefetch_from_disk(self.domain, wanted);
         }
-        let found = cluster
-            .find_attachments(&self.domain, chain, &addresses, self.deadline)
-            .await?;
-        let found = found
-            .chunks(self.parts)
-            .map(|parts| !parts.contains(&false));
-        Ok((addresses, found.collect()))
-    }
-
-    /// The last consecutive attachments that are cached, backwards. A load needs only that window or state.
-    pub(super) fn last_attachments(
-        &self,
-        addresses: &[BlockAddress],
-        found: &[bool],
-    ) -> impl Iterator<Item = BlockAddress> {
-        let backwards = addresses.chunks(self.parts).zip(found).rev();
-        let backwards = backwards.skip_while(|(_, is_cached)| !**is_cached);
-        let cached = backwards.map_while(|(parts, is_cached)| is_cached.then_some(parts));
-        cached.flatten().copied()
+        if self.is_turn() && !self.will_load(resumed) {
+            // A use that is lost only makes eviction less accurate.
+            let _busy = self.count_turn(cluster, end, checkpoint).await;
+        }
+        let usable = resumed.saturating_sub(self.start);
+        Ok((attached.encode(self.start), usable))
     }
 }

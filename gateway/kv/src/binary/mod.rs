@@ -2,6 +2,7 @@
 //!
 //! `docs/reference/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
 
+mod checkpoint;
 mod fallback;
 mod gpu;
 mod handles;

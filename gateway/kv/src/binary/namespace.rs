@@ -83,11 +83,11 @@ impl Request {
         version: u32,
         kind: Kind,
         prefix: Prefix,
-        chain: Chain<'a>,
+        mut chain: Chain<'a>,
         admitted: Admitted,
     ) -> Result<(Self, Vec<&'a [u8]>), Problem> {
         let state = &shared.state;
-        let options = Options::parse(chain.options, version, kind)?;
+        let options = Options::take(&mut chain, version, kind)?;
         let parts = usize::from(options.parts());
         let start = options.start.unwrap_or(0);
         if start >= prefix.kept + chain.keys.len() {

@@ -10,7 +10,7 @@ use ultrakv_cluster::prompt::{KEEP_MS_MAX, hash_parts};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::client::{Kind, VERSION};
+use ultrakv_wire::client::{Chain, Kind, VERSION};
 
 use super::parts;
 use super::prompt::PromptOptions;
@@ -21,8 +21,8 @@ use crate::name::SALT_BYTES_MAX;
 pub(super) const PARTS_MAX: u8 = 16;
 const MODEL_BYTES_MAX: usize = 1_024;
 const SEGMENTS_MAX: usize = 512;
-const ATTACHMENTS_MAX: usize = 64;
-const ATTACHMENT_NAME_BYTES_MAX: usize = 64;
+pub(super) const ATTACHMENTS_MAX: usize = 64;
+pub(super) const ATTACHMENT_NAME_BYTES_MAX: usize = 64;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -54,7 +54,16 @@ pub(super) struct Options {
 }
 
 impl Options {
-    pub(super) fn parse(json: &[u8], version: u32, kind: Kind) -> Result<Self, Problem> {
+    /// Parses a request's options, and moves the keys of its tails into them.
+    pub(super) fn take(chain: &mut Chain<'_>, version: u32, kind: Kind) -> Result<Self, Problem> {
+        let mut options = Self::parse(chain.options, version, kind)?;
+        if let Some(tails) = &mut options.prompt.tails {
+            tails.take_keys(&mut chain.keys)?;
+        }
+        Ok(options)
+    }
+
+    fn parse(json: &[u8], version: u32, kind: Kind) -> Result<Self, Problem> {
         let options: Self = parse_json(json).map_err(|problem| invalid(problem.detail()))?;
         if !(1..=MODEL_BYTES_MAX).contains(&options.model.len()) {
             return Err(invalid(&format!(
@@ -101,6 +110,7 @@ impl Options {
             )));
         }
         options.check_parts(version, kind)?;
+        options.check_checkpoints(version, kind)?;
         Ok(options)
     }
 
@@ -114,6 +124,17 @@ impl Options {
         let stores_part = kind == Kind::Store && self.parts() > 1 && self.attachments.is_empty();
         if stores_part && self.join.is_none() {
             return Err(invalid("a STORE of one of several parts needs join"));
+        }
+        Ok(())
+    }
+
+    fn check_checkpoints(&self, version: u32, kind: Kind) -> Result<(), Problem> {
+        let PromptOptions { spans, tails, .. } = &self.prompt;
+        if !spans.is_empty() && (spans.len() != self.attachments.len() || spans.contains(&0)) {
+            return Err(invalid("spans needs a positive number for each attachment"));
+        }
+        if tails.is_some() && (kind != Kind::Locate || version == VERSION) {
+            return Err(invalid("only a LOCATE of version 2 takes tails"));
         }
         Ok(())
     }

@@ -10,13 +10,14 @@ use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_wire::client::{Item, Kind};
 
+use super::checkpoint::Tails;
 use super::hold::HoldOptions;
 use super::locate::Placement;
 use super::namespace::Request;
 use super::store::Outcome;
 
-/// Version 2 adds `engine`, `prefix` and `reserve`, and version 3 `hold` and `late`.
-pub(super) const OPTIONS_VERSION: u32 = 3;
+/// Version 2 adds `engine`, `prefix` and `reserve`, version 3 `hold` and `late`, and version 4 `spans` and `tails`.
+pub(super) const OPTIONS_VERSION: u32 = 4;
 
 /// The option `prompt`.
 #[derive(Default, Deserialize)]
@@ -44,6 +45,10 @@ pub(super) struct PromptOptions {
     pub(super) hold: Option<HoldOptions>,
     /// `STORE`: the request has ended, so the blocks must not have been deleted since it began.
     pub(super) late: bool,
+    /// `LOCATE`, `EXPECT`: for each attachment, the last blocks of which a turn needs it. A lookup with them is a turn's.
+    pub(super) spans: Vec<usize>,
+    /// `LOCATE`: the positions inside blocks at which a turn could resume.
+    pub(super) tails: Option<Tails>,
 }
 
 impl Request {

@@ -122,17 +122,10 @@ impl Request {
         cluster: &ClusterHandle,
         holders: &[NodeId],
     ) -> Result<(), Problem> {
-        for name in &self.attachments {
-            let (addresses, found) = self
-                .find_attachments(cluster, self.addresses(), self.start, name)
-                .await?;
-            let backwards = addresses.chunks(self.parts).zip(found).rev();
-            let cached = Vec::from_iter(
-                backwards
-                    .filter(|(_, is_cached)| *is_cached)
-                    .flat_map(|(parts, _)| parts)
-                    .copied(),
-            );
+        let end = self.blocks();
+        let attached = self.find_attached(cluster, self.start..end).await?;
+        for name in 0..self.attachments.len() {
+            let cached = Vec::from_iter(attached.all_before(name, end));
             cluster
                 .prompts()
                 .renew_attachments(holders, &cached, self.deadline)
@@ -146,22 +139,18 @@ impl Request {
         &self,
         cluster: &ClusterHandle,
     ) -> Result<Vec<BlockAddress>, Problem> {
-        let chain = self.addresses();
-        let mut attachments = Vec::new();
-        for name in &self.attachments {
-            if self.prompt.reserve.is_some() {
-                attachments
-                    .extend((0..self.parts).filter_map(|part| self.attached(chain, name, part)));
-            } else {
-                let (addresses, found) = self
-                    .find_attachments(cluster, chain, self.start, name)
-                    .await?;
-                attachments.extend(
-                    self.last_attachments(&addresses, &found)
-                        .take(KEYS_MAX / 2 / self.attachments.len()),
-                );
-            }
+        let end = self.blocks();
+        let names = &self.attachments;
+        if self.prompt.reserve.is_some() {
+            let last = names.iter().map(|name| self.parts_of(end - 1, name));
+            return Ok(last.flatten().collect());
         }
-        Ok(attachments)
+        let attached = self.find_attached(cluster, self.start..end).await?;
+        let run = |name| {
+            attached
+                .last_run(name, end)
+                .take(KEYS_MAX / 2 / names.len())
+        };
+        Ok((0..names.len()).flat_map(run).collect())
     }
 }

@@ -323,10 +323,12 @@ fn bytes_of(items: &[Item]) -> u64 {
 /// Builds the write request for an item's block, without the payload, which is still to be received.
 fn put_of(request: &Request, item: &Item) -> Option<BlockPut> {
     let (address, before) = request.block_of(item)?;
-    // A codec needs the tokens that the layout declares.
     let tokens = match request.block_bytes {
+        // A codec needs the tokens that the layout declares.
         Some(_) => request.tokens,
-        None => request.part_tokens(),
+        None if request.attachments.is_empty() => request.part_tokens().max(1),
+        // An attachment covers none.
+        None => 0,
     };
     Some(BlockPut {
         address,
