@@ -25,6 +25,8 @@ pub const ENTRY_HITS: &str = "ultrakv_entry_hits_total";
 pub const ENTRY_MISSES: &str = "ultrakv_entry_misses_total";
 /// Counter: blocks evicted. Labels: `shard`.
 pub const BLOCKS_EVICTED: &str = "ultrakv_blocks_evicted_total";
+/// Counter: bytes of replaced checkpoints that were evicted. Labels: `shard`.
+pub(crate) const REPLACED_BYTES: &str = "ultrakv_replaced_bytes_total";
 /// Counter: blocks shrunk instead of evicted. Labels: `shard`.
 pub const BLOCKS_SHRUNK: &str = "ultrakv_blocks_shrunk_total";
 /// Counter: bytes freed by shrinking blocks. Labels: `shard`.

@@ -149,6 +149,8 @@ pub struct ShardStats {
     pub stored: u64,
     /// Blocks evicted to free space.
     pub evicted: u64,
+    /// The bytes of the replaced checkpoints that were evicted, which no lower tier gets.
+    pub replaced_bytes: u64,
     /// Blocks that were re-encoded in fewer bytes instead of being evicted.
     pub shrunk: u64,
     /// The bytes freed by re-encoding blocks.

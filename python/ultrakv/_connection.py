@@ -36,6 +36,8 @@ _TOKEN_SECONDS = 1.0
 _REGIONS_MAX = 64
 # A large block is hashed and sent in pieces of this size. Smaller ones cost more in system calls than they save in cache misses.
 _SEND_BYTES = 2 << 20
+# The version of the options of a prompt that brought each one.
+_PROMPT_VERSIONS = {"engine": 2, "prefix": 2, "reserve": 2, "spans": 4, "tails": 4}
 _HELD = 0x8000
 _KNOWN = 1
 _NOT_STORED = 2
@@ -72,8 +74,6 @@ def _members(nodes: list[dict[str, Any]]) -> list[Member]:
 @functools.lru_cache(256)
 def _members_by_placement(nodes: bytes) -> dict[int, Member]:
     return {number | flag: member for number, member in enumerate(_members(json.loads(nodes))) for flag in (0, _HELD)}
-# The version of the options of a prompt that brought each one.
-_PROMPT_VERSIONS = {"engine": 2, "prefix": 2, "reserve": 2, "spans": 4, "tails": 4}
 
 
 def _options(options: Mapping[str, Any]) -> bytes:

@@ -407,8 +407,8 @@ class Namespace:
     ) -> Checkpoints:
         """As `match`, for a model whose turns resume from windows or states. It also finds `tails`.
 
-        `spans` says, for each attachment, of how many last blocks a turn needs it. Pass it once for each turn:
-        the last checkpoint then counts as used, and earlier ones are evicted first, unless chains fork after them.
+        `spans` says, for each attachment, of how many last blocks a turn needs it. Pass it only before a turn is
+        computed: the last checkpoint then counts as used, and earlier ones are evicted first, unless chains fork after them.
         """
         if start and not 0 < start < _length(keys):
             raise RequestError("option_invalid", "start must be the index of a key")

@@ -38,6 +38,7 @@ pub(crate) struct Meters {
     misses: Counter,
     stored: Counter,
     evicted: Counter,
+    replaced_bytes: Counter,
     shrunk: Counter,
     shrunk_bytes: Counter,
     expired: Counter,
@@ -67,6 +68,7 @@ impl Meters {
             misses: count(telemetry::BLOCK_MISSES),
             stored: count(telemetry::BLOCKS_STORED),
             evicted: count(telemetry::BLOCKS_EVICTED),
+            replaced_bytes: count(telemetry::REPLACED_BYTES),
             shrunk: count(telemetry::BLOCKS_SHRUNK),
             shrunk_bytes: count(telemetry::SHRUNK_BYTES),
             expired: count(telemetry::BLOCKS_EXPIRED),
@@ -106,6 +108,11 @@ impl Meters {
         );
         add_delta(&self.stored, now.stored, last.stored);
         add_delta(&self.evicted, now.evicted, last.evicted);
+        add_delta(
+            &self.replaced_bytes,
+            now.replaced_bytes,
+            last.replaced_bytes,
+        );
         add_delta(&self.shrunk, now.shrunk, last.shrunk);
         add_delta(&self.shrunk_bytes, now.shrunk_bytes, last.shrunk_bytes);
         add_delta(&self.expired, now.expired, last.expired);

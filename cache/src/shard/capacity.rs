@@ -9,6 +9,7 @@ use crate::event::{Pin, Shrink, Ticket};
 use crate::forest::BlockId;
 use crate::lease::AllocationId;
 use crate::policy::IncomingBlock;
+use crate::shard::holds::Reason;
 use crate::shard::orders::Order;
 use crate::shard::store::Denied;
 use crate::time::Now;
@@ -82,7 +83,11 @@ impl Shard {
     pub(super) fn evict_victim(&mut self, id: BlockId) -> (u64, u64) {
         let bytes = self.usage.bytes;
         let tokens = self.usage.tokens;
-        self.demoting.dropped += u64::from(!self.is_replaced(id));
+        if self.is_replaced(id) {
+            self.counters.replaced_bytes += self.table.records[id.0].header().payload_bytes;
+        } else {
+            self.demoting.dropped += 1;
+        }
         self.drop_block(id, true);
         self.counters.evicted += 1;
         (bytes - self.usage.bytes, tokens - self.usage.tokens)
@@ -125,10 +130,10 @@ impl Shard {
             let victim = self
                 .victim(None, self.newest)
                 .or_else(|| self.victim(None, None));
-            // Shrinking frees no tokens, and evicting a held block loses nothing.
+            // Shrinking frees no tokens, and evicting a marked block loses nothing.
             if let Some(victim) = victim
                 && tokens >= goal.tokens
-                && !self.marks.is_held(victim)
+                && !self.marks.is_marked(victim)
             {
                 shrinkable = self.lend_to_shrink(victim, shrink.blocks_max);
                 if !shrinkable.is_empty() {
@@ -173,7 +178,7 @@ impl Shard {
             let slot = record.slot;
             self.changes.push(Effect::Vanished { key, slot });
         }
-        let is_held = self.marks.is_held(id);
+        let is_held = matches!(self.marks.reason(id), Some(Reason::Held(_)));
         self.marks.remove_block(id, parent);
         self.notify_policies(id, |policy, forest| {
             if is_evicted && is_held {

@@ -3,29 +3,24 @@
 //! Each turn leaves a checkpoint, which can be as large as tens of thousands of tokens' blocks. Two things are of nearly no use, and
 //! get a [mark](super::holds) so that they are evicted first:
 //!
-//! - A checkpoint that is *replaced*: a turn has resumed from a later one, and no chain forks in between.
-//! - Blocks that have no checkpoint after them any more.
+//! - A checkpoint that is *replaced*: a turn has resumed from a later one, and no chain has forked in between.
+//! - Blocks that are *stranded*: the last checkpoint after them was evicted, and no lower tier has it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::Shard;
-use super::holds::Holder;
+use super::holds::Reason;
+use super::{Demotion, Shard};
+use crate::event::Pin;
 use crate::forest::BlockId;
 use crate::key::BlockKey;
 use crate::policy::path;
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
-    /// How many of a block's children are attachments. One that was linked late is not counted, and so passes for a fork.
+    /// How many of a block's children are attachments.
     attachments: BTreeMap<BlockId, u32>,
-    /// Keeps the marks of this module valid.
-    holder: Holder,
-}
-
-impl Checkpoints {
-    pub(super) fn attach(&mut self, parent: BlockId) {
-        *self.attachments.entry(parent).or_default() += 1;
-    }
+    /// The blocks that two chains have continued at once. One of those may be in another tier by now.
+    forks: BTreeSet<BlockId>,
 }
 
 impl Shard {
@@ -36,13 +31,13 @@ impl Shard {
         let Some(resumed) = self.find_live(resumed) else {
             return;
         };
-        let fork = path(&self.forest, resumed).find(|id| self.is_fork(*id));
+        let fork = path(&self.forest, resumed).find(|id| self.checkpoints.forks.contains(id));
         let fork_depth = fork.map(|id| self.forest.depth(id));
         for id in self.find_all(earlier) {
             let parent = self.forest.parent(id);
             let is_after_fork = parent.map(|parent| self.forest.depth(parent)) > fork_depth;
-            if is_after_fork && self.is_attachment(id) {
-                self.mark_useless(id);
+            if is_after_fork && !self.is_replaced(id) {
+                self.marks.set(id, Reason::Replaced, self.arena_of(id));
             }
         }
     }
@@ -53,37 +48,50 @@ impl Shard {
 
     /// Whether a block is part of a replaced checkpoint, which is not worth a write to a disk.
     pub(super) fn is_replaced(&self, id: BlockId) -> bool {
-        self.marks.is_held(id) && self.is_attachment(id)
+        matches!(self.marks.reason(id), Some(Reason::Replaced))
+            && self.table.records[id.0].pin() == Pin::None
     }
 
-    fn is_fork(&self, id: BlockId) -> bool {
-        let attachments = self.checkpoints.attachments.get(&id).unwrap_or(&0);
-        self.forest.children(id) > attachments + 1
-    }
-
-    fn mark_useless(&mut self, id: BlockId) {
-        if !self.marks.is_held(id) {
-            let arena = self.arena_of(id);
-            self.marks.set(id, &self.checkpoints.holder, arena);
+    /// To be called when a block has been linked to its parent.
+    pub(super) fn attach(&mut self, id: BlockId, parent: BlockId) {
+        if self.is_attachment(id) {
+            *self.checkpoints.attachments.entry(parent).or_default() += 1;
+        } else if self.branches(parent) > 1 {
+            self.checkpoints.forks.insert(parent);
         }
     }
 
-    /// To be called before a block is removed. An evicted attachment takes its chain's end with it, unless that was used without it.
+    /// The children of a block that are not attachments.
+    pub(super) fn branches(&self, id: BlockId) -> u32 {
+        let attachments = self.checkpoints.attachments.get(&id).unwrap_or(&0);
+        self.forest.children(id).saturating_sub(*attachments)
+    }
+
+    /// To be called before a block is removed.
     pub(super) fn detach(&mut self, id: BlockId, is_evicted: bool) {
         self.checkpoints.attachments.remove(&id);
+        self.checkpoints.forks.remove(&id);
         let Some(parent) = self.forest.parent(id) else {
             return;
         };
-        if !self.is_attachment(id) {
-            return;
-        }
-        if let Some(count) = self.checkpoints.attachments.get_mut(&parent) {
+        if let Some(count) = self.checkpoints.attachments.get_mut(&parent)
+            && self.table.records[id.0].header().is_attachment()
+        {
             *count = count.saturating_sub(1);
         }
-        let policy = self.policy(self.order_of(id));
-        let is_unused_since = policy.uses(parent).age >= policy.uses(id).age;
-        if is_evicted && policy.tracks_uses() && is_unused_since {
-            self.mark_useless(parent);
+        if is_evicted && self.strands(id, parent) {
+            self.marks.set(parent, Reason::Stranded, self.arena_of(id));
         }
+    }
+
+    /// Whether the eviction of a block leaves its parent useless. One that was used without the block is not. Only a policy that learns
+    /// from hits needs to know, since it would keep the blocks that every turn has used.
+    fn strands(&self, id: BlockId, parent: BlockId) -> bool {
+        let is_stranded = matches!(self.marks.reason(id), Some(Reason::Stranded));
+        if self.demoting.mode != Demotion::Off || !(is_stranded || self.is_attachment(id)) {
+            return false;
+        }
+        let policy = self.policy(self.order_of(id));
+        policy.tracks_uses() && policy.uses(parent).age >= policy.uses(id).age
     }
 }

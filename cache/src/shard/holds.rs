@@ -37,9 +37,18 @@ pub struct Hold {
     pub used: usize,
 }
 
+/// Why a block is evicted first.
+#[derive(Debug)]
+pub(super) enum Reason {
+    /// An engine holds it, for as long as its connection lasts.
+    Held(Weak<()>),
+    Replaced,
+    Stranded,
+}
+
 #[derive(Debug)]
 struct Mark {
-    holder: Weak<()>,
+    reason: Reason,
     arena: ArenaId,
     /// Marks are numbered in the order in which they are set.
     number: u64,
@@ -55,11 +64,11 @@ pub(super) struct Marks {
 
 impl Marks {
     /// Marks a block. It is evicted after those that are marked already.
-    pub(super) fn set(&mut self, id: BlockId, holder: &Holder, arena: ArenaId) {
+    pub(super) fn set(&mut self, id: BlockId, reason: Reason, arena: ArenaId) {
         self.clear(id);
         self.last_number += 1;
         let mark = Mark {
-            holder: Arc::downgrade(&holder.0),
+            reason,
             arena,
             number: self.last_number,
         };
@@ -81,17 +90,24 @@ impl Marks {
         self.take(id);
     }
 
-    /// Whether a block has a mark whose holder still exists.
-    pub(super) fn is_held(&self, id: BlockId) -> bool {
-        let mark = self.by_block.get(&id);
-        mark.is_some_and(|mark| mark.holder.strong_count() > 0)
+    /// The reason for a block's mark, unless that has lapsed.
+    pub(super) fn reason(&self, id: BlockId) -> Option<&Reason> {
+        match &self.by_block.get(&id)?.reason {
+            Reason::Held(holder) if holder.strong_count() == 0 => None,
+            reason => Some(reason),
+        }
     }
 
-    /// Passes a removed block's mark to its parent. A parent with a mark of its own keeps that, and may be a leaf now.
+    pub(super) fn is_marked(&self, id: BlockId) -> bool {
+        self.reason(id).is_some()
+    }
+
+    /// Passes an engine's mark on a removed block to its parent. A parent with a mark of its own keeps that, and may be a leaf now.
     pub(super) fn remove_block(&mut self, id: BlockId, parent: Option<BlockId>) {
         let own = self.take(id);
+        let held = own.filter(|mark| matches!(mark.reason, Reason::Held(_)));
         if let Some(parent) = parent
-            && let Some(mark) = self.take(parent).or(own)
+            && let Some(mark) = self.take(parent).or(held)
         {
             self.insert(parent, mark);
         }
@@ -128,7 +144,8 @@ impl Shard {
         // A mark would evict the block that the late save continues from.
         let is_parent = is_released && present <= hold.held;
         if !is_parent && let Some(id) = last_held {
-            self.marks.set(id, &hold.holder, self.arena_of(id));
+            let reason = Reason::Held(Arc::downgrade(&hold.holder.0));
+            self.marks.set(id, reason, self.arena_of(id));
         }
         let absent = AbsentBlocks {
             keys: &hold.keys[present..],
@@ -145,8 +162,8 @@ impl Shard {
         present
     }
 
-    /// Returns the evictable held block with the oldest mark, of one domain or of any.
-    pub(super) fn held_victim(
+    /// Returns the evictable block with the oldest mark, of one domain or of any.
+    pub(super) fn marked_victim(
         &mut self,
         arena: Option<ArenaId>,
         excluded: Option<BlockId>,
@@ -156,7 +173,7 @@ impl Shard {
             let queued = self.marks.queued(arena, skipped)?;
             let (.., id) = queued;
             let record = &self.table.records[id.0];
-            if !self.marks.is_held(id) || record.pin() != Pin::None {
+            if !self.marks.is_marked(id) || record.pin() != Pin::None {
                 self.marks.clear(id);
             } else if !self.forest.is_leaf(id) {
                 // It returns to the queue when a child is removed.

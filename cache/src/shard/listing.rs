@@ -44,9 +44,9 @@ impl Shard {
         self.find_live(key).map(|id| self.listed(id))
     }
 
-    /// How many cached blocks follow this one directly.
+    /// How many cached blocks continue the chain from this one. Attachments do not.
     pub fn children(&self, key: &BlockKey) -> u32 {
-        self.find_live(key).map_or(0, |id| self.forest.children(id))
+        self.find_live(key).map_or(0, |id| self.branches(id))
     }
 
     /// Whether a block is known to lie inside a chain that has runs. A root does not, nor a block that was stored by name: each of

@@ -144,7 +144,7 @@ impl Shard {
         orders.into_iter().map(|(_, order)| order).collect()
     }
 
-    /// Whether the incoming block's policy admits it at the cost of `victim`. If the victim is held or belongs to another
+    /// Whether the incoming block's policy admits it at the cost of `victim`. If the victim is marked or belongs to another
     /// policy, every reachable block is admitted.
     pub(super) fn admits(
         &mut self,
@@ -152,7 +152,7 @@ impl Shard {
         incoming: &IncomingBlock<'_>,
         victim: BlockId,
     ) -> bool {
-        let is_rival = self.order_of(victim) == order && !self.marks.is_held(victim);
+        let is_rival = self.order_of(victim) == order && !self.marks.is_marked(victim);
         let own = is_rival.then_some(victim);
         let (policy, forest) = self.policy_mut(order);
         let rival = match own {
@@ -168,8 +168,8 @@ impl Shard {
         incoming: Option<(Order, &IncomingBlock<'_>)>,
         excluded: Option<BlockId>,
     ) -> Option<BlockId> {
-        if let Some(held) = self.held_victim(None, excluded) {
-            return Some(held);
+        if let Some(marked) = self.marked_victim(None, excluded) {
+            return Some(marked);
         }
         let rank = excluded.map_or(Rank::Normal, |id| rank_of(self.table.records[id.0].pin()));
         let victim_of = |shard: &mut Self, order| {

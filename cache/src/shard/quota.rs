@@ -122,7 +122,7 @@ impl Shard {
         arena: ArenaId,
         excluded: Option<BlockId>,
     ) -> Option<BlockId> {
-        if let Some(held) = self.held_victim(Some(arena), excluded) {
+        if let Some(held) = self.marked_victim(Some(arena), excluded) {
             return Some(held);
         }
         let pin = excluded.map(|id| self.table.records[id.0].pin());

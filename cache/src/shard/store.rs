@@ -388,11 +388,6 @@ impl Shard {
             self.forest.insert(&block.key, parent_key.as_ref());
         self.forest
             .set_depth(id, u16::try_from(info.depth).unwrap_or(u16::MAX));
-        if block.header.is_attachment()
-            && let Some(parent) = parent
-        {
-            self.checkpoints.attach(parent);
-        }
         self.newest = block.parent.map(|_| id);
         let new = NewRecord {
             header: &block.header,
@@ -405,6 +400,9 @@ impl Shard {
             contract_id: block.retain.leeway,
         };
         self.table.put(id, &new);
+        if let Some(parent) = self.forest.parent(id) {
+            self.attach(id, parent);
+        }
         self.samples.set(id, reservation.sample);
         if self.demoting.mode != Demotion::Off {
             if self.run_of(id) != Some(block.run) {
@@ -441,10 +439,24 @@ impl Shard {
         let record = &self.table.records[id.0];
         if let Some(parent) = self.parent_for(block.parent.as_ref(), record.arena, record.expires())
         {
-            let parent = *self.forest.key(parent);
-            let depth = self.forest.depth(id);
-            self.forest.insert(&block.key, Some(&parent));
-            self.forest.set_depth(id, depth.max(self.forest.depth(id)));
+            self.link_late(id, parent);
+        }
+    }
+
+    fn link_late(&mut self, id: BlockId, parent: BlockId) {
+        let was_linked = self.forest.parent(id).is_some();
+        let key = *self.forest.key(id);
+        let parent_key = *self.forest.key(parent);
+        let depth = self.forest.depth(id);
+        self.forest.insert(&key, Some(&parent_key));
+        self.forest.set_depth(id, depth.max(self.forest.depth(id)));
+        if was_linked || self.forest.parent(id) != Some(parent) {
+            return;
+        }
+        self.attach(id, parent);
+        if self.is_attachment(id) {
+            let info = self.info_of(id);
+            self.notify_policies(id, |policy, _| policy.update_info(id, &info));
         }
     }
 

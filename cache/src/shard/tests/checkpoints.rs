@@ -107,12 +107,46 @@ fn a_shared_prefix_keeps_its_checkpoint() {
 }
 
 #[test]
+fn a_shared_prefix_keeps_its_checkpoint_after_the_other_conversation_has_left() {
+    let mut it = Fixture::with_policy(adaptive(), 100);
+    it.converse(&[], 0..2);
+    it.converse(&[0], 10..11);
+    it.event(Event::Remove {
+        ticket: TICKET,
+        keys: keys(checkpoint(1).chain([1])),
+    });
+    it.converse(&[0, 10], 11..13);
+    it.evict(2);
+    assert_eq!(it.checkpoints(0..20), [0, 11, 12]);
+}
+
+#[test]
+fn a_prefix_that_is_used_without_the_evicted_checkpoint_stays() {
+    let mut it = Fixture::with_policy(adaptive(), 100);
+    it.turn(&[], 0..4);
+    it.turn(&[], 10..12);
+    it.shard.touch_blocks(&keys(0..2), it.now);
+    it.evict(4);
+    let is_present = |block: &usize| it.shard.contains(&key(*block), it.now);
+    assert_eq!(Vec::from_iter((0..20).filter(is_present)), [0, 1, 10, 11]);
+    assert!(it.shard.marked_victim(None, None).is_none());
+}
+
+#[test]
+fn placement_does_not_take_a_checkpoint_for_a_fork() {
+    let mut it = Fixture::with_policy(adaptive(), 100);
+    it.converse(&[], 0..2);
+    assert_eq!([0, 1].map(|block| it.shard.children(&key(block))), [1, 0]);
+}
+
+#[test]
 fn a_pin_keeps_a_replaced_checkpoint() {
     let mut it = Fixture::with_policy(adaptive(), 100);
     it.converse(&[], 0..4);
     for number in checkpoint(0) {
         assert_eq!(it.pin(number, Pin::Soft), PinOutcome::Done);
     }
+    assert_eq!(it.shard.chains_by_value().concat().len(), 4 + 3 * RANKS);
     it.evict(4);
     assert_eq!(it.checkpoints(0..4), [0, 3]);
 }
@@ -135,6 +169,7 @@ fn a_replaced_checkpoint_reaches_no_disk() {
     let mut demoted = Vec::from_iter(demoted.iter().map(|it| it.block.key));
     demoted.sort();
     assert_eq!((demoted, dropped), (needed, 0));
+    assert_eq!(it.shard.stats().replaced_bytes, 4);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Finds a chain's attachments, and among them the last *checkpoint*: all that a turn needs to resume at one position.
 //!
 //! A checkpoint lies at the end of a block, or is a *tail* that lies inside the next. A tail's attachments belong to the last whole
-//! block, and their names begin with the tail's key.
+//! block, and their names begin with the tail's key. It needs no others.
 
 use std::ops::Range;
 
@@ -15,11 +15,11 @@ use ultrakv_wire::client::KEYS_MAX;
 use super::namespace::Request;
 use super::options::{ATTACHMENT_NAME_BYTES_MAX, ATTACHMENTS_MAX, invalid};
 
-/// The most addresses in one query, which is what a holder is probed for at a time.
+/// The most addresses in one query. The cluster probes another node for no more at a time.
 const QUERY_ADDRESSES_MAX: usize = 8_192;
 /// Of the tails whose first attachment is cached, so many of the last are checked for the others.
 const CHECKED_TAILS_MAX: usize = 16;
-/// The most earlier attachments that one lookup reports, from the last. Earlier turns have reported the others.
+/// The most earlier attachments that one lookup reports, from the last. The others are evicted in their turn.
 const REPLACED_MAX: usize = 4_096;
 
 /// The option `prompt.tails`.
@@ -208,10 +208,10 @@ impl Attached<'_> {
             }
             _ => {
                 let blocks = end?;
-                let runs = (0..self.flags.len()).flat_map(|name| self.last_run(name, blocks));
+                let run_end = self.span(0).map_or(self.blocks.end, |_| blocks);
                 Checkpoint {
                     blocks,
-                    attachments: runs.take(KEYS_MAX).collect(),
+                    attachments: self.last_runs(run_end),
                     earlier: self.earlier(|span| blocks.saturating_sub(span)),
                 }
             }
@@ -223,11 +223,17 @@ impl Attached<'_> {
         Some(checkpoint)
     }
 
-    /// The last end of a block at which every name has its span.
+    /// The last end of a block at which every name has its span. Without spans, it is the last that every name has reached.
     fn last_whole_end(&self) -> Option<usize> {
+        let spans = &self.request.prompt.spans;
+        if spans.is_empty() {
+            let last_of = |name| self.blocks_with(name, self.blocks.end).next();
+            let lasts = (0..self.flags.len()).map(last_of);
+            let last = lasts.fold(self.blocks.clone().next_back(), Option::min);
+            return last.map(|block| block + 1);
+        }
         let mut is_whole = vec![true; self.blocks.len()];
-        for (name, flags) in self.flags.iter().enumerate() {
-            let span = self.span(name).unwrap_or(1);
+        for (&span, flags) in spans.iter().zip(&self.flags) {
             let mut last_missing = None;
             for (index, is_cached) in flags.iter().enumerate() {
                 if !is_cached {
@@ -257,8 +263,14 @@ impl Attached<'_> {
         blocks.flat_map(move |block| self.parts(name, block))
     }
 
-    /// The last consecutive attachments of one name before `end`, backwards and within its span. A load needs only that window or state.
-    pub(super) fn last_run(&self, name: usize, end: usize) -> impl Iterator<Item = BlockAddress> {
+    /// The last consecutive attachments of each name before `end`, backwards and within its span. A load needs only that window or state.
+    pub(super) fn last_runs(&self, end: usize) -> Vec<BlockAddress> {
+        let names = self.flags.len();
+        let run = |name| self.last_run(name, end).take(KEYS_MAX / 2 / names);
+        (0..names).flat_map(run).collect()
+    }
+
+    fn last_run(&self, name: usize, end: usize) -> impl Iterator<Item = BlockAddress> {
         let last = self.blocks_with(name, end).next();
         let consecutive = self.blocks_with(name, end).enumerate();
         let run = consecutive.take_while(move |(steps, block)| Some(block + steps) == last);

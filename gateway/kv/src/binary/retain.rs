@@ -7,7 +7,6 @@ use ultrakv_cache::placement::Affinity;
 use ultrakv_cluster::prompt::{PromptChain, PromptOutcome, Ticket, hash_parts};
 use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_wire::client::KEYS_MAX;
 
 use super::namespace::Request;
 use super::session::to_json;
@@ -146,11 +145,6 @@ impl Request {
             return Ok(last.flatten().collect());
         }
         let attached = self.find_attached(cluster, self.start..end).await?;
-        let run = |name| {
-            attached
-                .last_run(name, end)
-                .take(KEYS_MAX / 2 / names.len())
-        };
-        Ok((0..names.len()).flat_map(run).collect())
+        Ok(attached.last_runs(end))
     }
 }
