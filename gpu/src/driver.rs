@@ -15,6 +15,7 @@ use std::path::Path;
 use std::ptr::{self, null_mut};
 
 use cudarc::driver::sys::{self, CUresult};
+use rustix::mm::{Advice, madvise};
 use thiserror::Error;
 use ultrakv_base::{to_u64, to_usize};
 
@@ -315,6 +316,9 @@ impl Context {
     /// Pins mapped memory for all GPUs.
     pub(crate) fn pin(&self, addresses: &Range<usize>) -> Result<(), Failure> {
         let start = ptr::without_provenance_mut(addresses.start);
+        // Page faults inside the driver's call could hold up other calls. If this fails, the driver takes them.
+        // SAFETY: the kernel checks the range, and only makes its pages resident.
+        let _ = unsafe { madvise(start, addresses.len(), Advice::LinuxPopulateWrite) };
         // SAFETY: the driver checks the range, and does not change its contents.
         unsafe {
             call!(cuMemHostRegister_v2(
