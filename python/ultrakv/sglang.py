@@ -6,6 +6,7 @@ import logging
 import os
 import re
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -14,6 +15,7 @@ import torch
 
 from ._checkpoint import digest_of
 from ._options import EngineOptions
+from ._sglang_heads import head_replicas
 from ._sglang_prompts import Owner, Prompts, chain_through, watch
 from ._sglang_release import check_config, controller, hashing, hicache, tree, unsupported_release, version
 from ._sglang_weights import ServerWeights
@@ -27,6 +29,10 @@ PoolName = hicache.PoolName
 # Each of SGLang's I/O threads copies pages through this much shared memory, or one page.
 _STAGING_BYTES = 64 << 20
 _COUNTED_REQUESTS_MAX = 1024
+# A rank waits so long between looks at whether another has stored the blocks of its attachments. If they never come, it stops waiting
+# for a while.
+_PAUSES_SECONDS = (0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.3)
+_IMPATIENT_SECONDS = 10.0
 # The id of the lookups by which a decoder plans. The request's own lookup follows.
 _PROBE_ID = "__storage_hit_query__"
 # The keys of the extra configuration that are SGLang's own.
@@ -57,6 +63,8 @@ class _Pool:
         formats = ("storage_format_tag", "layout", "dtype", "conv_dtype", "temporal_dtype", "start_layer")
         self.attributes = [type(host).__name__, [getattr(host, name, None) for name in formats], host.page_size, page.nbytes]
         self.attachment: str | None = None
+        # Of how many last pages a hit needs this pool, once a lookup has shown that.
+        self.span: int | None = None
 
 
 class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined]
@@ -83,6 +91,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         # All tensor-parallel ranks of an MLA model have the same pages, unless these also hold the heads of a draft.
         is_replicated = getattr(storage_config, "rank_replicated", None)
         self._is_replicated = storage_config.is_mla_model if is_replicated is None else is_replicated
+        # With fewer K/V heads than ranks, each of these ranks offers the same pages, and the cluster takes the first.
+        self._replicas = 1 if storage_config.is_mla_model else head_replicas(storage_config.tp_size)
         # Only that interface passes the prefix to reads and writes.
         self._has_chains = bool(extra.get("interface_v1"))
         self.ultrakv_prompts = Prompts() if self._has_chains else None
@@ -91,6 +101,7 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         self._local = threading.local()
         self._weights = ServerWeights(str(storage_config.model_name), self._options.revision)
         self._pools: dict[Any, _Pool] = {}
+        self._awaits_from = 0.0
         self._counted_requests: deque[str] = deque(maxlen=_COUNTED_REQUESTS_MAX)
         # Copies of attachments that wait for their blocks: the arguments of `_transfer`. Only SGLang's backup thread uses them.
         self._deferred: list[tuple[list[str], list[str] | None, list[Any], str | None]] = []
@@ -105,7 +116,7 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
             pool = _Pool(host_pool)
             self._pools[host_pool_name] = pool
             # Beside a cache that all ranks share, states and heads are still divided. Every rank must then write its own.
-            is_divided = host_pool_name == PoolName.MAMBA
+            is_divided = host_pool_name == PoolName.MAMBA or (self._replicas > 1 and "MHA" not in type(host_pool).__name__)
             if self._is_replicated and self._config.tp_size > 1 and "MHA" in type(host_pool).__name__:
                 is_divided = (
                     hasattr(hicache.HiCacheStorage, "rank_keyed_mha_drafts")
@@ -127,10 +138,12 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
             self._pools[PoolName.KV].attributes,
             # Several 8-bit formats have pages of uint8. From 1.0, the name ends with the real one.
             re.findall(r"\bdtype_\w+$", str(config.model_name)),
-            self._is_replicated or (config.tp_rank, config.tp_size),
+            self._is_replicated or (config.tp_rank - config.tp_rank % self._replicas, config.tp_size),
             config.pp_size > 1 and os.environ.get("SGLANG_PP_LAYER_PARTITION"),
             (config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size),
         ]
+        if self._replicas > 1:
+            attributes.append(self._replicas)
         return self._client.namespace(f"sglang/{digest_of(attributes)}", salt=self._options.salt, tokens=self.mem_pool_host.page_size)
 
     def close(self) -> None:
@@ -141,16 +154,25 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
 
     def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
         transfers = {str(self._pools[transfer.name].attachment): transfer for transfer in pool_transfers or ()}
-        found = self._match(keys, extra_info, list(transfers))
+        needs = {name: self._pages_needed(transfer, len(keys)) for name, transfer in transfers.items()}
+        spans = [self._pools[transfer.name].span or 0 for transfer in transfers.values()]
+        found = self._match(keys, extra_info, list(transfers), spans if all(spans) else ())
         usable = set(range(1, found.blocks + 1))
         longest = {PoolName.KV: found.blocks}
         for name, transfer in transfers.items():
-            needed = max(1, len(transfer.keys or ())) if transfer.hit_policy == hicache.PoolHitPolicy.TRAILING_PAGES else len(keys)
-            ends = [end for end in range(1, found.blocks + 1) if found.attached[name].find(0, max(0, end - needed), end) < 0]
+            ends = [end for end in range(1, found.blocks + 1) if found.attached[name].find(0, max(0, end - needs[name]), end) < 0]
             usable.intersection_update(ends)
             longest[transfer.name] = max(ends, default=0)
         hits = {name: pages for name, pages in longest.items() if pages}
         return hicache.PoolTransferResult(max(usable, default=0), hits, sorted(usable))
+
+    def _pages_needed(self, transfer: Any, pages: int) -> int:
+        """Of how many last pages a hit needs a pool. SGLang cuts a window to the pages that it looks up."""
+        is_trailing = transfer.hit_policy == hicache.PoolHitPolicy.TRAILING_PAGES
+        needed = max(1, len(transfer.keys or ())) if is_trailing else KEYS_MAX
+        if needed < pages or not is_trailing:
+            self._pools[transfer.name].span = needed
+        return needed
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         return {it.name: self._copy_pages(it.name, it.keys or [], it.host_indices, extra_info, is_load=True) for it in transfers}
@@ -162,7 +184,9 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
             keys = transfer.keys or []
             pool = self._pools[transfer.name]
             indices = transfer.host_indices
-            if indices is None or not self._config.is_storage_writer or self._match(keys, extra_info, [], counts=False).blocks == len(keys):
+            if not self._config.is_storage_writer:
+                self._await_blocks(keys, extra_info)
+            if indices is None or not self._config.is_storage_writer or self._cached(keys, extra_info) == len(keys):
                 results[transfer.name] = self._copy_pages(transfer.name, keys, indices, extra_info, is_load=False)
                 continue
             pages = [pool.host.get_data_page(index, flat=True).clone() for index in indices[:: pool.host.page_size].tolist()]
@@ -171,6 +195,19 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
             self._deferred.append((keys, self._prefix(extra_info), pages, pool.attachment))
             results[transfer.name] = [True] * len(keys)
         return results
+
+    def _cached(self, keys: list[str], extra_info: Any) -> int:
+        return self._match(keys, extra_info, [], counts=False).blocks
+
+    def _await_blocks(self, keys: list[str], extra_info: Any) -> None:
+        """Gives the rank that writes these blocks a moment to store them, unless that has just been in vain."""
+        if time.monotonic() < self._awaits_from:
+            return
+        for seconds in _PAUSES_SECONDS:
+            if self._cached(keys, extra_info) == len(keys):
+                return
+            time.sleep(seconds)
+        self._awaits_from = time.monotonic() + _IMPATIENT_SECONDS
 
     def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
         return self._copy_pages(PoolName.KV, keys, host_indices, extra_info, is_load=True)
@@ -232,13 +269,14 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         tag = getattr(self.mem_pool_host, "storage_format_tag", None)
         return name.removesuffix(f"-{tag}") if tag else name
 
-    def _match(self, keys: list[str], extra_info: Any, attachments: list[str], *, counts: bool = True) -> Match:
+    def _match(self, keys: list[str], extra_info: Any, attachments: list[str], spans: Sequence[int] = (), *, counts: bool = True) -> Match:
         prefix = self._prefix(extra_info)
         attached = dict.fromkeys(attachments, b"")
         count_as = self._count_as(extra_info) if counts else None
 
         def match(cache: Namespace, chain: list[bytes], start: int, _done: int) -> int:
-            found = cache.match(chain, attachments, start=start, count_as=count_as, timeout=self._options.lookup_timeout)
+            timeout = self._options.lookup_timeout
+            found = cache.find_checkpoints(chain, attachments, spans=spans, start=start, count_as=count_as, timeout=timeout)
             for name, flags in found.attached.items():
                 attached[name] += flags[start:]
             return max(0, found.blocks - start)

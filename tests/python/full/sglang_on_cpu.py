@@ -1,4 +1,4 @@
-"""`python -m sglang.launch_server` for a machine without a GPU, and for models with full attention.
+"""`python -m sglang.launch_server` for a machine without a GPU, and for models with full attention or with LFM2's states.
 
 SGLang's wheel has no kernels for a CPU. Torch computes the model here, and copies the pages between the device's pool and the host's.
 The scheduler, the radix tree and all of HiCache above those copies are unchanged.
@@ -78,17 +78,37 @@ def download(pool, _device_pool, host_indices, device_indices, *_arguments, **_o
             by_layer(pool)[half, number, host_indices] = layer[device_indices]
 
 
+def upload_states(src, dst, src_indices, dst_indices, layer_id, **_options):
+    """The host's states are ``[slots][layers][1]``."""
+    dst.index_copy_(0, dst_indices, src[:, layer_id].squeeze(1)[src_indices])
+
+
+def download_states(src_layers, dst, src_indices, dst_indices, **_options):
+    import torch
+
+    dst.squeeze(2)[dst_indices] = torch.stack([layer[src_indices] for layer in src_layers], dim=1)
+
+
 def adapt_sglang():
     import sglang.srt.entrypoints.http_server  # noqa: F401 (imported once, before the ranks are forked)
+    import torch
     from sglang.srt.distributed import bootstrap
-    from sglang.srt.mem_cache.pool_host import base, common, mha
+    from sglang.srt.mem_cache.pool_host import base, common, mamba, mha
+    from sglang.srt.model_executor import model_runner
 
     bootstrap._bind_threads_if_cpu = ignore
+    # On a CPU, SGLang would pad the K/V heads. On GPUs, several ranks have the same one.
+    model_runner.adjust_config_with_unaligned_cpu_tp = lambda config, *_: config
     common._cuda_host_register = ignore
     # SGLang would refuse to start with less than 10 GiB free.
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0
     mha.MHATokenToKVPoolHost.load_to_device_per_layer = upload
     mha.MHATokenToKVPoolHost.backup_from_device_all_layer = download
+    mamba.MambaPoolHost._copy_tensor_pf_lf = staticmethod(upload_states)
+    mamba.MambaPoolHost._copy_tensor_all_layers_lf_pf = staticmethod(download_states)
+    # The backend for linear attention names these kernels when it is imported.
+    torch.ops.sgl_kernel.fused_gdn_gating_cpu = None
+    torch.ops.sgl_kernel.fused_sigmoid_gating_delta_rule_update_cpu = None
     # A spawned rank would start without these changes.
     multiprocessing.set_start_method("fork", force=True)
     multiprocessing.set_start_method = ignore
@@ -97,6 +117,8 @@ def adapt_sglang():
 def main():
     os.environ["SGLANG_USE_CPU_ENGINE"] = "1"
     os.environ["TRITON_INTERPRET"] = "1"
+    # That interpreter cannot compute in bfloat16.
+    os.environ["SGLANG_MAMBA_CONV_DTYPE"] = "float32"
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     # Thread pools do not survive a fork.
     os.environ["OMP_NUM_THREADS"] = "1"
