@@ -4,11 +4,27 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
 from typing import Any
 
+# With the role `kv_both`, these only load what engines have stored for later requests.
+_CACHES = frozenset({"UltraKVConnector", "OffloadingConnector", "SimpleCPUOffloadConnector", "MooncakeStoreConnector"})
 
-def _is_only_a_cache(transfer: Any) -> bool:
-    return bool(transfer and transfer.kv_connector == "UltraKVConnector" and transfer.kv_role == "kv_both")
+
+def _is_only_a_cache(settings: dict[str, Any]) -> bool:
+    """Whether these connector settings have UltraKV, and nothing that receives K/V from a prefiller."""
+    connectors = list(_connectors(settings))
+    consumers = [it.get("kv_connector") for it in connectors if it.get("kv_role") != "kv_producer"]
+    has_decoder = any(it.get("kv_role") == "kv_consumer" for it in connectors)
+    return "UltraKVConnector" in consumers and not has_decoder and _CACHES.issuperset(consumers)
+
+
+def _connectors(settings: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    if settings.get("kv_connector") != "MultiConnector":
+        yield settings
+        return
+    for child in (settings.get("kv_connector_extra_config") or {}).get("connectors", ()):
+        yield from _connectors(child)
 
 
 def register() -> None:
@@ -25,7 +41,9 @@ def register() -> None:
 
     def resolve_without_the_cache(config: Any) -> None:
         media = config.model_config and config.model_config.multimodal_config
-        if media and not media.enable_mm_embeds and _is_only_a_cache(config.kv_transfer_config):
+        transfer = config.kv_transfer_config
+        is_cache = transfer and transfer.kv_role == "kv_both" and _is_only_a_cache(vars(transfer))
+        if media and not media.enable_mm_embeds and is_cache:
             config = copy.copy(config)
             config.kv_transfer_config = None
         resolve(config)

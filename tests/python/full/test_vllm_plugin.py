@@ -9,6 +9,11 @@ from engine import Engine
 from harness import common, vllm_servers
 
 
+def beside(connector, other):
+    children = [connector, {"kv_connector": other, "kv_role": "kv_both"}]
+    return {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"connectors": children}}
+
+
 @pytest.mark.parametrize("project", ["pyproject.toml", "python/pyproject.toml"])
 def test_the_connector_turns_embeddings_on_only_for_a_decoder(tmp_path, project):
     (plug_in,) = tomllib.loads((common.ROOT / project).read_text())["project"]["entry-points"]["vllm.general_plugins"].values()
@@ -20,8 +25,10 @@ def test_the_connector_turns_embeddings_on_only_for_a_decoder(tmp_path, project)
         pkgutil.resolve_name(plug_in)()
         model = str(small_models.write_llava(tmp_path / "model"))
         found = []
-        for role, is_given in (("kv_both", False), ("kv_both", True), ("kv_consumer", False)):
-            connector = vllm_servers.connector("http://127.0.0.1:1") | {"kv_role": role}
+        ours = vllm_servers.connector("http://127.0.0.1:1")
+        cases = [(ours, False), (ours, True), (ours | {"kv_role": "kv_consumer"}, False)]
+        cases += [(beside(ours, other), False) for other in ("OffloadingConnector", "NixlConnector")]
+        for connector, is_given in cases:
             config = EngineArgs(model, enable_mm_embeds=is_given, kv_transfer_config=KVTransferConfig(**connector)).create_engine_config()
             # The engine's process repeats this.
             config.__post_init__()
@@ -29,4 +36,4 @@ def test_the_connector_turns_embeddings_on_only_for_a_decoder(tmp_path, project)
         return found
 
     with Engine() as process:
-        assert process.run(flags) == [False, True, True]
+        assert process.run(flags) == [False, True, True, False, True]
