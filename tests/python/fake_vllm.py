@@ -160,6 +160,7 @@ CHECKED = {
     "vllm.v1.core.sched.output": "CachedRequestData KVConnectorBlockState SchedulerOutput",
     "vllm.v1.core.single_type_kv_cache_manager": "SingleTypeKVCacheManager",
     "vllm.v1.engine": "EngineCoreOutput EngineCoreOutputs",
+    "vllm.v1.engine.core": "EngineCoreProc",
     "vllm.v1.outputs": "KVConnectorOutput",
     "vllm.v1.request": "Request",
 }
@@ -247,7 +248,7 @@ def config(url, ranks, options):
             multimodal_config=None,
         ),
         cache_config=Object(cache_dtype="auto", kv_cache_layout="LBHNC", enable_prefix_caching=True),
-        parallel_config=Object(decode_context_parallel_size=1, prefill_context_parallel_size=1, world_size=ranks),
+        parallel_config=Object(decode_context_parallel_size=1, prefill_context_parallel_size=1, world_size=ranks, enable_eplb=False),
         load_config=Object(load_format="auto", download_dir=None),
         scheduler_config=Object(max_num_batched_tokens=128, enable_chunked_prefill=True),
         device_config=Object(device_type="cpu"),

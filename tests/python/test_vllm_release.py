@@ -3,6 +3,7 @@
 import importlib
 import re
 import sys
+from types import SimpleNamespace
 
 import fake_vllm
 import pytest
@@ -30,6 +31,25 @@ def test_so_is_one_that_lacks_a_module_or_a_setting(node, monkeypatch):
     monkeypatch.setitem(sys.modules, "vllm.v1.request", None)
     with pytest.raises(RequestError, match=r"supports vLLM .*vllm\.v1\.request"):
         import_again(monkeypatch, "0.11.2")
+
+
+def test_a_release_must_have_the_names_that_it_brought(monkeypatch):
+    config = SimpleNamespace(speculative_config=object())
+    assert _release.lookahead_tokens(config) == 0
+    monkeypatch.setattr(sys.modules["vllm"], "__version__", "0.34.0")
+    with pytest.raises(AttributeError, match="num_hash_lookahead_tokens"):
+        _release.lookahead_tokens(config)
+
+
+def test_nothing_is_saved_where_vllm_can_misname_a_state(node, monkeypatch):
+    exporter = SimpleNamespace(has_prefill_checkpoint_blocks=True)
+    early = SimpleNamespace(enable_partial_hash_hits=True, single_type_managers=[exporter])
+    monkeypatch.setattr("ultrakv.vllm._components.misnames_states", lambda _: _release.misnames_states(early))
+    for expected in (0, 8):
+        with fake_vllm.Engine(testbed.url(node), BY_LAYER) as engine, fake_vllm.Engine(testbed.url(node), BY_LAYER) as reader:
+            compute(engine, keys := testbed.chain(2))
+            assert matched(reader, new_request(keys)) == expected
+        exporter._mid_block_states = {}
 
 
 WORKER_HOOKS = sorted({*_hooks.HOOKS["worker"], *_hooks.HOOKS["worker's memory"]})

@@ -19,7 +19,7 @@ from ..errors import RequestError
 from ..keys import KEYS_MAX, Tails
 from ._heads import ATTACHMENTS_MAX
 from ._messages import Run
-from ._release import cache_groups, dropped_blocks, lookahead_tokens
+from ._release import cache_groups, dropped_blocks, lookahead_tokens, misnames_states
 from ._types import KVCacheConfig, Request, Tables
 from ._vllm_config import VllmConfig
 
@@ -105,12 +105,15 @@ class Components:
         # vLLM's manager of each group. Only the scheduler has them.
         self._managers: Any = None
         self._has_tails = False
+        self.has_wrong_states = False
 
     def bind(self, coordinator: Any) -> None:
         """Takes vLLM's managers. A window shorter than a block needs only its last pages."""
         self._managers = coordinator.single_type_managers
+        self.has_wrong_states = misnames_states(coordinator)
         self._has_tails = (
             coordinator.enable_partial_hash_hits
+            and not self.has_wrong_states
             and self._hash_tokens < self.block_tokens
             and not self.dropped
             and all(it.is_state for it in self.attachments)
@@ -136,7 +139,7 @@ class Components:
         return tuple(names) if len(names) <= ATTACHMENTS_MAX else ()
 
     def spans(self, components: Iterable[Component]) -> list[int]:
-        """Of how many last blocks a hit needs each. None are known if that depends on its end."""
+        """Of how many last blocks a hit needs each. Empty if that depends on where it ends."""
         spans = []
         for component in components:
             first = self.first_needed(component, KEYS_MAX)
@@ -303,15 +306,15 @@ class Components:
         """The states that end one of the computed blocks, and the tails that follow one."""
         numbers = {it.group: number for number, it in enumerate(self.all) if it.is_state}
         runs = []
-        tails = {}
+        ends = {}
         for group, page, tokens in states:
             end, rest = divmod(tokens, self.block_tokens)
             key = self.tail_key(request, tokens)
             if group in numbers and end <= computed and (key or not rest):
                 runs.append(Run(numbers[group], end - 1, [page], key))
                 if key:
-                    tails[key] = tokens
-        for key, tokens in tails.items():
+                    ends[key] = tokens
+        for key, tokens in ends.items():
             pages = itertools.islice(self._tail_runs(tables, tokens, key), len(self.chains))
             runs += [run for run, _ in pages]
         return runs

@@ -91,7 +91,10 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: KVTransferConfig) -> bool:
-        """Only a model with states has partly filled pages, and vLLM zeroes those before use."""
+        """Only a model with states loads partly filled pages.
+
+        Their other slots hold zeros or K/V that vLLM wrote, as after such a hit in its own cache.
+        """
         return True
 
     @classmethod

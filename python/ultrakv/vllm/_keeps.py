@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any, NamedTuple
 
@@ -16,6 +15,7 @@ from ..errors import UltraKVError
 from ..keys import Keys
 from ._catalog import Catalog
 from ._components import Components
+from ._heads import ATTACHMENTS_MAX
 from ._lookups import OpenCache
 from ._names import Name, Scope
 from ._requests import RequestState, Retention
@@ -185,9 +185,11 @@ class Keeps:
         tokens = blocks * self._components.block_tokens
         return refusal or Retention(tokens, marks[-1].seconds, limit)
 
-    def _attachments(self, name: Name, order: Order) -> Iterable[str]:
+    def _attachments(self, name: Name, order: Order) -> list[str]:
+        """The last whole block's states are kept too, in case the tail is not cached."""
         of_tail = self._components.tail_names(name.variants, order.tail) if order.tail else ()
-        return of_tail or self._components.attachment_names(name.variants)
+        names = [*of_tail, *self._components.attachment_names(name.variants)]
+        return names if len(names) <= ATTACHMENTS_MAX else list(of_tail)
 
     def _sizes(self, name: Name, blocks: int) -> tuple[int, int]:
         return name.part_bytes, min(self._components.attachment_bytes(blocks), _RESERVED_BYTES_MAX)

@@ -136,7 +136,8 @@ class Queue:
         request = state.request
         hit = self._hit(state, lookup)
         state.waiting.hit = hit
-        if self._components.attachments and hit.cached > state.local:
+        keeps_forks = self._components.attachments and not self._components.has_wrong_states
+        if keeps_forks and hit.cached > state.local:
             # Prompts diverge here, so vLLM keeps the window and the state, and the next prompt
             # that diverges here can hit.
             boundary = hit.cached * self._size
@@ -274,7 +275,7 @@ class Queue:
         hit = self._hit(state, lookup)
         if lookup.began < self._stored_at(state, hit) < math.inf:
             return False
-        seconds = _FRESH_HIT_SECONDS if hit.end >= self._last_hit(state) else _FRESH_SECONDS
+        seconds = _FRESH_HIT_SECONDS if hit.end >= self._reach(state) else _FRESH_SECONDS
         return self._step <= state.waiting.lookup_step + 1 or monotonic() < lookup.ended + seconds
 
     def _refresh(

@@ -58,6 +58,7 @@ MEMBERS = {
     "vllm.v1.engine.EngineCoreOutput": "finished request_id",
     "vllm.v1.engine.EngineCoreOutputs": "outputs",
     "vllm.v1.engine.core.EngineCore": "collective_rpc",
+    "vllm.v1.engine.core.EngineCoreProc": "_handle_shutdown",
     "vllm.v1.outputs.KVConnectorOutput": "finished_recving kv_connector_worker_meta",
     "vllm.v1.request.Request": """all_token_ids block_hashes cache_salt kv_transfer_params
         lora_request max_tokens mm_features num_computed_tokens num_preemptions num_prompt_tokens
@@ -129,9 +130,13 @@ def check_members(table: dict[str, str]) -> None:
             raise AttributeError(f"it has no {name}.{missing[0]}")
 
 
+def _installed() -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", vllm.__version__)[:2]))
+
+
 def check() -> None:
     check_members(MEMBERS)
-    if not OLDEST <= tuple(map(int, re.findall(r"\d+", vllm.__version__)[:2])) <= NEWEST:
+    if not OLDEST <= _installed() <= NEWEST:
         logger.warning(
             "%s; %s has the interfaces that it uses, but is not tested",
             _SUPPORTED,
@@ -249,13 +254,27 @@ def lookahead_tokens(config: VllmConfig) -> int:
 
     From 0.34 on, its hash covers this many of them.
     """
-    return int(getattr(config, "num_hash_lookahead_tokens", 0))
+    name = "num_hash_lookahead_tokens"
+    is_expected = _installed() >= (0, 34) and config.speculative_config
+    return int(getattr(config, name) if is_expected else getattr(config, name, 0))
 
 
 def dropped_blocks(config: VllmConfig) -> int:
     """Where the hash does not cover them, the last matched block is recomputed."""
     drops = getattr(config.speculative_config, "use_eagle_block_drop", None)
     return int(bool(drops and drops() and not lookahead_tokens(config)))
+
+
+def misnames_states(coordinator: Any) -> bool:
+    """Whether vLLM can take a state from inside a block for that of the block's end.
+
+    Early releases do so after a hit inside a block, if the kernel exports states within a step.
+    """
+    return coordinator.enable_partial_hash_hits and any(
+        getattr(manager, "has_prefill_checkpoint_blocks", False)
+        and not hasattr(manager, "_mid_block_states")
+        for manager in coordinator.single_type_managers
+    )
 
 
 def skips_loads(request: Any) -> bool:

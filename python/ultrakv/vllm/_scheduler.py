@@ -7,6 +7,7 @@ from __future__ import annotations
 import functools
 import heapq
 import itertools
+import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -45,6 +46,8 @@ from ._types import (
 from ._vllm_config import VllmConfig
 from ._weights import name_version
 
+logger = logging.getLogger("vllm.ultrakv")
+
 # When pages run out, this share of the running requests, and at least this many, are taken to be
 # the next that vLLM preempts.
 _VICTIMS_SHARE = 1 / 16
@@ -73,6 +76,12 @@ class Scheduler:
         self._counters = counters
         self._size = components.block_tokens
         self._is_producer = config.kv_transfer_config.is_kv_producer
+        if components.has_wrong_states:
+            logger.warning(
+                "UltraKV saves nothing: after a hit inside a block, this vLLM can cache a wrong "
+                "state; upgrade it to 0.36"
+            )
+            self._is_producer = False
         self._is_consumer = config.kv_transfer_config.is_kv_consumer
         self._caches_media = hashes_cover_media(config)
         self._speculates = bool(config.speculative_config)
@@ -101,17 +110,15 @@ class Scheduler:
             counters,
         )
         self.events = Events(components, manager, self._catalog, open_cache, options.timeout)
-        # Windows and states leave vLLM's cache in an order of their own.
-        is_plain = len(components.all) == len(components.groups) == 1
-        has_own_cache = config.cache_config.enable_prefix_caching
-        is_both = self._is_producer and self._is_consumer
+        obstacle = self._late_save_obstacle(config)
+        logger.info("UltraKV's late saves are %s", f"off: {obstacle}" if obstacle else "on")
         self._marks = Marks(
             open_cache,
             end_holds,
             options.lookup_timeout,
             self._health,
             len(self._pool.blocks),
-            is_enabled=options.late_saves and is_plain and has_own_cache and is_both,
+            is_enabled=obstacle is None,
         )
         self._holds = Holds(
             config,
@@ -146,6 +153,16 @@ class Scheduler:
         self._step = Step()
         self._allocations = itertools.count()
         self._lacks_pages = False
+
+    def _late_save_obstacle(self, config: VllmConfig) -> str | None:
+        if not self._options.late_saves:
+            return "the option late_saves is false"
+        # Windows and states leave vLLM's cache in an order of their own.
+        if not len(self._components.all) == len(self._components.groups) == 1:
+            return "the model has several cache groups, windows or states"
+        if not config.cache_config.enable_prefix_caching:
+            return "vLLM's own prefix cache is off"
+        return None if self._is_producer and self._is_consumer else "the role is not kv_both"
 
     # A request waits.
 

@@ -60,6 +60,7 @@ class ParallelConfig(Protocol):
     pipeline_parallel_size: int
     decode_context_parallel_size: int
     prefill_context_parallel_size: int
+    enable_eplb: bool
     cp_kv_cache_interleave_size: int
     distributed_executor_backend: object
 

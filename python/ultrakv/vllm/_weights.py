@@ -111,7 +111,7 @@ class Weights:
         self._base = Identity(
             (self._checkpoint(config.model_config, started_ns, revision), *self._draft), 0
         )
-        self._balances_experts = getattr(config.parallel_config, "enable_eplb", False)
+        self._balances_experts = config.parallel_config.enable_eplb
         self._baseline = self._checksums()
         self.may_have_changed = False
         # The last result of the model's `load_weights`: the names of the parameters that it set, if
