@@ -67,6 +67,11 @@ def _requests(turns, first, began, writers):
             yield RecordedRequest(now, _blocks(parts), turn.prompt_tokens, turn.output_tokens, parts)
 
 
+def requests_of(turns):
+    """All requests of one session."""
+    return list(_requests(turns, 0, 0, itertools.count(1)))
+
+
 def replay(sessions, at_once, count, seed=1):
     """The first sessions are joined at a random turn. When one ends, the next begins."""
     rng = random.Random(seed)

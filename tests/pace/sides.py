@@ -27,7 +27,7 @@ class Result(NamedTuple):
     recomputed: int
     loaded: int
     first_token_seconds: float
-    # The true bytes a second of UltraKV or Mooncake, by `store` and `load`.
+    # The true bytes a second of UltraKV or Mooncake, by `store` and `load`. UltraKV also has those of the `replaced` checkpoints.
     rates: dict[str, float]
 
 
@@ -65,6 +65,7 @@ class Shared:
         for node in self._cache.nodes:
             for operation in ("store", "load"):
                 moved[operation] += self._row.scale * testbed.metric(node, f'ultrakv_binary_bytes_total{{operation="{operation}"}}')
+            moved["replaced"] += self._row.scale * testbed.metric(node, "ultrakv_replaced_bytes_total")
         return moved
 
     async def double(self, fleet):

@@ -56,6 +56,11 @@ SETTINGS = {
 }
 
 
+def options_of(family):
+    """What vLLM needs for a family on a CPU."""
+    return {"dtype": "bfloat16"} if family.startswith("qwen") else {}
+
+
 def write_model(kind, folder, seed=0, **settings):
     import torch
     import transformers

@@ -5,7 +5,7 @@ from concurrent.futures import wait
 import pytest
 from engine import Engine, generate, prompt, scheduler, write_model
 from harness import testbed, vllm_servers
-from small_models import write_eagle
+from small_models import options_of, write_eagle
 
 # A block of up to 64 tokens ends one token before this does, so a wrong convolution state shows too.
 PROMPT = prompt(1, 577)
@@ -13,10 +13,6 @@ FAMILIES = ["llama", "mistral", "gemma3_text", "gemma4_text", "gpt_oss", "qwen3_
 SETUPS = {"plain": {}, "parallel and asynchronous": {"tensor_parallel_size": 2, "async_scheduling": True}}
 # Where Triton's interpreter copies the Mamba states (see vllm_on_cpu.py), each token takes half a second.
 CONVERSATIONS_SECONDS_MAX = 1800
-
-
-def options_of(family):
-    return {"dtype": "bfloat16"} if family.startswith("qwen") else {}
 
 
 def release(_):
@@ -47,20 +43,6 @@ def test_a_second_engine_loads_the_prompt_and_gives_the_same_tokens(cluster, tmp
         with Engine(model, vllm_servers.connector(testbed.url(node), lookup_timeout=30, salt=setup), **options) as engine:
             result = engine.generate([PROMPT])
             assert (result.tokens, result.cached, engine.run(capacity)) == (expected.tokens, [cached], pages)
-
-
-@pytest.mark.parametrize("family", ["gemma3_text", "gemma4_text", "gpt_oss", "qwen3_5_text", "qwen3_next", "granitemoehybrid", "lfm2"])
-def test_a_second_engine_loads_a_conversation_whose_turns_hit_in_the_first(own_node, tmp_path, family):
-    model, connector = write_model(family, tmp_path), vllm_servers.connector(testbed.url(own_node), lookup_timeout=30)
-    turns = [PROMPT[:length] for length in (97, 217, 337, 457, 577)]
-    with Engine(model, connector, **options_of(family)) as first:
-        cached = [first.generate([turn], tokens=2).cached[0] for turn in turns]
-        # From its own cache, so that both engines compute the same tokens.
-        expected, block = first.generate([PROMPT]), first.run(lambda llm: scheduler(llm).block_size)
-    assert cached[-1] > 0
-    with Engine(model, connector, **options_of(family)) as second:
-        result = second.generate([PROMPT])
-    assert (result.tokens, result.cached) == (expected.tokens, [576 // block * block])
 
 
 def test_an_engine_in_its_callers_process_saves_without_a_further_step(own_node, tmp_path):
