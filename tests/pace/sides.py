@@ -44,9 +44,10 @@ class Shared:
         self._row = row
         self._gpu_tokens = fleet.gpu_tokens
         self.advance = clock.advance
-        # An overloaded engine is silent for long.
+        # An overloaded engine is silent for long, and its requests wait for longer.
         targets = {f"e{number}": {"url": url, "timeout": "2m"} for number, url in enumerate(fleet.urls)}
         sections = {"outbound": {"targets": targets}, "model": {"name": "m", "servers": list(targets)}}
+        sections["limits"] = {"request_timeout": "2h"}
         if nodes > 1:
             # The clock leaps.
             sections["cluster"] = {"heartbeat_ms": 1000, "election_ms_min": 8000, "election_ms_max": 10000}
