@@ -332,8 +332,8 @@ def test_settings_that_change_pages_keep_servers_apart(server, arguments):
     assert backend.set(key, contents(pool, 1)) and not other.exists(key) and other.set(key, contents(pool, 1))
 
 
-def test_only_the_weights_that_a_revision_names_are_not_hashed(start, server, tmp_path):
-    # These differ in a byte that is not in the sample.
+def test_files_are_hashed_whole_also_with_a_revision(start, server, tmp_path):
+    # These differ in one byte.
     first, second = bytes(1 << 20), bytes(2000) + b"1" + bytes((1 << 20) - 2001)
     (tmp_path / "files").mkdir()
     adapters = [SimpleNamespace(lora_path=str(tmp_path / "files"))]
@@ -347,7 +347,7 @@ def test_only_the_weights_that_a_revision_names_are_not_hashed(start, server, tm
             assert backend.set(key, contents(pool, 1))
         return found[1]
 
-    assert shares(lambda weights: server(str(weights[2000]), weights, revision="1"))
+    assert not shares(lambda weights: server(str(weights[2000]), weights, revision="1"))
     assert not shares(lambda _: server("a", first, revision="1", lora_paths=adapters))
     assert not shares(lambda _: start(fields={"model_name": str(tmp_path / "files")}))
 
