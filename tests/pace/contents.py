@@ -117,6 +117,11 @@ class Contents:
                 turns = setup.context_ranks
                 self._layers.append(_Attention(layer, rank % turns, turns, array, number, first_head, group_of[name]))
 
+    def count_wrong(self, sequence):
+        """The tokens before the sequence's start that lack their keys and values."""
+        digests = _prefix_digests(sequence.tokens)
+        return max(layer.count_wrong(sequence, digests) for layer in self._layers)
+
     def forward(self, sequences, copies):
         for layer in self._layers:
             for source, target in copies:
@@ -124,5 +129,5 @@ class Contents:
         steps = [(sequence, _prefix_digests(sequence.tokens)) for sequence in sequences]
         # A request may read the keys and values that another writes in the same step.
         wrong = sum(layer.compute(*step) for step in steps for layer in self._layers)
-        wrong += sum(max(layer.count_wrong(*step) for layer in self._layers) for step in steps)
+        wrong += sum(map(self.count_wrong, sequences))
         self._meter.add(checked_tokens=sum(sequence.start for sequence in sequences), wrong_tokens=wrong)

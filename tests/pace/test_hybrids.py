@@ -1,9 +1,12 @@
 """Models with recurrent states or windows: what is saved, how often, and that a request reads the right pages and states."""
 
+import functools
+
 import pytest
 from harness import testbed
 
 from pace import QWEN_3_5, Cache, Engine, WrongPagesError, tiers, workloads
+from pace.contents import Sequence
 from pace.hybrids import SHAPES, crowded_turns, hybrid_engine
 
 TURNS = 5
@@ -46,6 +49,35 @@ def test_a_turn_resumes_inside_a_block(shape, unit, path):
     assert resumed[4] >= resumed[3]
 
 
+def count_unlike(sequence, rank):
+    return rank._contents.count_wrong(sequence)
+
+
+def tokens_unlike(core, prompt, other):
+    """Runs a prompt. Returns its loaded tokens, and how many of another prompt's tokens have other K/V in its pages."""
+    answer = core.add(prompt, 3)
+    while answer.seconds is None:
+        core.step()
+    tables = core.vllm.scheduler.kv_cache_manager.get_block_ids(next(iter(core.unanswered)))
+    core.drain()
+    count = functools.partial(count_unlike, Sequence(other, tables, len(other), {}))
+    return answer.loaded, max(core.vllm.model_executor._call_ranks(count))
+
+
+@pytest.mark.parametrize("path", [{}, {"transport": "tcp"}], ids=["ipc", "tcp"])
+@pytest.mark.parametrize(("shape", "unit"), [("kimi-k3", 128), ("kimi-k3-context", 128), ("qwen3.5", 176)])
+def test_a_tail_has_nothing_of_the_tokens_after_it(shape, unit, path):
+    scale, block, fields = SHAPES[shape]
+    shared = workloads.tokens("shared", block + 2 * unit)
+    private = workloads.tokens("private", 100)
+    with Cache(scale=scale) as cache:
+        with hybrid_engine(cache, shape, arguments={"prefix_match_unit": unit}, options=path) as writer:
+            writer.run(workloads.batch, [shared + private])
+        with hybrid_engine(cache, shape, arguments={"prefix_match_unit": unit}, options=path) as reader:
+            (loaded, unlike), _ = reader.run(tokens_unlike, shared + workloads.tokens("own", 1), shared + private)
+    assert (loaded, unlike) == (len(shared), len(private) // fields.get("context_ranks", 1))
+
+
 @pytest.mark.parametrize("arguments", [{}, {"prefix_match_unit": 128}], ids=["blocks", "tails"])
 def test_old_checkpoints_do_not_crowd_out_another_conversation(arguments):
     scale, block, _ = SHAPES["kimi-k3"]
@@ -71,8 +103,7 @@ def test_what_is_equal_on_several_ranks_is_stored_once(shape, path):
         (answer,), _ = engine.run(workloads.batch, [prompt])
     assert answer.loaded == len(prompt) - 1
     needed = answer.loaded * fields["model"].token_bytes + fields["model"].checkpoint_bytes
-    # vLLM pads a state to the size of a page.
-    assert needed <= saved["save_bytes"] * scale < 1.1 * needed
+    assert saved["save_bytes"] * scale == pytest.approx(needed, rel=0.01)
 
 
 @pytest.mark.parametrize(

@@ -129,7 +129,11 @@ CONNECTORS = "vllm.distributed.kv_transfer.kv_connector"
 MODULES = {
     "torch": {"cpu": Object(_is_amx_tile_supported=bool), "backends": Object(cpu=Object(get_cpu_capability=str))},
     "vllm": {"__version__": RECORDED["vllm"]},
-    "vllm.distributed": {"get_tp_group": lambda: tensor_group, "get_pp_group": lambda: Object(rank_in_group=0, world_size=1)},
+    "vllm.distributed": {
+        "get_tp_group": lambda: tensor_group,
+        "get_dcp_group": lambda: tensor_group,
+        "get_pp_group": lambda: Object(rank_in_group=0, world_size=1),
+    },
     "vllm.config.kv_transfer": {"KVCacheAccess": KVCacheAccess},
     "vllm.distributed.kv_events": {"MEDIUM_STORAGE": "STORAGE", "KVEventBatch": Object},
     f"{CONNECTORS}.factory": {"KVConnectorFactory": Object(register_connector=lambda *_: None)},

@@ -274,10 +274,12 @@ class Components:
         block = tokens // self.block_tokens
         for number, it in enumerate(self.all):
             assert it.group is not None, "a model with tails has no placeholders"
-            last = (tokens - 1) // self.groups[it.group].page_tokens
+            page_tokens = self.groups[it.group].page_tokens
+            last = (tokens - 1) // page_tokens
             own = block * it.stride + it.offset
             page = tables[it.group][min(own, last)]
-            yield Run(number, block - 1, [page], key), it.is_state or own <= last
+            rest = 0 if it.is_state or own < last else tokens % page_tokens
+            yield Run(number, block - 1, [page], key, rest or None), it.is_state or own <= last
 
     def chain_runs(self, tables: Tables, start: int, end: int) -> list[Run]:
         return [

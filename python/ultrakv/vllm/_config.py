@@ -15,12 +15,24 @@ from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_bac
 from .._checkpoint import without_origin
 from .._options import EngineOptions
 from ..errors import RequestError
-from ._pages import Pages
+from ._pages import Packing, Pages
 from ._release import Group, draft_config, lookahead_tokens
 from ._vllm_config import ModelConfig, VllmConfig
 
 # The GPU backends whose tensors are ``[pages][heads][tokens][K, V][head_size]``.
 _PLAIN_BACKENDS = {"FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
+# Those with a latent for each token, ``[pages][1][tokens][numbers]``.
+_LATENT_BACKENDS = {
+    "AITER_TRITON_MLA",
+    "CUTLASS_MLA",
+    "FLASH_ATTN_MLA",
+    "FLASHINFER_MLA",
+    "FLASHMLA",
+    "KIMI_K3_KV_BALANCED_MLA",
+    "ROCM_AITER_MLA",
+    "TOKENSPEED_MLA",
+    "TRITON_MLA",
+}
 
 
 @dataclass(frozen=True)
@@ -99,38 +111,45 @@ def _backends(config: VllmConfig, layers: list[str] | None = None) -> list[str]:
     return sorted(backend.get_name() for backend in get_current_attn_backends(config, layers))
 
 
+def _has_only_numbers(specs: dict[str, Any]) -> bool:
+    """The other modes of quantization have scales within the page."""
+    return all(
+        spec.kv_quant_mode <= 1 and spec.state_content_bytes is spec.num_head_slots is None
+        for spec in specs.values()
+    )
+
+
 def has_plain_heads(config: VllmConfig, specs: dict[str, Any]) -> bool:
     """Whether each head of these layers has its keys and values, and nothing else, in its own
     part of a page.
     """
-    # The other modes of quantization have scales within the page.
-    is_plain = all(
-        spec.kv_quant_mode <= 1 and spec.state_content_bytes is spec.num_head_slots is None
-        for spec in specs.values()
-    )
-    return is_plain and (_PLAIN_BACKENDS | {"CPU_ATTN"}).issuperset(_backends(config, list(specs)))
+    if not _has_only_numbers(specs):
+        return False
+    return (_PLAIN_BACKENDS | {"CPU_ATTN"}).issuperset(_backends(config, list(specs)))
 
 
-def with_layout(config: VllmConfig, pages: Pages, group: Group) -> Pages:
-    """The pages with a declared layout, if it is known how their kernel packs them."""
+def packing_of(config: VllmConfig, group: Group) -> Packing | None:
+    """How the kernel packs the pages of full attention, if that is known."""
     specs = group.specs
-    if (
-        group.kind != "full"
-        or any(spec.head_size != spec.head_size_v for spec in specs.values())
-        or not has_plain_heads(config, specs)
-    ):
-        return pages
-    if _backends(config, list(specs)) != ["CPU_ATTN"]:
-        return pages.declared(has_transposed_keys=False)
+    if group.kind != "full" or not _has_only_numbers(specs):
+        return None
+    backends = _backends(config, list(specs))
+    if backends != ["CPU_ATTN"]:
+        is_known = (_PLAIN_BACKENDS | _LATENT_BACKENDS).issuperset(backends)
+        return Packing.PLAIN if is_known else None
     # The kernels for AMX and for other processors pack tiles.
     is_tiled = torch.cpu._is_amx_tile_supported() and any(
         spec.dtype == torch.bfloat16 for spec in specs.values()
     )
-    return (
-        pages.declared(has_transposed_keys=True)
-        if platform.machine() == "x86_64" and not is_tiled
-        else pages
-    )
+    return Packing.TRANSPOSED_KEYS if platform.machine() == "x86_64" and not is_tiled else None
+
+
+def with_layout(config: VllmConfig, pages: Pages, group: Group) -> Pages:
+    """The pages with a declared layout, if they have keys and values of one size."""
+    specs = group.specs
+    if group.kind != "full" or any(spec.head_size != spec.head_size_v for spec in specs.values()):
+        return pages
+    return pages.declared() if has_plain_heads(config, specs) else pages
 
 
 def model_attributes(model: ModelConfig) -> list[Any]:

@@ -93,7 +93,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
     def only_restores_canonical_kv(cls, kv_transfer_config: KVTransferConfig) -> bool:
         """Only a model with states loads partly filled pages.
 
-        Their other slots hold zeros or K/V that vLLM wrote, as after such a hit in its own cache.
+        Their other slots hold zeros, as in a page that vLLM has just allocated.
         """
         return True
 

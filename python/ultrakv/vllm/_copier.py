@@ -199,7 +199,8 @@ class Copier:
     ) -> Generator[int, None, int | None]:
         """Returns how many pages precede those that must be staged, if any must."""
         ipc = self._ipc.get(stored.pages)
-        if ipc is None or not ipc.is_usable() or not stored.is_whole:
+        needs_staging = not stored.is_whole or stored.slots is not None
+        if needs_staging or ipc is None or not ipc.is_usable():
             return 0
         cache = stored.ranges[0].cache
 

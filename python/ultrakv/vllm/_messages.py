@@ -33,6 +33,8 @@ class Run(NamedTuple):
     pages: list[int]
     # The key of a tail, if this is its one page. `start` is then the last whole block before it.
     tail: str = ""
+    # The tail's tokens in that page, unless they fill it or it holds a state.
+    tokens: int | None = None
 
 
 @dataclass

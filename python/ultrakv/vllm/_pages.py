@@ -3,15 +3,19 @@
 A block is one page of every layer of a cache group, in the order of their addresses. It has the
 pages' own bytes, which a kernel may pack in any way. Only for the node's codecs, and where the
 packing is known, are the numbers rearranged into a `Layout`.
+
+A page's padding is left out. Cache groups share memory, so it holds what other requests wrote.
 """
 
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
 import copy
+import enum
 import functools
 import itertools
 import logging
+import math
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -32,6 +36,15 @@ from ._types import GpuEvent
 logger = logging.getLogger("vllm.ultrakv")
 
 _REGISTER_PORTABLE = 1
+
+
+class Packing(enum.Enum):
+    """Where a kernel puts a token's numbers in a ``[rows][heads][tokens][numbers]`` tensor."""
+
+    # Where the tensor's shape says.
+    PLAIN = enum.auto()
+    # A head's bytes are ``[head_size][tokens]`` of keys, then ``[tokens][head_size]`` of values.
+    TRANSPOSED_KEYS = enum.auto()
 
 
 class _Piece(NamedTuple):
@@ -99,37 +112,32 @@ def _storage(tensor: torch.Tensor) -> int:
     return int(tensor.untyped_storage().data_ptr())
 
 
-def _span(tensor: torch.Tensor, rows: int) -> int:
-    """The bytes from the start of the tensor to the end of its first `rows` rows."""
-    last = sum(
-        (size - 1) * step
-        for size, step in zip((rows, *tensor.shape[1:]), tensor.stride(), strict=True)
-    )
-    return int((last + 1) * tensor.element_size())
+def _row_bytes(tensor: torch.Tensor) -> int | None:
+    """The bytes of one of the tensor's rows, unless there are gaps between them."""
+    shape = tensor.shape[1:]
+    last = sum((size - 1) * step for size, step in zip(shape, tensor.stride()[1:], strict=True))
+    return int((last + 1) * tensor.element_size()) if last + 1 == math.prod(shape) else None
 
 
-def _whole_page(tensor: torch.Tensor, page_bytes: int, page_count: int) -> _Geometry:
+def _geometry(tensor: torch.Tensor, page_count: int, *, has_heads: bool) -> _Geometry:
     # A kernel may split each of the scheduler's pages into several rows.
     rows = tensor.shape[0] // page_count
-    stride = rows * tensor.stride()[0] * tensor.element_size()
-    if not rows or not _span(tensor, rows) <= page_bytes <= stride:
-        detail = "the K/V cache layout does not keep a page's bytes together"
-        hint = "set VLLM_KV_CACHE_LAYOUT to LBNHC, LBHNC or BLHNC"
-        raise RequestError("model_unsupported", detail, hint)
-    return _Geometry(stride, page_bytes)
-
-
-def _heads_only(tensor: torch.Tensor, page_count: int) -> _Geometry:
-    """A page of a ``[rows][heads][tokens][numbers]`` tensor, without its padding."""
-    rows, heads, tokens, numbers = tensor.shape
-    rows //= page_count
     size = tensor.element_size()
-    row, _, token, _ = tensor.stride()
-    if _span(tensor, 1) == heads * tokens * numbers * size:
-        return _Geometry(rows * row * size, _span(tensor, 1), rows, row * size)
-    if rows > 1 and row != tokens * token:
-        raise RequestError("model_unsupported", "the K/V cache layout has gaps within a page")
-    return _Geometry(rows * row * size, heads * numbers * size, rows * tokens, token * size)
+    row_stride = tensor.stride()[0] * size
+    page_stride = rows * row_stride
+    row_bytes = _row_bytes(tensor)
+    if rows and row_bytes == row_stride:
+        return _Geometry(page_stride, page_stride)
+    if rows and row_bytes:
+        return _Geometry(page_stride, row_bytes, rows, row_stride)
+    if rows and has_heads:
+        _, heads, tokens, numbers = tensor.shape
+        token_stride = tensor.stride()[2] * size
+        if rows == 1 or row_stride == tokens * token_stride:
+            return _Geometry(page_stride, heads * numbers * size, rows * tokens, token_stride)
+    detail = "the K/V cache layout does not keep a page's bytes together"
+    hint = "set VLLM_KV_CACHE_LAYOUT to LBNHC, LBHNC or BLHNC"
+    raise RequestError("model_unsupported", detail, hint)
 
 
 def _section(tensor: torch.Tensor, page_count: int) -> Section:
@@ -149,6 +157,8 @@ class Pages:
     """
 
     layout: Layout | None = None
+    # `None` if it is not known.
+    packing: Packing | None = None
 
     def __init__(
         self,
@@ -161,15 +171,15 @@ class Pages:
         # Layers that share another layer's cache have its address.
         names = {tensors[name].data_ptr(): name for name in reversed(specs)}
         self._page_count = page_count
+        self._tensors = [tensors[name] for _, name in sorted(names.items())]
         self._runs: list[_Run] = []
         self._layers: list[_Layer] = []
         sections = []
         for _, name in sorted(names.items()):
             tensor = tensors[name]
-            geometry = _whole_page(tensor, specs[name].page_size_bytes, page_count)
+            geometry = _geometry(tensor, page_count, has_heads=has_heads)
             shape = (*tensor.shape[1:], *tensor.stride()[1:])
             if has_heads:
-                geometry = _heads_only(tensor, page_count)
                 # The strides depend on the number of heads. vLLM's layout names their order.
                 shape = tuple(tensor.shape[1:])
                 sections.append(_section(tensor, page_count))
@@ -226,12 +236,43 @@ class Pages:
         }
         return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
 
-    def declared(self, *, has_transposed_keys: bool) -> Pages:
+    @property
+    def slots(self) -> int:
+        """The tokens that a page holds."""
+        rows, _, tokens, _ = self._tensors[0].shape
+        return int(rows // self._page_count * tokens)
+
+    def clear_after(self, block: memoryview, slots: int) -> None:
+        """Zeroes all but the first slots of each layer in a staged block."""
+        assert self.packing is not None, "a tail is saved only where the packing is known"
+        start = 0
+        for tensor in self._tensors:
+            rows, heads, tokens, numbers = tensor.shape
+            rows //= self._page_count
+            size = tensor.element_size()
+            _, head, token, _ = (size * stride for stride in tensor.stride())
+            row = heads * tokens * numbers * size
+            # Views of the layer, whose first axes are rows, heads and tokens.
+            view = functools.partial(np.ndarray, dtype=f"u{size}", buffer=block)
+            shape = (rows, heads, tokens, numbers)
+            areas = [view(shape, offset=start, strides=(row, head, token, size))]
+            if self.packing is Packing.TRANSPOSED_KEYS:
+                shape = (rows, heads, tokens, numbers // 2)
+                values = start + tokens * token // 2
+                areas = [
+                    view(shape, offset=start, strides=(row, head, size, tokens * size)),
+                    view(shape, offset=values, strides=(row, head, token // 2, size)),
+                ]
+            whole_rows, rest = divmod(slots, tokens)
+            for area in areas:
+                area[whole_rows:, :, rest:] = 0
+                area[whole_rows + 1 :] = 0
+            start += rows * row
+
+    def declared(self) -> Pages:
         """The same pages with blocks in a `Layout`, or `self` if they fit none.
 
-        A tensor is ``[pages][heads][tokens][K, V][head_size]``. With `has_transposed_keys`, a
-        head's bytes are instead ``[head_size][tokens]`` of keys and then ``[tokens][head_size]`` of
-        values.
+        A token's numbers are ``[K, V][head_size]``.
         """
         first = self._runs[0].first
         dtype = str(first.dtype).removeprefix("torch.")
@@ -239,6 +280,7 @@ class Pages:
         is_uniform = len({layer[1:] for layer in self._layers}) == 1 and len(first.shape) == 4
         if (
             not is_uniform
+            or self.packing is None
             or dtype not in ("float32", "float16", "bfloat16")
             or first.shape[0] != self._page_count
         ):
@@ -247,7 +289,7 @@ class Pages:
         _, head, token, number = (size * stride for stride in first.stride())
         width = both // 2
         sides = [(0, token, number), (width * number, token, number)]
-        if has_transposed_keys:
+        if self.packing is Packing.TRANSPOSED_KEYS:
             sides = [(0, size, tokens * size), (tokens * width * size, width * size, size)]
         pages = copy.copy(self)
         pages.layout = Layout(dtype, len(self._layers), heads, width, tokens)

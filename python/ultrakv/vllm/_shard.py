@@ -12,14 +12,14 @@ from collections.abc import Iterator
 from time import monotonic
 from typing import Any
 
-from vllm.distributed import get_pp_group, get_tp_group
+from vllm.distributed import get_dcp_group, get_pp_group, get_tp_group
 
 from .._checkpoint import digest_of
 from ..client import Client
 from ..errors import UltraKVError
 from ._access import staging_reason
 from ._components import Component, Components
-from ._config import Options, page_attributes, with_layout
+from ._config import Options, packing_of, page_attributes, with_layout
 from ._copier import Copier
 from ._heads import Rank, divide
 from ._jobs import Job
@@ -73,6 +73,13 @@ class Shard:
             )
             for number, group in cached.items()
         }
+        for number, pages in self.groups.items():
+            pages.packing = packing_of(config, cached[number])
+        full = [pages for number, pages in self.groups.items() if cached[number].kind == "full"]
+        self._saves_tails = all(pages.packing for pages in full)
+        if not self._saves_tails and any(group.kind == "state" for group in cached.values()):
+            logger.info("UltraKV saves no state inside a block with this attention backend")
+        self._parallel = config.parallel_config
         self._declared = {
             number: with_layout(config, pages, cached[number])
             for number, pages in self.groups.items()
@@ -198,11 +205,24 @@ class Shard:
         pages = self._pages(self._components.of(run))
         assert pages is not None
         own = self._heads.span(self._heads.position, self._heads.distinct)
-        for count in self.copier.move(
-            job, Stored(pages, own, ranges), run.start, run.pages, load=load
-        ):
+        stored = Stored(pages, own, ranges, None if load else self._tail_slots(run, pages))
+        for count in self.copier.move(job, stored, run.start, run.pages, load=load):
             job.moved_bytes += count * pages.block_bytes
             yield count
+
+    def _tail_slots(self, run: Run, pages: Pages) -> int | None:
+        """The slots that a tail's tokens have in this worker's page, unless they fill it."""
+        group = self._components.all[run.component].group
+        if run.tokens is None or group is None:
+            return None
+        ranks = self._components.groups[group].page_tokens // pages.slots
+        if ranks == 1:
+            return run.tokens
+        # With decode context parallelism, the ranks take so many tokens in turn.
+        each = self._parallel.cp_kv_cache_interleave_size
+        rounds, rest = divmod(run.tokens, ranks * each)
+        before = int(get_dcp_group().rank_in_group) * each
+        return rounds * each + min(max(rest - before, 0), each)
 
     def load(self, job: Job, load: Load, naming: Naming) -> None:
         """Fills the pages in order, up to the first miss, and counts them in `job.loaded`."""
@@ -214,7 +234,8 @@ class Shard:
                 return
 
     def _own_attachments(self, save: Save) -> list[Run]:
-        runs = save.runs[len(self._components.chains) :]
+        attachments = save.runs[len(self._components.chains) :]
+        runs = [run for run in attachments if self._saves_tails or not run.tail]
         return [it for it in runs if self._heads.writes(self._components.all[it.component].group)]
 
     def writes(self, save: Save) -> bool:

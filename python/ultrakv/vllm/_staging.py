@@ -33,10 +33,12 @@ class Stored(NamedTuple):
     pages: Pages
     units: range
     ranges: list[Range]
+    # Only so many slots of a tail's page are stored. The others hold tokens that its name lacks.
+    slots: int | None = None
 
     @property
     def is_whole(self) -> bool:
-        """Whether a page is stored as it is."""
+        """Whether a page is one stored range."""
         return self.ranges[0].units == self.units
 
     @property
@@ -85,6 +87,8 @@ class Chunk:
         copied = self._stored.pages.copy(self._slots, self._whole, load=False)
         if copied is not None:
             copied.synchronize()
+        if self._stored.slots is not None:
+            self._stored.pages.clear_after(self._whole, self._stored.slots)
         for heads, stored in self._overlaps():
             np.copyto(stored, heads)
 
