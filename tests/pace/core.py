@@ -33,12 +33,15 @@ class Answer:
     # Of the prompt's tokens: those that were not computed, and those among them that a connector loaded.
     cached: int = 0
     loaded: int = 0
+    # Where a hybrid's cached pages ended, if its hit had to end earlier.
+    paged: int = 0
     # The outcome of keeping the prompt, as of the last token.
     retention: str | None = None
 
 
 class Unanswered(NamedTuple):
     answer: Answer
+    request: Request
     arrived_at: float
     arrival_step: int
     on_end: Callable[[Answer], None] | None
@@ -87,7 +90,7 @@ class Core:
         elif keep_seconds:
             request.kv_transfer_params = {"ultrakv_keep": keep_seconds}
         answer = Answer(tag)
-        self.unanswered[request.request_id] = Unanswered(answer, self.now(), self._executor.finished_steps, on_end)
+        self.unanswered[request.request_id] = Unanswered(answer, request, self.now(), self._executor.finished_steps, on_end)
         self._meter.add(prompts=1, prompt_tokens=len(prompt))
         self.vllm.add_request(request)
         return answer
@@ -110,12 +113,13 @@ class Core:
 
     def _record(self, output):
         assert output.new_token_ids, f"a request ended with {output.finish_reason}"
-        answer, arrived_at, arrival_step, on_end = self.unanswered[output.request_id]
+        answer, request, arrived_at, arrival_step, on_end = self.unanswered[output.request_id]
         if answer.seconds is None:
             answer.seconds = self.now() - arrived_at
             answer.steps = self._executor.finished_steps - arrival_step
             answer.cached = output.prefill_stats.num_cached_tokens
             answer.loaded = output.prefill_stats.num_external_cached_tokens
+            answer.paged = request.shared_prefix_boundary
         if output.finished:
             answer.retention = (output.kv_transfer_params or {}).get("ultrakv_retention")
             del self.unanswered[output.request_id]

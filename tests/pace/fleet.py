@@ -40,6 +40,7 @@ class Outcome(NamedTuple):
     first_token_seconds: float
     cached: int
     loaded: int
+    paged: int
 
 
 def _serve(pipe, setup, vllm_config):
@@ -190,6 +191,6 @@ class Replay:
     async def _answer(self, answer):
         request = self._requests[answer.tag]
         response = self._responses.pop(answer.tag)
-        self._outcomes[answer.tag] = Outcome(self._now - request.time, answer.cached, answer.loaded)
+        self._outcomes[answer.tag] = Outcome(self._now - request.time, answer.cached, answer.loaded, answer.paged)
         await response.begin()
         self.at(self._now + request.output_tokens * STEP_SECONDS, response.end, request.prompt_tokens, answer.cached)

@@ -21,6 +21,8 @@ ROUTERS = {
     **{f"cache_aware_{requests}": f"--policy cache_aware --balance-abs-threshold {requests}" for requests in (2, 8, 32, 64)},
 }
 PEERS = [f"{offload}:{router}" for offload in (*OFFLOADS, *MOONCAKES) for router in ROUTERS]
+# Engines without a connector, whose own caches lose nothing.
+ENDLESS = "endless"
 
 
 class Row(NamedTuple):
@@ -46,6 +48,12 @@ class Row(NamedTuple):
     gpu_gb: int | None = None
     # The recorded sessions that are open at once.
     sessions: int = 0
+    # The best set-ups that `pace-fleet --search` has found, and their memory as a multiple of ours.
+    peers: tuple[str, ...] = tuple(PEERS)
+    peer_memory: int = 1
+
+    def for_peer(self):
+        return self._replace(gib=self.gib * self.peer_memory, targets={}, peer_memory=1)
 
     def part(self, share):
         """A smaller fleet with the same load on each engine."""
@@ -80,6 +88,8 @@ ROWS = {
     # Each has as many sessions as need 2 TiB by `sessions.needed_bytes`. Its engines would then be busy a third of the time.
     "llama": Row(1024, {"sessions": (1, 1)}, engines=4, sessions=178),
     "kimi-k3": _KIMI_K3,
+    "kimi-k3-half": _KIMI_K3._replace(gib=512, peer_memory=2, targets={"sessions": (1, 1)}),
+    "kimi-k3-ample": _KIMI_K3._replace(gib=2048, peers=(f"{ENDLESS}:cache_aware_32",), targets={"sessions": (1.05, 1.05)}),
     "kimi-k3-context": _KIMI_K3._replace(context_ranks=8),
     "qwen3.5": _hybrid(QWEN_3_5, 0.7, ranks=8, engines=4, scale=256, sessions=691),
     "deepseek-v4": _hybrid(DEEPSEEK_V4, 0.7, gpus=8, engines=24, scale=146, sessions=2997),

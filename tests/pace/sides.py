@@ -17,7 +17,7 @@ from .cache import Cache
 from .engine import MOONCAKE, Setup
 from .fleet import HANG_SECONDS, STRIDE, Fleet, Replay, SteppedEngine
 from .node_clock import NodeClock
-from .rows import MOONCAKES, OFFLOADS, OURS, ROUTERS
+from .rows import ENDLESS, MOONCAKES, OFFLOADS, OURS, ROUTERS
 
 
 class Result(NamedTuple):
@@ -25,6 +25,8 @@ class Result(NamedTuple):
 
     repeated: int
     recomputed: int
+    # Those among them whose pages were cached, but had no window or state after them. Mooncake's connector does not tell.
+    unresumed: int
     loaded: int
     first_token_seconds: float
     # The true bytes a second of UltraKV or Mooncake, by `store` and `load`. UltraKV also has those of the `replaced` checkpoints.
@@ -38,9 +40,9 @@ def _setup(cache, row, gpu_tokens, flags, **fields):
 
 
 class Shared:
-    """UltraKV on its default settings. Every node is a gateway too, and the engines reach the nodes by TCP."""
+    """UltraKV on its default settings, but for those of its `cache`. Every node is a gateway too, and the engines reach the nodes by TCP."""
 
-    def __init__(self, stack, fleet, row, nodes, clock):
+    def __init__(self, stack, fleet, row, nodes, clock, cache):
         self._row = row
         self._gpu_tokens = fleet.gpu_tokens
         self.advance = clock.advance
@@ -51,7 +53,7 @@ class Shared:
         if nodes > 1:
             # The clock leaps.
             sections["cluster"] = {"heartbeat_ms": 1000, "election_ms_min": 8000, "election_ms_max": 10000}
-        self._cache = stack.enter_context(Cache(nodes, row.gib / nodes, row.scale, sections, clock.environment, device="cpu"))
+        self._cache = stack.enter_context(Cache(nodes, row.gib / nodes, row.scale, sections, clock.environment, device="cpu", **cache))
         self.urls = [testbed.url(node) for node in self._cache.nodes]
 
     def setup(self, number):
@@ -142,12 +144,20 @@ class Mooncake(Offloading):
         return Counter({operation: self._row.scale * size for operation, size in self._store.moved_bytes().items()})
 
 
+class Endless(Offloading):
+    """Engines without a connector."""
+
+    def _choose(self, _stack, _offload):
+        self._connector = None
+        self._options = {}
+
+
 async def _serve_with(fleet, side, count):
     fleet.serving = count
     await asyncio.to_thread(testbed.wait_until, lambda: side.routes_to(count), f"the routers to use {count} engines")
 
 
-async def _replay(name, row, requests, nodes, gigabits, gpu_tokens):
+async def _replay(name, row, requests, nodes, gigabits, gpu_tokens, cache):
     """Returns the outcomes, and the bytes that moved after the first third of the requests."""
     servers = row.engines * (2 if row.doubles else 1)
     third = len(requests) // 3
@@ -156,8 +166,8 @@ async def _replay(name, row, requests, nodes, gigabits, gpu_tokens):
             clock = NodeClock(stack.enter_context(tempfile.TemporaryDirectory()))
             fleet.serving = row.engines
             # A router queries the engines while it starts.
-            peer = Mooncake if name.partition(":")[0] in MOONCAKES else Offloading
-            start = [Shared, stack, fleet, row, nodes, clock] if name == OURS else [peer, stack, fleet, row, name]
+            peer = {ENDLESS: Endless, **dict.fromkeys(MOONCAKES, Mooncake)}.get(name.partition(":")[0], Offloading)
+            start = [Shared, stack, fleet, row, nodes, clock, cache] if name == OURS else [peer, stack, fleet, row, name]
             side = await asyncio.to_thread(*start)
             engines = []
             for number in range(servers + (row.engines if row.restarts else 0)):
@@ -180,16 +190,26 @@ async def _replay(name, row, requests, nodes, gigabits, gpu_tokens):
             return outcomes, side.moved_bytes() - uncounted
 
 
-def measure(name, row, requests, nodes, gigabits, gpu_tokens):
-    """`name` is `OURS` or one of the peer's set-ups. Each engine's own cache holds `gpu_tokens`."""
+def _endless_tokens(row, requests):
+    """A cache that holds the new pages of every request, and for each three checkpoints, would hold so many tokens' pages."""
+    tokens = sum(request.prompt_tokens for request in requests) - sum(traffic.repeated_tokens(requests, row.page_tokens))
+    checkpoint_tokens = row.model.checkpoint_bytes // row.ranks // row.model.rank_token_bytes(row.ranks)
+    return tokens + 3 * len(requests) * (checkpoint_tokens + row.page_tokens)
+
+
+def measure(name, row, requests, nodes, gigabits, gpu_tokens, **cache):
+    """`name` is `OURS` or one of the peer's set-ups. Each engine's own cache holds `gpu_tokens`. `cache` has our nodes' settings."""
+    if name.startswith(ENDLESS):
+        gpu_tokens = _endless_tokens(row, requests)
     counted = slice(len(requests) // 3, None)
-    outcomes, moved = asyncio.run(_replay(name, row, requests, nodes, gigabits, gpu_tokens))
+    outcomes, moved = asyncio.run(_replay(name, row, requests, nodes, gigabits, gpu_tokens, cache))
     outcomes = outcomes[counted]
     repeated = sum(traffic.repeated_tokens(requests, row.match_tokens or row.page_tokens * row.context_ranks)[counted])
     seconds = requests[-1].time - requests[counted.start].time
     return Result(
         repeated,
         recomputed=repeated - sum(outcome.cached for outcome in outcomes),
+        unresumed=sum(max(outcome.paged - outcome.cached, 0) for outcome in outcomes),
         loaded=sum(outcome.loaded for outcome in outcomes),
         first_token_seconds=statistics.fmean(outcome.first_token_seconds for outcome in outcomes),
         rates={operation: size / seconds for operation, size in moved.items()},
