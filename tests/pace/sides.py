@@ -40,7 +40,7 @@ def _setup(cache, row, gpu_tokens, flags, **fields):
 
 
 class Shared:
-    """UltraKV on its default settings, but for those of its `cache`. Every node is a gateway too, and the engines reach the nodes by TCP."""
+    """UltraKV on its defaults, but for the settings in `cache`. Every node is a gateway too, and the engines reach the nodes by TCP."""
 
     def __init__(self, stack, fleet, row, nodes, clock, cache):
         self._row = row
