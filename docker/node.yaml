@@ -72,7 +72,6 @@ services:
     environment:
       ULTRAKV_PERSISTENCE__ENABLED: "true"
       ULTRAKV_PERSISTENCE__BYTES_MAX: 1GiB
-      ULTRAKV_CACHE__CLEAR_KEEPS_WORK: "true"
       ULTRAKV_CACHE__RETENTION_IS_HINT: "true"
 
   # Creates the CA and a certificate directory for each node in NODES; later runs renew them, and running nodes reload them.

@@ -422,8 +422,6 @@ routes:
     answer: *cleared
 
   - route: POST /cache/clear
-    summary:
-      en: "As `/cache/clear/all`, or with `cache.clear_keeps_work` as `/cache/clear/computed`."
-      es: "Como `/cache/clear/all` o, con `cache.clear_keeps_work`, como `/cache/clear/computed`."
+    summary: {en: "As `/cache/clear/computed`.", es: "Como `/cache/clear/computed`."}
     action: clear
     answer: *cleared

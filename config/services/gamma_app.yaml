@@ -61,7 +61,7 @@ routes:
         description:
           en: "Responds with server-sent events, which `Accept` can also request."
           es: "Responde con eventos (server-sent events), como también puede pedir `Accept`."
-    keep: {name: "content/{{ id }}", ttl: 7days, firmly: true}
+    keep: {name: "content/{{ id }}", firmly: true}
     action: generate
     with:
       stream: "{{ request.stream }}"
@@ -144,7 +144,7 @@ routes:
       enhancement_type: {required: true, minLength: 1, maxLength: 100}
       instructions: {required: true, minLength: 1, maxLength: 2000}
     find: "content/{{ request.content_id }}"
-    keep: {name: "content/{{ id }}", ttl: 7days, firmly: true}
+    keep: {name: "content/{{ id }}", firmly: true}
     action: generate
     with:
       target_words: "{{ [1000, found.content.text | split | length] | max }}"
@@ -344,7 +344,7 @@ routes:
       project_id: {required: true, minLength: 1, maxLength: 255}
       session_name: {required: true, minLength: 1, maxLength: 200}
       user_id: {minLength: 1, maxLength: 255, default: anonymous}
-    keep: {name: "session/{{ id }}", ttl: 7days, firmly: true}
+    keep: {name: "session/{{ id }}", firmly: true}
     action: reply
     answer:
       id: "{{ id }}"
@@ -369,7 +369,6 @@ routes:
     find: "session/{{ request.session_id }}"
     keep:
       name: "session/{{ request.session_id }}"
-      ttl: 7days
       firmly: true
       value:
         id: "{{ found.id }}"
@@ -390,7 +389,6 @@ routes:
     find: "session/{{ request.session_id }}"
     keep:
       name: "session/{{ request.session_id }}"
-      ttl: 7days
       firmly: true
       value:
         id: "{{ found.id }}"

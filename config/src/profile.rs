@@ -110,7 +110,7 @@ pub struct Keep {
     pub name: String,
     /// The value to store, if it is not the response itself.
     pub value: Value,
-    /// The stored response's time to live; defaults to the service's response TTL.
+    /// The stored response's time to live; defaults to `cache.work_retention` if `firmly`, and else to the service's response TTL.
     pub ttl: Option<Duration>,
     /// Whether the stored response is exempt from eviction.
     pub firmly: bool,

@@ -29,8 +29,6 @@ kv_cache:
   prefetch_size: 16
 
 cache:
-  # Clearing a service drops only what can be computed again, and keeps its users' work.
-  clear_keeps_work: true
   # `prompt_cache_retention: "24h"` is a maximum, as with OpenAI, and reserves no space.
   retention_is_hint: true
 

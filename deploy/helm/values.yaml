@@ -21,7 +21,7 @@ secrets:
 
 # The nodes' settings file; see docs/reference/configuration.md. Ports and probes follow it.
 settings:
-  cache: {clear_keeps_work: true, retention_is_hint: true}
+  cache: {retention_is_hint: true}
   persistence: {enabled: true, drain: false}
   log: {format: ecs}
   # Longer than Kubernetes takes to remove a stopping pod from its services.

@@ -24,7 +24,6 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Entropy, Node};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{LimitSettings, ListenerSettings, Settings, Warning};
-use ultrakv_gateway_business::BusinessState;
 use ultrakv_gateway_business::forward::Forwarder;
 use ultrakv_gateway_business::service::{Catalogue, ProfileError};
 use ultrakv_gateway_business::task::document::Writer;
@@ -32,6 +31,7 @@ use ultrakv_gateway_business::task::export::Exporter;
 use ultrakv_gateway_business::task::{Listener, POLL_INTERVAL, RUNNING_NODE_MAX, Tasks, TasksPlan};
 use ultrakv_gateway_business::webhook::Webhooks;
 use ultrakv_gateway_business::workflow::{Steps, Workflows};
+use ultrakv_gateway_business::{BusinessState, retention};
 use ultrakv_gateway_core::audit::{Audit, AuditWriter};
 use ultrakv_gateway_core::auth::attempts::AttemptLimiter;
 use ultrakv_gateway_core::auth::login::LoginHandler;
@@ -417,6 +417,8 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
     let database = Database::start(&settings, records, processor.services(), &clock, error);
     let backups = Backups::new(cluster.clone(), kv.clone(), Arc::clone(&settings));
     schedule::start(backups.clone(), draining.clone());
+    let retaining = retention::apply(tasks.clone(), Arc::clone(&settings));
+    tokio::spawn(draining.clone().run_until_cancelled_owned(retaining));
     let app = AppState {
         fallbacks: kv.fallbacks(),
         refused_commands: kv.refused_commands(),
@@ -584,9 +586,9 @@ async fn tasks(
         further_max: 0,
         look_every: POLL_INTERVAL,
         node_id: cluster.node_id(),
+        retention: settings.lifecycle().work_retention,
     };
-    let retention = settings.lifecycle().work_retention;
-    Ok(Tasks::start_with_retention(node, "tasks", plan, retention).await?)
+    Ok(Tasks::start(node, "tasks", plan).await?)
 }
 
 /// Runs the metrics recorder's upkeep periodically, so that histograms stay small when they are not scraped.

@@ -225,12 +225,11 @@ class UltraAdaptiveKVCacheEngine:
             "gpu_utilization": gpu_used / gpu_limit if gpu_limit else None,
         }
 
-    def clear_cache(self, *, keep_work: bool | None = None) -> dict[str, Any]:
+    def clear_cache(self, *, keep_work: bool | None = True) -> dict[str, Any]:
         """Clears the service's cache; other services keep theirs.
 
         Args:
-            keep_work: Whether documents, references, workflows and other ``kept`` entries stay. By default they are deleted, unless
-                the node has ``cache.clear_keeps_work``.
+            keep_work: Whether documents, references, workflows and other ``kept`` entries stay. Only ``False`` deletes them.
 
         Returns:
             ``service``, the ``blocks`` and ``entries`` that were dropped, and the ``deleted_work``.
@@ -239,8 +238,8 @@ class UltraAdaptiveKVCacheEngine:
             EngineError: When the node refuses.
             EngineUnreachableError: When no answer came.
         """
-        scope = {None: "", True: "/computed", False: "/all"}[keep_work]
-        return self._ask("POST", f"{_API}/clear{scope}")
+        scope = "all" if keep_work is False else "computed"
+        return self._ask("POST", f"{_API}/clear/{scope}")
 
     def validate_configuration(self) -> ConfigurationReport:
         """Says what is wrong with ``config`` and with the node, and where they differ. It raises nothing: a node that does not answer

@@ -88,7 +88,7 @@ def test_a_restore_replaces_one_service_and_time_in_the_archive_counts(binary, s
     assert backup(binary, "restore", path, "--service", "default", node=node)["restored"]["entries"] == 3
     assert equal(node, names) == equal(node, others, "other") == (3, 3)
     assert (len(api.read(["later"])), len(Api(node, "other").read(["later"]))) == (0, 1)
-    assert api.call("POST", "/api/v1/kv-cache/clear")[0] == 200
+    assert api.call("POST", "/api/v1/kv-cache/clear/all")[0] == 200
     assert equal(node, names) == (0, 0)
 
 
@@ -188,7 +188,7 @@ def test_python_persists_and_loads(own_node, tmp_path):
     engine = UltraAdaptiveKVCacheEngine(url=testbed.url(own_node), admin_url=f"http://{own_node.admin}")
     engine.persist(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    engine.clear_cache()
+    engine.clear_cache(keep_work=False)
     assert engine.load(path)["blocks"] == 2 and equal(own_node, names) == (2, 2)
     path.write_bytes(b"x")
     with pytest.raises(EngineError, match="backup_damaged"):

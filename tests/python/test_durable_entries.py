@@ -67,7 +67,7 @@ def test_a_standalone_node_keeps_what_it_acknowledged_and_nothing_that_ended(sta
     put(node, "cached?class=cached", b"value")
     put(node, "expired?ack=disk&ttl_ms=300", b"value")
     expired = time.time() + 0.3
-    assert Api(node, "purged").call("POST", "/api/v1/kv-cache/clear")[0] == 200
+    assert Api(node, "purged").call("POST", "/api/v1/kv-cache/clear/all")[0] == 200
     assert call(node, "DELETE", "deleted")[0] == 200
     testbed.kill(node)
     wait_until(lambda: time.time() > expired, "the expiry")

@@ -44,7 +44,7 @@ def test_erasures_at_once_reach_past_a_clear_and_stop_running_requests(start_gat
     cache, keys = engine.client.namespace("m").for_user("ann"), chain(1)
     running = cache.for_request(began=time.time())
     assert chat(node, prose(1, 99), service="other", cache_salt="ann", prompt_cache_retention="24h").retention.startswith("kept")
-    prompts.send(node, {}, "/api/v1/kv-cache/clear", "other")
+    prompts.send(node, {}, "/api/v1/kv-cache/clear/all", "other")
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
         list(pool.map(functools.partial(prompts.send, node, {"cache_salt": "ann"}, "/api/v1/kv-cache/erase"), ["other", "default"] * 4))
     assert json.loads(node.get("/v1/prompts", "admin")[1])["prompts"] == []

@@ -86,7 +86,7 @@ def test_work_keeps_its_retention_and_its_folder_through_other_flags(binary, mod
     with testbed.start_node(binary, SETTINGS, arguments=arguments) as node:
         services = Services.of(node)
         assert days_left(services.json(f"{BUL}/tasks/{first['task_id']}")) == 89
-        assert days_left(services.document({"query": "Write to Eva"})) == 6
+        assert services.document({"query": "Write to Eva"})["expires_at"] is None
 
 
 def test_seeded_workflows_agree_with_the_reference_evaluator(services, model):

@@ -16,7 +16,7 @@ from ultrakv import Layout
 MEMORY_BYTES, DISK_BYTES = 2 * MIB, 64 * MIB
 MEMORY_BLOCKS = MEMORY_BYTES // BLOCK_BYTES
 SERVICES = {"services": {"purged": {}, "packed": {"compress": True}}}
-CLEAR = "/api/v1/kv-cache/clear"
+CLEAR = "/api/v1/kv-cache/clear/all"
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """What the services keep of their users' work: across restarts, when they are cleared, and when they are full."""
 
-import datetime
 import functools
 import io
 import json
@@ -45,9 +44,7 @@ def store_work(services, model):
     document = services.document({"query": "Plan a shop", "format": "docx"})
     exported = services.ended(f"{EXPORT}/export/{export(services, picture(90)).json()['task_id']}/status")
     content = services.json(f"{GAMMA}/content/generate", {"content_type": "email", "topic": "Cheese"})
-    for response in (document, exported, content):
-        left = datetime.datetime.fromisoformat(response["expires_at"].replace("Z", "+00:00")) - datetime.datetime.now().astimezone()
-        assert left.days == 6
+    assert [response["expires_at"] for response in (document, exported, content)] == [None] * 3
     paths = [document["download_url"], exported["file_path"], content["download_url"]]
     paths += [f"{BUL}/references", f"{DETECTOR}/corpus/documents/prices", workflow(services, writing("offer"))]
     work = read_work(services, paths)
@@ -85,10 +82,10 @@ def test_a_local_cluster_with_a_data_folder_keeps_all_work(binary, model, tmp_pa
         assert read_work(last, work) == work
 
 
-@pytest.mark.parametrize(("keeps_work", "computed", "everything"), [(False, "/computed", ""), (True, "", "/all")])
-def test_clearing_keeps_the_work_or_reports_it(binary, model, keeps_work, computed, everything):
+@pytest.mark.parametrize("computed", ["/computed", ""])
+def test_clearing_keeps_the_work_or_reports_it(binary, model, computed):
     group = {name: own | {"share_group": "all"} for name, own in SETTINGS["services"].items()}
-    settings = SETTINGS | {"services": group, "cache": {"clear_keeps_work": keeps_work}}
+    settings = SETTINGS | {"services": group}
     with testbed.start_node(binary, settings, arguments=["--model", model.url]) as node:
         services = Services.of(node)
         work = store_work(services, model)
@@ -98,7 +95,7 @@ def test_clearing_keeps_the_work_or_reports_it(binary, model, keeps_work, comput
             assert not services.document({"query": "Plan a shop"})["result"]["cache_hit"]
         assert read_work(services, work) == work
 
-        deleted = services.json(CLEAR + everything, {})["deleted_work"]
+        deleted = services.json(f"{CLEAR}/all", {})["deleted_work"]
         assert {name: {kind: count for kind, count in counts.items() if count} for name, counts in deleted.items()} == {
             "bul": {"tasks": 5, "references": 1},
             "business_agents": {"workflows": 1},
@@ -157,7 +154,8 @@ def test_no_service_takes_the_space_that_anothers_open_orders_need(binary):
 
 def test_old_documents_are_listed_found_corrected_and_deleted(binary, model):
     # The ended list holds an eighth of this: six of these documents.
-    with testbed.start_node(binary, SETTINGS | {"cache": {"entry_bytes_max": "1MiB"}}, arguments=["--model", model.url]) as node:
+    settings = SETTINGS | {"cache": {"entry_bytes_max": "1MiB", "work_retention": "7d"}}
+    with testbed.start_node(binary, settings, arguments=["--model", model.url]) as node:
         services = Services.of(node)
         model.play(stream({"content": "# Draft\n\n" + "Sure thing. " * 1500}, reason="length"))
         ids = [services.document({"query": f"Letter n{number}x", "format": "txt"})["task_id"] for number in range(12)]

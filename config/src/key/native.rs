@@ -297,12 +297,16 @@ pub(super) const KEYS: &[Key] = &[
         extension.prompts.retention_is_hint,
         "A duration in `prompt_cache_retention` guarantees nothing; only marks keep a prompt."
     ),
-    setting!(
-        "cache.clear_keeps_work",
-        Kind::Flag,
-        extension.lifecycle.clear_keeps_work,
-        "Clearing a service drops only what can be computed again, unless the request asks for all."
-    ),
+    Key {
+        path: "cache.clear_keeps_work",
+        kind: Kind::Flag,
+        doc: "Ignored: clearing a cache always keeps users' work.",
+        meaning: Meaning::Always {
+            only: Some("true"),
+            because: "`/clear` keeps users' work, and `/clear/all` deletes it",
+        },
+        secret: false,
+    },
     setting!(
         "cache.work_retention",
         Kind::Time {
@@ -310,7 +314,7 @@ pub(super) const KEYS: &[Key] = &[
             max_ms: 3_650 * 24 * 3_600 * 1_000,
         },
         extension.lifecycle.work_retention,
-        "How long new documents, exports and workflow runs are kept after their last change."
+        "How long the services keep new work after its last change. Without it, work stays until it is deleted."
     ),
     setting!(
         "cache.explain_misses",

@@ -18,26 +18,14 @@ pub(crate) struct Extension {
     pub(crate) prompts: PromptSettings,
 }
 
-/// What the cache keeps through a restart and when a service is cleared, and for how long it keeps work.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// What the cache keeps through a restart, and for how long it keeps work.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LifecycleSettings {
     /// The folder on tmpfs or hugetlbfs in which the blocks outlast the process, if any.
     pub memory_path: Option<PathBuf>,
-    /// Whether clearing a service drops only what can be computed again.
-    pub clear_keeps_work: bool,
-    /// How long new documents, exports and workflow runs are kept.
-    pub work_retention: Duration,
-}
-
-impl Default for LifecycleSettings {
-    fn default() -> Self {
-        Self {
-            memory_path: None,
-            clear_keeps_work: false,
-            work_retention: Duration::from_secs(7 * 24 * 3_600),
-        }
-    }
+    /// How long the services keep new work; `None` keeps it until it is deleted.
+    pub work_retention: Option<Duration>,
 }
 
 /// The node's role in its cluster.
@@ -51,7 +39,7 @@ pub struct MembershipSettings {
 }
 
 impl Settings {
-    /// What the cache keeps through a restart, and when a service is cleared.
+    /// What the cache keeps through a restart, and for how long it keeps work.
     #[must_use]
     pub const fn lifecycle(&self) -> &LifecycleSettings {
         &self.extension().lifecycle

@@ -15,11 +15,12 @@ use crate::task::{TaskFilter, Tasks};
 use crate::workflow::WorkflowStore;
 
 /// What clearing deletes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ClearScope {
     /// Blocks and `cached` entries, which can be computed again.
+    #[default]
     Computed,
     /// Those, and all `kept` entries with the users' work.
     All,
@@ -52,7 +53,7 @@ pub struct Cleared {
     pub pending_nodes: Vec<NodeId>,
 }
 
-/// Clears a service and its share group. Without a scope, `cache.clear_keeps_work` decides.
+/// Clears a service and its share group.
 ///
 /// # Errors
 /// If the service is unknown, or a member did not confirm in time.
@@ -60,14 +61,10 @@ pub async fn clear(
     tasks: &Tasks,
     settings: &Settings,
     service: &str,
-    scope: Option<ClearScope>,
+    scope: ClearScope,
     deadline: Deadline,
 ) -> Result<Cleared, Problem> {
     let cluster = tasks.records().cluster();
-    let scope = scope.unwrap_or(match settings.lifecycle().clear_keeps_work {
-        true => ClearScope::Computed,
-        false => ClearScope::All,
-    });
     let cleared = match scope {
         ClearScope::Computed => {
             let (report, pending_nodes) = cluster.clear_computed(service, deadline).await?;
@@ -147,7 +144,8 @@ async fn count(
         references: references.list().await?.len(),
         corpus_documents: Corpus::of(cluster, service, deadline)?.keys().await?.len(),
         results: ServiceStore::of(cluster, service, deadline)?
-            .count_kept(profile)
-            .await?,
+            .kept_names(profile, |_| true)
+            .await?
+            .len(),
     })
 }

@@ -6,6 +6,7 @@ mod draft;
 pub mod forward;
 mod names;
 mod references;
+pub mod retention;
 pub mod service;
 pub mod task;
 mod warning;

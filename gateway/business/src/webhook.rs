@@ -49,6 +49,8 @@ use crate::task::{
 const STORE: &str = "webhooks";
 /// The name of the task store for messages to registered webhooks.
 const STORE_REGISTERED: &str = "webhooks_registered";
+/// How long the record of a message is kept.
+const DELIVERY_RETENTION: Duration = Duration::from_hours(7 * 24);
 /// The webhook deliveries in a task store may use a node's entry capacity divided by this; they are small.
 const ENTRIES_PART: u64 = 8;
 /// The length of a service's overflow queue of deliveries: an hour's worth if a task ends every two seconds. A full index then
@@ -174,6 +176,7 @@ impl Webhooks {
             running_max: RUNNING_SERVICE_MAX.saturating_mul(settings.services.len()),
             further_max: OVERFLOW_MAX,
             look_every: POLL_INTERVAL,
+            retention: Some(DELIVERY_RETENTION),
             node_id: cluster.node_id(),
         };
         Ok(Some(Self {

@@ -107,7 +107,7 @@ async fn clear_service(
     ServicePath(name): ServicePath,
 ) -> Result<JsonResponse<ClearResponse>, Problem> {
     check_service(&state, &name)?;
-    clear::respond(&state, &name, Some(ClearScope::Computed), deadline).await
+    clear::respond(&state, &name, ClearScope::Computed, deadline).await
 }
 
 /// Returns this node's limits, and each shard's share and usage of them.

@@ -72,7 +72,7 @@ async fn clear_drops_what_the_callers_service_stored_and_nothing_else() {
         );
     }
     let clear = fixture
-        .http(Method::POST, "/api/v1/kv-cache/clear")
+        .http(Method::POST, "/api/v1/kv-cache/clear/all")
         .header("x-ultrakv-service", "right");
     let (status, cleared) = json(clear).await;
     assert_eq!(

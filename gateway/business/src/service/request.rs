@@ -205,7 +205,10 @@ impl Endpoint {
             service: call.caller.service.clone(),
             values,
             found,
-            ttl: call.ttl(),
+            ttl: match kept {
+                Some(_) => call.state.settings.lifecycle().work_retention,
+                None => Some(call.ttl()),
+            },
             deadline: call.deadline,
         };
         let request_id = call.request_id.clone();

@@ -20,9 +20,9 @@ use ultrakv_gateway_core::edge::log_partial_failure;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::events::{json_event, response};
 
-use super::action::{Piece, view};
+use super::action::Piece;
 use super::request::AttemptError;
-use super::store::{PutOptions, ServiceStore};
+use super::store::{PutOptions, ServiceStore, expires_at};
 use super::{Endpoint, KeepRule};
 use crate::task::TaskId;
 use crate::webhook::Webhooks;
@@ -40,7 +40,7 @@ pub(super) struct Finisher {
     /// The name and version of the stored value that the route's `find` loaded, if any.
     pub(super) found: Option<(String, u64)>,
     /// The TTL of the stored value if the profile sets none.
-    pub(super) ttl: Duration,
+    pub(super) ttl: Option<Duration>,
     pub(super) deadline: Deadline,
 }
 
@@ -70,16 +70,11 @@ impl Finisher {
                 .as_ref()
                 .map(|value| self.served.fill("keep", value, &self.values));
             let mut value = value.transpose()?;
-            let ttl = keep.ttl.unwrap_or(self.ttl);
+            let ttl = keep.ttl.or(self.ttl);
             if keep.firmly {
-                let expires_ms = self
-                    .cluster
-                    .clock()
-                    .unix()
-                    .0
-                    .saturating_add(ttl.as_secs().saturating_mul(1_000));
+                let expires_at = expires_at(&self.cluster, ttl);
                 for object in value.iter_mut().chain([&mut body]) {
-                    put_new(object, "expires_at", view::instant(expires_ms).into());
+                    put_new(object, "expires_at", expires_at.clone());
                 }
             }
             let options = PutOptions {
@@ -173,7 +168,7 @@ fn with_notices(mut body: Value, result: &Value) -> Value {
     if let Some(warnings) = result.get("warnings").filter(|it| it.get(0).is_some()) {
         put_new(&mut body, "warnings", warnings.clone());
     }
-    if let Some(time) = result.get("expires_at").filter(|it| it.is_string()) {
+    if let Some(time) = result.get("expires_at") {
         put_new(&mut body, "expires_at", time.clone());
     }
     body

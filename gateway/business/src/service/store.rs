@@ -1,6 +1,6 @@
 //! A service's store for small values: cluster entries in the service's domain, under names that cannot collide with a client's.
 //!
-//! Every node sees what any node has stored. `cached` values may be evicted at any time; `kept` values stay until they expire.
+//! Every node sees what any node has stored. `cached` values may be evicted at any time; `kept` values stay until they are deleted or expire.
 
 use std::time::Duration;
 
@@ -11,9 +11,10 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_base::to_millis;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
-use ultrakv_config::Profile;
+use ultrakv_config::{Keep, Profile};
 use ultrakv_gateway_core::problem::Problem;
 
+use super::action::view;
 use crate::names;
 
 /// The key prefix that separates a service's own keys from its clients': it is not UTF-8, and theirs are.
@@ -32,6 +33,8 @@ pub(crate) struct Found {
     pub(crate) value: Value,
     /// The stored value's version, for a conditional replace.
     pub(crate) version: u64,
+    /// The time until the stored value expires, if it does.
+    ttl: Option<Duration>,
 }
 
 /// How a value is stored.
@@ -39,8 +42,8 @@ pub(crate) struct Found {
 pub(crate) struct PutOptions {
     /// Whether the stored value may be evicted when space is needed.
     pub(crate) class: EntryClass,
-    /// The time after which the stored value expires.
-    pub(crate) ttl: Duration,
+    /// The time after which the stored value expires, if it does.
+    pub(crate) ttl: Option<Duration>,
     /// The condition that the current entry must meet for the write to happen.
     pub(crate) only_if: OnlyIf,
 }
@@ -77,6 +80,7 @@ impl<'a> ServiceStore<'a> {
             Some(Found {
                 value,
                 version: entry.version,
+                ttl: entry.ttl_ms.map(Duration::from_millis),
             })
         }))
     }
@@ -93,7 +97,7 @@ impl<'a> ServiceStore<'a> {
     ) -> Result<(), EntryError> {
         let options = EntryOptions {
             class: put_options.class,
-            ttl_ms: Some(to_millis(put_options.ttl)),
+            ttl_ms: put_options.ttl.map(to_millis),
             only_if: put_options.only_if,
         };
         let value = Bytes::from(value.to_string());
@@ -113,30 +117,54 @@ impl<'a> ServiceStore<'a> {
             .await
     }
 
-    /// The number of `kept` entries that a profile's routes have written, recognized by their names' prefix.
-    pub(crate) async fn count_kept(&self, profile: &Profile) -> Result<usize, EntryError> {
+    /// The names of the `kept` values that some of a profile's routes have written, recognized by their prefixes.
+    pub(crate) async fn kept_names(
+        &self,
+        profile: &Profile,
+        is_wanted: impl Fn(&Keep) -> bool,
+    ) -> Result<Vec<String>, EntryError> {
         let keeps = profile
             .routes
             .iter()
             .filter_map(|route| route.keep.as_ref());
         let starts = Vec::from_iter(
             keeps
-                .filter(|keep| keep.firmly)
-                .filter_map(|keep| keep.name.split('{').next())
-                .map(key),
+                .filter(|keep| keep.firmly && is_wanted(keep))
+                .filter_map(|keep| keep.name.split('{').next()),
         );
-        let select = |name: &[u8]| {
-            starts
-                .iter()
-                .any(|start| name.starts_with(start))
-                .then_some(())
+        let select = |key: &[u8]| {
+            let name = str::from_utf8(key.strip_prefix(PREFIX)?).ok()?;
+            let is_kept = starts.iter().any(|start| name.starts_with(start));
+            is_kept.then(|| name.to_owned())
         };
-        Ok(
-            names::scan(self.cluster, &self.domain, select, self.deadline)
-                .await?
-                .len(),
-        )
+        names::scan(self.cluster, &self.domain, select, self.deadline).await
     }
+
+    /// Gives a `kept` value a TTL, and the `expires_at` that states it, unless its own TTL is longer.
+    pub(crate) async fn retain(&self, name: &str, ttl: Option<Duration>) -> Result<(), EntryError> {
+        let Some(mut found) = self.find(name).await? else {
+            return Ok(());
+        };
+        if found.ttl == ttl || ttl.is_some() && found.ttl > ttl {
+            return Ok(());
+        }
+        if let Some(time) = found.value.get_mut("expires_at") {
+            *time = expires_at(self.cluster, ttl);
+        }
+        let options = PutOptions {
+            class: EntryClass::Kept,
+            ttl,
+            only_if: OnlyIf::Version(found.version),
+        };
+        self.put(name, &found.value, options).await
+    }
+}
+
+/// The time at which a value that is stored now expires, or null.
+pub(super) fn expires_at(cluster: &ClusterHandle, ttl: Option<Duration>) -> Value {
+    let now_ms = cluster.clock().unix().0;
+    ttl.map(|ttl| view::instant(now_ms.saturating_add(to_millis(ttl))))
+        .into()
 }
 
 fn key(name: &str) -> Vec<u8> {

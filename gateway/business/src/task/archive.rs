@@ -72,7 +72,7 @@ impl Tasks {
     ) -> Result<(), TaskError> {
         match self.read_record(service, id, deadline).await {
             Ok(task) if self.is_kept(&task.kind) => self.archive(service, &task, deadline).await?,
-            Ok(task) => self.erase(service, &task, deadline).await,
+            Ok(task) => self.erase(service, &task, deadline).await?,
             Err(TaskError::Missing) => {}
             Err(error) => return Err(error),
         }
@@ -87,8 +87,9 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let name = entry_name(task)?;
-        let expires_ms = task.expires_ms();
-        let ttl_ms = Some(expires_ms.saturating_sub(self.now_ms()).max(1));
+        let left_ms = |expires_ms: u64| expires_ms.saturating_sub(self.now_ms()).max(1);
+        let ttl_ms = task.expires_ms().map(left_ms);
+        let expires_ms = task.expires_ms().unwrap_or(u64::MAX);
         let extend = |found: Option<u64>| match found {
             Some(until_ms) if until_ms >= expires_ms => Decision::Leave(()),
             _ => Decision::Write(expires_ms, ()),

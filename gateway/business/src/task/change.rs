@@ -11,7 +11,7 @@ use super::index::{Row, TaskIndex};
 use super::records::{Decision, RecordRef};
 use super::task_record::{Status, TaskRecord};
 use super::work::TaskOutput;
-use super::{KEPT_FOR, Tasks, index};
+use super::{Tasks, index};
 
 /// A task to be made.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ impl Tasks {
         };
         let opened = admit_and_open.await;
         if opened.is_err() {
-            self.erase(service, &task, deadline).await;
+            self.withdraw(service, &task, deadline).await;
         }
         opened.map(|()| task)
     }
@@ -83,7 +83,7 @@ impl Tasks {
                     .await;
                 return Ok(stored);
             }
-            self.erase(service, &task, deadline).await;
+            self.withdraw(service, &task, deadline).await;
         }
         opened.map(|()| task)
     }
@@ -253,7 +253,7 @@ impl Tasks {
         let task = self.read_record(service, id, deadline).await?;
         self.forget(service, &[id], deadline).await?;
         self.unarchive(service, &task, deadline).await?;
-        self.erase(service, &task, deadline).await;
+        self.erase(service, &task, deadline).await?;
         Ok(task)
     }
 
@@ -378,9 +378,7 @@ impl Tasks {
         task.priority = new.priority.clamp(1, 5);
         task.is_once = new.is_once;
         task.created_ms = self.now_ms();
-        if self.inner.retention != KEPT_FOR {
-            task.retention_s = Some(self.inner.retention.as_secs());
-        }
+        task.retention_s = self.inner.retention.map(|it| it.as_secs());
         task
     }
 }

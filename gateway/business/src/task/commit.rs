@@ -182,21 +182,27 @@ impl Tasks {
         forgotten.await
     }
 
-    /// Deletes a task record and its payloads. Anything that cannot be deleted now expires by its TTL.
-    pub(super) async fn erase(&self, service: &str, record: &TaskRecord, deadline: Deadline) {
+    /// Deletes a task's payloads, and then its record, so that a repeated call finds what is left.
+    pub(super) async fn erase(
+        &self,
+        service: &str,
+        record: &TaskRecord,
+        deadline: Deadline,
+    ) -> Result<(), TaskError> {
         let records = &self.inner.records;
-        for payload in record.payloads() {
-            records.discard(service, payload, deadline).await;
+        let pieces = record.payloads().flat_map(Payload::piece_names);
+        let names = Vec::from_iter(pieces.chain([record_name(record.id)]));
+        for name in &names {
+            let entry = RecordRef::of(service, name);
+            records.delete(entry, deadline).await?;
         }
-        let name = record_name(record.id);
-        if let Err(error) = records
-            .delete(RecordRef::of(service, &name), deadline)
-            .await
-        {
-            tracing::debug!(
-                code = error.code(),
-                "could not delete a task; it stays until it expires"
-            );
+        Ok(())
+    }
+
+    /// Erases a task that could not be opened.
+    pub(super) async fn withdraw(&self, service: &str, record: &TaskRecord, deadline: Deadline) {
+        if let Err(error) = self.erase(service, record, deadline).await {
+            tracing::debug!(code = error.code(), "could not delete a refused task");
         }
     }
 
@@ -392,6 +398,9 @@ const fn is_transient(error: &TaskError) -> bool {
     )
 }
 
+/// The name of a task's record is this and its id.
+pub(super) const RECORD_PREFIX: &str = "card/";
+
 pub(super) fn record_name(id: TaskId) -> String {
-    format!("card/{id}")
+    format!("{RECORD_PREFIX}{id}")
 }

@@ -16,7 +16,7 @@
 //! 2. A record is written before its row is added, and is marked as ended before its row is removed. So every row has a record, and
 //!    any node that finds the row of an ended task removes it. Listeners are notified between those last two steps.
 //! 3. Everything is bounded: open tasks by [`OPEN_MAX`] and [`TasksPlan::further_max`], running tasks by
-//!    [`RUNNING_SERVICE_MAX`] and [`TasksPlan::running_max`], and ended tasks by their retention and the entry budget.
+//!    [`RUNNING_SERVICE_MAX`] and [`TasksPlan::running_max`], and ended tasks by the entry budget.
 //! 4. Only running tasks use runner capacity. A deferred task waits in its index, and the first node to poll after its pause
 //!    resumes it.
 //!
@@ -26,6 +26,7 @@
 //! | `records` | storage in `kept` entries, with compare-and-set |
 //! | `admission` | refusing new work when the store is full |
 //! | `archive` | the tasks that have left the ended list |
+//! | `retention` | giving stored tasks a retention |
 //! | `payload` | reading inputs, checkpoints and files |
 //! | `render` | files that are made when they are read |
 //! | `actor`, `attempt` | claiming and running tasks |
@@ -49,6 +50,7 @@ mod log;
 mod payload;
 mod records;
 pub(crate) mod render;
+mod retention;
 mod task_record;
 mod watch;
 mod work;
@@ -91,8 +93,6 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub const RUNNING_SERVICE_MAX: usize = 4;
 /// Tasks that one node runs at the same time. Their generations use the same generation slots as all other requests.
 pub const RUNNING_NODE_MAX: usize = 16;
-/// The default retention: how long a task is kept after its last change, whether it has ended or is paused.
-pub const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The tasks in a service's ended list may use a node's entry capacity divided by this.
 const ENDED_PART: u64 = 8;
 
@@ -113,7 +113,7 @@ struct Inner {
     overflow_max: usize,
     poll_interval: Duration,
     /// The retention of new tasks.
-    retention: Duration,
+    retention: Option<Duration>,
     admissions: Semaphore,
     /// The services whose index this node has changed since the actor's last poll.
     changed: Mutex<BTreeSet<String>>,
@@ -141,6 +141,8 @@ pub struct TasksPlan {
     pub look_every: Duration,
     /// The node that makes the claims.
     pub node_id: NodeId,
+    /// How long a new task is kept after its last change; `None` keeps it until it is deleted.
+    pub retention: Option<Duration>,
 }
 
 impl Tasks {
@@ -149,20 +151,6 @@ impl Tasks {
     /// # Errors
     /// When the actor does not start.
     pub async fn start(node: &Node, name: &str, plan: TasksPlan) -> Result<Self, StartError> {
-        Self::start_with_retention(node, name, plan, KEPT_FOR).await
-    }
-
-    /// As [`Self::start`], for a store that keeps new tasks for `retention`.
-    ///
-    /// # Errors
-    /// As that function.
-    #[doc(hidden)]
-    pub async fn start_with_retention(
-        node: &Node,
-        name: &str,
-        plan: TasksPlan,
-        retention: Duration,
-    ) -> Result<Self, StartError> {
         let clock = node.clock().clone();
         let tasks = Self {
             inner: Arc::new(Inner {
@@ -174,7 +162,7 @@ impl Tasks {
                 running_max: plan.running_max,
                 overflow_max: plan.further_max,
                 poll_interval: plan.look_every,
-                retention,
+                retention: plan.retention,
                 admissions: Semaphore::new(admission::ADMISSIONS_MAX),
                 changed: Mutex::default(),
                 actor: ArcSwapOption::empty(),

@@ -141,7 +141,7 @@ impl Tasks {
         if !task.status.has_ended() {
             return Ok(false);
         }
-        if self.now_ms() >= task.expires_ms() {
+        if task.expires_ms().is_some_and(|it| it <= self.now_ms()) {
             return Ok(true);
         }
         Ok(!self.is_listed(service, task, deadline).await?)

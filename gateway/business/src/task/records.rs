@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Domain, RequestError};
-use ultrakv_base::{to_u64, to_usize};
+use ultrakv_base::to_u64;
 use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -127,8 +127,8 @@ impl Records {
         deadline: Deadline,
         decide: impl FnMut(Option<TaskRecord>) -> Decision<TaskRecord, R>,
     ) -> Result<R, TaskError> {
-        let ttl_ms = |task: &TaskRecord| Some(task.retention_ms());
-        self.change_with_ttl(record, ttl_ms, deadline, decide).await
+        self.change_with_ttl(record, TaskRecord::retention_ms, deadline, decide)
+            .await
     }
 
     async fn change_with_ttl<T: DeserializeOwned + Serialize, R>(
@@ -238,9 +238,8 @@ impl Records {
             bytes: to_u64(bytes.len()),
         };
         let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
-        for (index, piece) in pieces.iter().enumerate() {
-            let name = piece_name(record.name, index);
-            let options = EntryOptions::kept(Some(task.retention_ms()));
+        for (name, piece) in payload.piece_names().iter().zip(&pieces) {
+            let options = EntryOptions::kept(task.retention_ms());
             loop {
                 let put = entries.put(&domain, name.as_bytes(), piece.clone(), options, deadline);
                 match put.await {
@@ -268,19 +267,16 @@ impl Records {
         payload: &Payload,
         deadline: Deadline,
     ) -> Result<Bytes, TaskError> {
-        let (stem, count, bytes) = match payload {
+        let bytes = match payload {
             Payload::Text(text) => return Ok(Bytes::copy_from_slice(text.as_bytes())),
-            Payload::Pieces { stem, count, bytes } => (stem, *count, *bytes),
+            Payload::Pieces { bytes, .. } => *bytes,
             Payload::Rendered { .. } => return Err(TaskError::Unreadable),
         };
         let domain = self.domain(service)?;
-        let pieces = (0..to_usize(count)).map(|index| {
-            let name = piece_name(stem, index);
-            async move {
-                self.cluster
-                    .entry_get(&domain, name.as_bytes(), deadline)
-                    .await
-            }
+        let pieces = payload.piece_names().into_iter().map(|name| async move {
+            self.cluster
+                .entry_get(&domain, name.as_bytes(), deadline)
+                .await
         });
         let mut whole = BytesMut::new();
         for piece in try_join_all(pieces).await? {
@@ -292,20 +288,32 @@ impl Records {
         Ok(whole.freeze())
     }
 
-    /// Deletes the chunks of a payload. Any that cannot be deleted now expire by their TTL.
+    /// Deletes the chunks of a payload that no record names, as far as the store is available.
     pub(crate) async fn discard(&self, service: &str, payload: &Payload, deadline: Deadline) {
-        let Payload::Pieces { stem, count, .. } = payload else {
-            return;
-        };
-        for index in 0..to_usize(*count) {
-            let name = piece_name(stem, index);
+        for name in payload.piece_names() {
             if let Err(error) = self.delete(RecordRef::of(service, &name), deadline).await {
                 tracing::debug!(
                     code = error.code(),
-                    "could not delete a chunk of a task's data; it stays until it expires"
+                    "could not delete a chunk of a task's data"
                 );
                 return;
             }
+        }
+    }
+
+    /// Gives a record its TTL anew, if it exists.
+    pub(super) async fn touch(
+        &self,
+        record: RecordRef<'_>,
+        deadline: Deadline,
+    ) -> Result<(), TaskError> {
+        let domain = self.domain(record.service)?;
+        let name = record.name.as_bytes();
+        let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
+        let touch = entries.touch(&domain, name, record.ttl_ms, OnlyIf::Always, deadline);
+        match touch.await {
+            Ok(_) | Err(EntryError::Conflict { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -322,10 +330,6 @@ impl Records {
         let jitter = xxh3_64(&instant) ^ xxh3_64(record.name.as_bytes());
         tokio::time::sleep(Duration::from_millis(jitter % (most + 1))).await;
     }
-}
-
-fn piece_name(stem: &str, index: usize) -> String {
-    format!("{stem}/{index}")
 }
 
 fn parse<T: DeserializeOwned>(value: &[u8]) -> Result<T, TaskError> {

@@ -235,6 +235,6 @@ mod tests {
             "{file}"
         );
         assert_eq!(Rendering::of(&task).locale.given.as_deref(), Some("es-MX"));
-        assert_eq!(task.expires_ms(), 1_799_452_800_000);
+        assert_eq!(task.expires_ms(), None);
     }
 }

@@ -10,7 +10,6 @@ use ultrakv_gateway_core::edge::trace::OrderedBy;
 use ultrakv_gateway_core::problem::spanish;
 use ultrakv_services::analysis::OutputLanguage;
 
-use super::KEPT_FOR;
 use super::id::TaskId;
 
 /// The status of a task.
@@ -112,6 +111,16 @@ pub(crate) enum Payload {
 }
 
 impl Payload {
+    /// The names of the entries that hold the payload's chunks.
+    pub(crate) fn piece_names(&self) -> Vec<String> {
+        match self {
+            Self::Pieces { stem, count, .. } => {
+                Vec::from_iter((0..*count).map(|index| format!("{stem}/{index}")))
+            }
+            Self::Text(_) | Self::Rendered { .. } => Vec::new(),
+        }
+    }
+
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Text(text) => to_u64(text.len()),
@@ -184,7 +193,7 @@ pub struct TaskRecord {
     /// When a user last replaced the task's text, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) edited_ms: Option<u64>,
-    /// The retention with which the task was created, in seconds, unless that is [`KEPT_FOR`].
+    /// The task's retention, in seconds; `None` if it stays until it is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) retention_s: Option<u64>,
 }
@@ -230,18 +239,19 @@ impl TaskRecord {
         Some(self.ended_ms?.saturating_sub(self.began_ms?))
     }
 
-    /// How long each of the task's entries lasts from a write, in milliseconds. It never changes, so that no part outlasts another.
-    pub(crate) fn retention_ms(&self) -> u64 {
-        self.retention_s
-            .unwrap_or(KEPT_FOR.as_secs())
-            .saturating_mul(1_000)
+    /// How long each of the task's entries lasts from a write, in milliseconds, if they expire.
+    pub(crate) fn retention_ms(&self) -> Option<u64> {
+        Some(self.retention_s?.saturating_mul(1_000))
     }
 
-    /// Until when the task is kept at least, in Unix milliseconds.
-    pub(crate) fn expires_ms(&self) -> u64 {
-        self.edited_ms
-            .unwrap_or(self.created_ms)
-            .saturating_add(self.retention_ms())
+    /// When a user created the task or last edited it, in Unix milliseconds.
+    pub(crate) fn changed_ms(&self) -> u64 {
+        self.edited_ms.unwrap_or(self.created_ms)
+    }
+
+    /// Until when the task is kept at least, in Unix milliseconds, if it expires.
+    pub(crate) fn expires_ms(&self) -> Option<u64> {
+        Some(self.changed_ms().saturating_add(self.retention_ms()?))
     }
 
     /// Returns the task's approximate size in the store, in bytes.

@@ -128,6 +128,7 @@ async fn fixture_with(listener: Option<Arc<dyn Listener>>) -> Fixture {
             further_max: 0,
             // Long enough that no runner is considered dead on a loaded machine.
             look_every: Duration::from_millis(500),
+            retention: None,
             node_id: NodeId::from_u128(id),
         };
         Tasks::start(&node, name, plan).await.expect("an actor")
@@ -558,7 +559,8 @@ async fn a_task_whose_chunks_have_expired_is_missing() {
     let deadline = fixture.deadline();
     let task = completed_task(&fixture, output_of(0xff)).await;
     let expired = tasks.change_record(SERVICE, task.id, deadline, |task| {
-        task.created_ms -= task.retention_ms();
+        task.retention_s = Some(3_600);
+        task.created_ms -= 3_600_000;
         Ok(true)
     });
     let expired = expired.await.unwrap();
@@ -598,7 +600,7 @@ async fn missing_chunks_are_damage_until_the_task_is_deleted() {
 #[test]
 fn a_task_keeps_its_retention_of_version_1() {
     let task: TaskRecord = serde_json::from_str(include_str!("golden/retention-v1.json")).unwrap();
-    assert_eq!(task.expires_ms(), 1_798_848_000_000 + 90 * 86_400_000);
+    assert_eq!(task.expires_ms(), Some(1_798_848_000_000 + 90 * 86_400_000));
     let written = serde_json::to_value(&task).unwrap();
     assert_eq!(written["retention_s"], 7_776_000);
 }

@@ -73,12 +73,8 @@ pub(super) async fn run(
         "del" | "unlink" => return delete(scope, arguments).await,
         "flushdb" | "flushall" => {
             check_flush(arguments)?;
-            if scope.state.settings.lifecycle().clear_keeps_work {
-                let cleared = cluster.clear_computed(service, scope.deadline).await;
-                return cleared.map(|_report| Reply::OK).map_err(failed);
-            }
-            let purged = cluster.purge(service, scope.deadline).await;
-            return purged.map(|_report| Reply::OK).map_err(failed);
+            let cleared = cluster.clear_computed(service, scope.deadline).await;
+            return cleared.map(|_report| Reply::OK).map_err(failed);
         }
         _ => return Err(unsupported(name, UNSUPPORTED_CONTEXT)),
     }

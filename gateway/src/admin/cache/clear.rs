@@ -50,9 +50,7 @@ pub(crate) struct ClearResponse {
     warning: Option<&'static str>,
 }
 
-/// Clears the caller's cache.
-///
-/// This is `/clear/all`, or `/clear/computed` if `cache.clear_keeps_work` is set.
+/// Clears the caller's cache, as `/clear/computed` does.
 #[utoipa::path(
     post,
     path = "/api/v1/kv-cache/clear",
@@ -64,7 +62,7 @@ async fn clear(
     caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<Json<ClearResponse>, Problem> {
-    respond(&state, &caller.service, None, deadline).await
+    respond(&state, &caller.service, ClearScope::Computed, deadline).await
 }
 
 /// Drops what can be computed again: the blocks and cached entries of the caller's service and its share group.
@@ -82,7 +80,7 @@ async fn clear_computed(
     respond(
         &state,
         &caller.service,
-        Some(ClearScope::Computed),
+        ClearScope::Computed,
         deadline,
     )
     .await
@@ -100,13 +98,13 @@ async fn clear_all(
     caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<Json<ClearResponse>, Problem> {
-    respond(&state, &caller.service, Some(ClearScope::All), deadline).await
+    respond(&state, &caller.service, ClearScope::All, deadline).await
 }
 
 pub(crate) async fn respond(
     state: &AppState,
     service: &str,
-    scope: Option<ClearScope>,
+    scope: ClearScope,
     deadline: Deadline,
 ) -> Result<Json<ClearResponse>, Problem> {
     let cleared = clearing::clear(&state.tasks, &state.settings, service, scope, deadline).await?;

@@ -255,7 +255,7 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     }
 }
 
-/// Names the business services that refuse new work, or are about to.
+/// Names the business services that have less than a quarter of their space left for new work.
 async fn stored_work(state: &AppState) -> Option<Finding> {
     let settings = &state.settings;
     let deadline = state.clock.deadline(SHARDS_TIMEOUT);
@@ -267,17 +267,17 @@ async fn stored_work(state: &AppState) -> Option<Finding> {
             let limit = quota.map_or(budget, |it| budget.min(it / state.cluster.quota_parts()));
             let room = state
                 .cluster
-                .room_to_keep(name, limit / 20, deadline)
+                .room_to_keep(name, limit / 4, deadline)
                 .await
                 .ok()?;
             full.extend((!room.is_enough).then_some(name.as_str()));
         }
     }
     let detail = format!(
-        "there is little or no space for new work of {}",
+        "less than a quarter of the space is left for new work of {}",
         full.join(", ")
     );
-    let advice = "raise cache.entry_bytes_max or the service's quota, or delete stored work";
+    let advice = "raise cache.entry_bytes_max or the service's quota, delete stored work, or set cache.work_retention";
     (!full.is_empty()).then(|| Finding::problem("memory", "work_store_full", detail, advice))
 }
 

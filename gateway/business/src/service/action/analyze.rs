@@ -182,7 +182,7 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
             if call.cache != CacheControl::NoStore {
                 let options = PutOptions {
                     class: EntryClass::Cached,
-                    ttl: call.ttl(),
+                    ttl: Some(call.ttl()),
                     only_if: OnlyIf::Always,
                 };
                 // A failure is ignored: the result is computed again next time.

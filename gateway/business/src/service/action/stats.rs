@@ -18,7 +18,8 @@ pub(super) struct Clear;
 
 #[derive(Deserialize)]
 struct ClearParameters {
-    scope: Option<ClearScope>,
+    #[serde(default)]
+    scope: ClearScope,
 }
 
 impl Action for ServiceStats {

@@ -47,7 +47,7 @@ pub(super) fn task(record: &TaskRecord, status_names: &StatusNames, call: &Call)
         "started_at": record.began_ms.map(instant),
         "completed_at": record.ended_ms.map(instant),
         "edited_at": record.edited_ms.map(instant),
-        "expires_at": instant(record.expires_ms()),
+        "expires_at": record.expires_ms().map(instant),
         "processing_time": record.busy_ms().map(seconds),
         "attempt": record.attempt,
         "node": record.node(),

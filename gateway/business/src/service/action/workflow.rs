@@ -320,7 +320,7 @@ fn workflow_json(call: &Call, stored: &StoredWorkflow, run: Option<&TaskRecord>)
         "progress": run.map(|record| record.progress),
         "started_at": run.and_then(|record| record.began_ms).map(view::instant),
         "completed_at": run.and_then(|record| record.ended_ms).map(view::instant),
-        "expires_at": run.map(|record| view::instant(record.expires_ms())),
+        "expires_at": run.and_then(TaskRecord::expires_ms).map(view::instant),
         "attempt": run.map(|record| record.attempt),
         "node": run.and_then(TaskRecord::node),
         "error": run.and_then(|record| view::error(record, call.language)),

@@ -156,7 +156,8 @@ function row(title, note, remove) {
 }
 
 function documentRow({ task_id, title, status, expires_at }) {
-  const note = STATES[status] ?? `${local("kept until", "se guarda hasta el")} ${new Date(expires_at).toLocaleDateString()}`;
+  const expiry = expires_at ? `${local("kept until", "se guarda hasta el")} ${new Date(expires_at).toLocaleDateString()}` : "";
+  const note = STATES[status] ?? expiry;
   return row(make("a", { href: `#${task_id}`, textContent: title }), note, async () => {
     await call(`/tasks/${task_id}`, "DELETE");
     sessionStorage.removeItem(task_id);
