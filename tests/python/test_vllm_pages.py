@@ -8,6 +8,7 @@ from harness import testbed
 from harness.testbed import chain
 from test_vllm_connector import BY_LAYER, compute, load
 from test_vllm_heads import LAYERS, NUMBERS, PAGES, TOKENS, geometry
+from ultrakv import RequestError
 from ultrakv.vllm import _pages
 
 
@@ -21,6 +22,13 @@ def test_the_padding_of_a_page_is_not_stored(node):
         for loaded, written in zip(reader.memories[0].layers(5), writer.memories[0].layers(1), strict=True):
             assert np.array_equal(loaded[:128], written[:128])
             assert written[128:].any() and not loaded[128:].any()
+
+
+@pytest.mark.parametrize("has_heads", [False, True])
+def test_a_layout_with_a_pages_heads_apart_is_refused(has_heads):
+    head_first = geometry(2, "by head") | {"strides": [TOKENS * NUMBERS, PAGES * TOKENS * NUMBERS, NUMBERS, 1]}
+    with pytest.raises(RequestError, match="does not keep a page's bytes together"):
+        _pages.Pages(Memory(head_first).tensors, dict.fromkeys(LAYERS, fake_vllm.Spec()), PAGES, has_heads=has_heads)
 
 
 def by_token(layer, packing):

@@ -137,10 +137,8 @@ def packing_of(config: VllmConfig, group: Group) -> Packing | None:
     if backends != ["CPU_ATTN"]:
         is_known = (_PLAIN_BACKENDS | _LATENT_BACKENDS).issuperset(backends)
         return Packing.PLAIN if is_known else None
-    # The kernels for AMX and for other processors pack tiles.
-    is_tiled = torch.cpu._is_amx_tile_supported() and any(
-        spec.dtype == torch.bfloat16 for spec in specs.values()
-    )
+    # The kernels for AMX and for other processors pack tiles. vLLM chooses by the model's type.
+    is_tiled = torch.cpu._is_amx_tile_supported() and config.model_config.dtype == torch.bfloat16
     return Packing.TRANSPOSED_KEYS if platform.machine() == "x86_64" and not is_tiled else None
 
 

@@ -133,7 +133,8 @@ def _geometry(tensor: torch.Tensor, page_count: int, *, has_heads: bool) -> _Geo
     if rows and has_heads:
         _, heads, tokens, numbers = tensor.shape
         token_stride = tensor.stride()[2] * size
-        if rows == 1 or row_stride == tokens * token_stride:
+        are_heads_adjacent = heads == 1 or tensor.stride()[1] == numbers
+        if are_heads_adjacent and (rows == 1 or row_stride == tokens * token_stride):
             return _Geometry(page_stride, heads * numbers * size, rows * tokens, token_stride)
     detail = "the K/V cache layout does not keep a page's bytes together"
     hint = "set VLLM_KV_CACHE_LAYOUT to LBNHC, LBHNC or BLHNC"

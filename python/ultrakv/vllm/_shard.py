@@ -77,8 +77,6 @@ class Shard:
             pages.packing = packing_of(config, cached[number])
         full = [pages for number, pages in self.groups.items() if cached[number].kind == "full"]
         self._saves_tails = all(pages.packing for pages in full)
-        if not self._saves_tails and any(group.kind == "state" for group in cached.values()):
-            logger.info("UltraKV saves no state inside a block with this attention backend")
         self._parallel = config.parallel_config
         self._declared = {
             number: with_layout(config, pages, cached[number])
@@ -237,6 +235,9 @@ class Shard:
         attachments = save.runs[len(self._components.chains) :]
         runs = [run for run in attachments if self._saves_tails or not run.tail]
         return [it for it in runs if self._heads.writes(self._components.all[it.component].group)]
+
+    def refuses_tail(self, save: Save) -> bool:
+        return not self._saves_tails and any(run.tail for run in save.runs)
 
     def writes(self, save: Save) -> bool:
         return self.is_writer or bool(self._own_attachments(save))

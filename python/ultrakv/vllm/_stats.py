@@ -29,6 +29,7 @@ SKIPS = {
     "saves_given_up": "Saves that were given up, because the engine needed their pages.",
     "saves_skipped_origin": "Saves that were refused, because pages of unknown origin came before.",
     "saves_skipped_media": "Saves that were refused, because two media had one identifier.",
+    "saves_skipped_tail": "States inside a block that this attention backend cannot save.",
     "saves_skipped_fault": "Saves that were refused, because a step of the model failed.",
     "handovers_skipped": "Prefills that were answered before their prompts were stored.",
 }

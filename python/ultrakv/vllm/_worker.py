@@ -145,6 +145,8 @@ class Worker:
 
     def end(self, step: Step) -> None:
         """Takes the step's saves, once the model's work is in its stream."""
+        for _ in filter(self._shard.refuses_tail, step.saves.values()):
+            self._counters.skip("saves_skipped_tail")
         own = {number: save for number, save in step.saves.items() if self._shard.writes(save)}
         for number in step.saves.keys() - own.keys():
             self._report_save(number, step.saves[number].blocks)
