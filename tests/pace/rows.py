@@ -73,11 +73,12 @@ class Row(NamedTuple):
 
 
 def _hybrid(model, tokens_target, ranks=1, **fields):
-    fields = {"page_tokens": model.page_tokens(ranks), "gpu_gb": 20} | fields
+    fields = {"page_tokens": model.page_tokens(ranks), "gpu_gb": 20, "peers": ("selective:cache_aware_32",)} | fields
     return Row(1024, {"sessions": (tokens_target, 1)}, model=model, ranks=ranks, **fields)
 
 
-_KIMI_K3 = _hybrid(KIMI_K3, 0.5, ranks=8, match_tokens=128, scale=576, sessions=436)
+_KIMI_K3 = _hybrid(KIMI_K3, 0.5, ranks=8, match_tokens=128, scale=576, sessions=436, peers=("selective:kv_aware", "selective:cache_aware_32"))
+_GEMMA_3 = _hybrid(GEMMA_3, 0.7, engines=12, page_tokens=64, gpu_gb=40, scale=128, sessions=386)
 ROWS = {
     "steady": Row(1024, {"agents": (0.4, 0.4), "trace": (0.8, 1)}),
     "small": Row(256, {"agents": (1, 1), "trace": (1, 1)}),
@@ -93,5 +94,5 @@ ROWS = {
     "kimi-k3-context": _KIMI_K3._replace(context_ranks=8),
     "qwen3.5": _hybrid(QWEN_3_5, 0.7, ranks=8, engines=4, scale=256, sessions=691),
     "deepseek-v4": _hybrid(DEEPSEEK_V4, 0.7, gpus=8, engines=24, scale=146, sessions=2997),
-    "gemma-3": _hybrid(GEMMA_3, 0.7, engines=12, page_tokens=64, gpu_gb=40, scale=128, sessions=386),
+    "gemma-3": _GEMMA_3._replace(peers=("selective:cache_aware_32", "selective:cache_aware_2")),
 }
