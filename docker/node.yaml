@@ -65,7 +65,7 @@ services:
       # UltraKV at info, libraries at warn, and the cache outcome of each response.
       ULTRAKV_LOG__LEVEL: warn,openraft=off,ultrakv=info,ultrakv_gateway::process=debug
 
-  # The same without a settings file. It keeps users' work across restarts, and when its cache is cleared.
+  # The same without a settings file, and with a disk tier.
   business-with-disk:
     extends:
       service: business

@@ -40,6 +40,7 @@ impl Launched {
             .open(folder.join(LOG))?;
         without_own_variables(&mut command);
         command.args(["start", "--stop-with-stdin"]);
+        command.current_dir(folder);
         configure(&mut command);
         command
             .stdin(Stdio::piped())

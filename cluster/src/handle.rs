@@ -95,15 +95,17 @@ impl ClusterHandle {
         Self::start_in(plan, Folders::default(), node).await
     }
 
-    /// As [`ClusterHandle::start`], and also refuses to start if these folders show that entries are missing.
+    /// As [`ClusterHandle::start`], for a node that keeps its entries and metadata in these folders.
     ///
     /// # Errors
     /// [`ClusterStartError`]; see [`crate::storage::StorageError::of`].
     pub async fn start_in(
         plan: ClusterPlan,
-        folders: Folders,
+        mut folders: Folders,
         node: &Node,
     ) -> Result<Self, ClusterStartError> {
+        let of_tier = node.cache().disk().map(ultrakv_actors::MainFolder::of);
+        folders.main = of_tier.or(folders.main);
         let handle = start::start(plan, folders, node).await?;
         handle.wait_until_settled(ENTER_TIMEOUT).await;
         Ok(handle)
@@ -184,6 +186,7 @@ impl ClusterHandle {
         (self.is_up() || is_drained)
             && view.slots().ownerless() == 0
             && local.services.keys().all(has_domain)
+            && self.inner.stores.disk.changes.are_restored()
     }
 
     /// Returns a client's domain for entries and for opaque blocks, which are always stored losslessly. Different salts never share
@@ -254,9 +257,11 @@ impl ClusterHandle {
             let counts = view.slots().counts().get(&node);
             counts.is_none_or(|it| it.owned + it.following == 0) && view.may_give_up_entries(node)
         };
+        let own_log = self.inner.local.host.log();
+        let lags = |node| node == self.node_id() && own_log.is_some_and(|log| log.is_lagging());
         let has_log = |node| {
             view.entry_log(node)
-                .is_some_and(|log| !log.is_failing || has_given_up(node))
+                .is_some_and(|log| !(log.is_failing || lags(node)) || has_given_up(node))
         };
         // A member reports its log before its shards.
         let mut members = view.members().full();
@@ -270,6 +275,12 @@ impl ClusterHandle {
         } else {
             EntryAck::All
         }
+    }
+
+    /// Whether this node has an entry log.
+    #[must_use]
+    pub fn has_entry_log(&self) -> bool {
+        self.inner.local.host.log().is_some()
     }
 
     /// Whether this node has an entry log that cannot be written, lags, or could not be used after a restart.

@@ -6,6 +6,7 @@
 //! a lost one. It is never on the request path.
 
 mod bootstrap;
+mod changes;
 mod disk;
 mod entry_log;
 mod join;
@@ -341,6 +342,12 @@ impl Reconciler {
             }
         }
         commands.extend(parts.missing_services(view));
+        if commands.is_empty() && !parts.stores.disk.changes.are_restored() {
+            if let Err(error) = parts.stores.restore_changes().await {
+                tracing::debug!(%error, "failed to restore the last run's changes; retrying");
+            }
+            return false;
+        }
         let is_registered = incarnations.iter().all(Option::is_some) && commands.is_empty();
         if is_registered && self.may_be_up(view, me) {
             commands.push(Command::member_state(
@@ -458,14 +465,13 @@ fn drain_reason(lacking: &str) -> String {
 }
 
 impl ReconcilerParts {
-    /// The leader ends the logging for former members. A standalone node saves the tokens that it has revoked.
+    /// The leader ends the logging for former members.
     async fn tend_metadata(&self, view: &View) {
         if self.local.consensus.leader() == Some(self.local.me)
             && let Some(expiry) = view.expire_former_members(self.local.clock.unix().0)
         {
             self.local.propose(vec![expiry]).await;
         }
-        self.stores.save_revocations(view);
     }
 
     /// Returns the commands that register the configured services that the cluster does not have yet.

@@ -126,7 +126,7 @@ impl ClusterStartError {
             Self::Consensus(error) => error.hint(),
             Self::Threads(_) => "raise the thread or memory limit",
             Self::Data { .. } => {
-                "set node.data to a folder with free space, which this user can write and no other node uses"
+                "give --data a folder with free space, which this user can write and no other node uses; or keep nothing with --ephemeral"
             }
             Self::Panicked => "report it with the log",
             Self::Occupied => "start only one cluster per node",
@@ -163,7 +163,7 @@ pub(crate) async fn start(
     let consensus = cluster_view.consensus.clone();
     let proposals = Arc::new(SlotProposals::default());
     let host = entry_host(&plan, node, &network, &proposals, &tenures);
-    let log = open_entry_log(&plan, folders.clone(), node, &consensus, &network).await?;
+    let (plan, log) = open_entry_log(plan, folders.clone(), node, &consensus, &network).await?;
     log.into_iter().for_each(|log| host.set_log(log));
     let (disk, memory) = find_saved(&plan, &folders, node, &consensus)?;
     if !host.admit() {

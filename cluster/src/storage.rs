@@ -12,7 +12,7 @@ use std::{fs, io};
 pub(crate) use check::load;
 pub use commands::{Discarded, NewCluster, Salvaged, discard, force_new_cluster, salvage};
 pub use error::StorageError;
-use ultrakv_actors::{BootId, Damage, Journal, hex_id};
+use ultrakv_actors::{BootId, Damage, Journal, MainFolder, hex_id};
 use ultrakv_cluster_protocol::replica::{Change, LogImage, LogRecord, Record};
 use ultrakv_config::Settings;
 
@@ -20,27 +20,36 @@ use ultrakv_config::Settings;
 #[derive(Clone, Debug, Default)]
 pub struct Folders {
     pub(crate) data: Option<PathBuf>,
-    /// The folder of the disk tier, also while that is off.
-    persistence: Option<PathBuf>,
+    /// The path of the main folder, also on an ephemeral member.
+    pub(crate) persistence: Option<PathBuf>,
+    /// The main folder, once it is open.
+    pub(crate) main: Option<MainFolder>,
 }
 
 impl Folders {
     /// Returns the folders that the settings specify.
     #[must_use]
     pub fn from_settings(settings: &Settings) -> Self {
-        let mut enabled = settings.clone();
-        enabled.persistence.enabled = true;
+        let data = settings.node.data.clone();
         Self {
-            data: settings.node.data.clone(),
-            persistence: enabled.persistence_path(),
+            persistence: data.as_ref().and_then(|_| settings.main_folder()),
+            data,
+            main: None,
         }
+    }
+
+    /// Gives a node without a disk tier the folder for its entries.
+    #[must_use]
+    pub fn with_main(self, main: MainFolder) -> Self {
+        let main = Some(main);
+        Self { main, ..self }
     }
 
     pub(crate) fn marker(&self) -> Marker {
         Marker(self.data.as_ref().map(|data| data.join("entry-log")))
     }
 
-    /// Locks the disk tier's folder, if it has an entry log.
+    /// Locks the main folder, if it has an entry log.
     fn journal(&self) -> io::Result<Option<Journal>> {
         self.persistence.as_deref().map_or(Ok(None), Journal::open)
     }

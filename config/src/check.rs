@@ -21,10 +21,29 @@ pub(crate) fn check(loaded: &Loaded, policies: &[&'static str]) -> Vec<Problem> 
     check_cache(loaded, &mut problems);
     policy::check(loaded, policies, &mut problems);
     check_listeners(loaded, &mut problems);
+    check_ephemeral(loaded, &mut problems);
     encoding::check(loaded, &mut problems);
     cluster::check(loaded, &mut problems);
     outbound::check(loaded, &mut problems);
     problems
+}
+
+fn check_ephemeral(loaded: &Loaded, problems: &mut Vec<Problem>) {
+    let settings = &loaded.settings;
+    let lifecycle = settings.lifecycle();
+    let keeps_data = settings.node.data.is_some() && !settings.cluster.is_member();
+    let keepers = [
+        ("node.data", keeps_data),
+        ("persistence.enabled", settings.persistence.enabled),
+        ("cache.memory_path", lifecycle.memory_path.is_some()),
+    ];
+    for (key, keeps) in keepers {
+        if keeps && lifecycle.ephemeral {
+            let reason = "cannot be used with --ephemeral, which keeps nothing".to_owned();
+            let hint = "remove one of the two";
+            problems.push(problem(loaded, key, "config.contradiction", reason, hint));
+        }
+    }
 }
 
 /// Checks a service's own strategy against the current settings. Returns the first problem, if any.

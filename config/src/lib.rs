@@ -12,6 +12,7 @@ mod address;
 mod check;
 mod dotenv;
 mod environment;
+mod folders;
 mod key;
 mod load;
 pub mod memory;
@@ -32,6 +33,7 @@ mod value;
 mod yaml;
 
 pub use environment::{COMMAND_LINE_VARIABLES, is_prefixed};
+pub use folders::TIER_SKIPPED_FILE;
 pub use load::{load, load_unchecked, load_within};
 pub use plan::{Binds, Plan, PlanRequest, PlanRow, PlanWarning, Shape, plan};
 pub use problem::{ConfigError, Origin, Problem, Warning};

@@ -1,6 +1,6 @@
 //! Resolves the given values into settings: applies precedence, derives dependent defaults and reports conflicts.
 //!
-//! It is deterministic, and reads no files or variables.
+//! It reads no variables, and only [`crate::folders`] looks at files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,6 +85,7 @@ pub(crate) fn settle(collector: &mut Collector) -> Loaded {
     derive_budgets(&mut loaded, collector.memory_limit_bytes);
     derive(&mut loaded);
     crate::address::derive(&mut loaded);
+    crate::folders::derive(&mut loaded);
     let chosen = collector
         .given
         .iter()
@@ -357,20 +358,6 @@ fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
     }
 }
 
-/// Whether `node.data`, which was set at `origin`, is meant to keep work. A member and a memory folder need it for their own sake.
-fn data_asks_for_persistence(settings: &Settings, origin: Option<&Origin>) -> bool {
-    if settings.node.data.is_none() {
-        return false;
-    }
-    let has_services = settings.service_doors.open;
-    if settings.cluster.certs.is_none() {
-        return has_services || settings.lifecycle().memory_path.is_none();
-    }
-    // A deployment that sets `node.data` in a file or a variable has sized that disk for metadata.
-    let is_flag = matches!(origin, Some(Origin::Flag { name }) if name == "--data");
-    has_services && is_flag && !settings.membership().blocks_only
-}
-
 /// Derives the defaults that depend on explicitly set values.
 fn derive(loaded: &mut Loaded) {
     let cache = &mut loaded.settings.cache;
@@ -380,10 +367,6 @@ fn derive(loaded: &mut Loaded) {
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
     }
     let settings = &mut loaded.settings;
-    if !is_set("persistence.enabled") {
-        settings.persistence.enabled |=
-            data_asks_for_persistence(settings, loaded.origins.get("node.data"));
-    }
     if !is_set("limits.upload_bytes_max") && is_set("limits.body_bytes_max") {
         settings.limits.upload_bytes_max = settings.limits.body_bytes_max;
     }

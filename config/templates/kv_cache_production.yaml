@@ -21,7 +21,7 @@ kv_cache:
   # Lossy, within each service's error_max.
   use_quantization: false
 
-  # Evicted blocks go to disk, and blocks and entries outlast a restart.
+  # Evicted blocks go to disk, and outlast a restart.
   enable_persistence: true
 
   # Copy blocks from other nodes before requests need them.

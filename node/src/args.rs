@@ -190,9 +190,12 @@ pub(crate) struct SettingsArguments {
     /// Directory from `ultrakv certs node`; enables clustering [setting cluster.certs].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) certs: Option<String>,
-    /// Directory for cluster metadata, and for the data that outlasts a restart [setting node.data].
+    /// Directory for what outlasts a restart. Default: ultrakv-data [setting node.data].
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data: Option<String>,
+    /// Keep nothing: every start is empty [setting node.ephemeral].
+    #[arg(long)]
+    pub(crate) ephemeral: bool,
     /// Where peers reach this node, such as 10.0.0.2:7802. Its other ports and its name follow [setting cluster.address].
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) address: Option<String>,
@@ -223,8 +226,8 @@ Examples:
   ultrakv start
   ultrakv start --config kv.yaml --env-file production.env
   ultrakv start --http 127.0.0.1:0 --admin 127.0.0.1:0 --announce /run/ultrakv.json
-  ultrakv start --nodes 3     a temporary cluster on this machine
-  ultrakv start --services --data ultrakv-data --model http://127.0.0.1:8080    with the six business services
+  ultrakv start --nodes 3     a cluster on this machine
+  ultrakv start --services --model http://127.0.0.1:8080    with the six business services
 
 The first node of a cluster, and each further one:
   ultrakv start --certs node-1 --data data --address 10.0.0.1:7802 --found
@@ -241,7 +244,7 @@ pub(crate) struct StartArguments {
     /// Once ready, write the node's addresses, process id and node id to this JSON file.
     #[arg(long, value_name = "FILE")]
     pub(crate) announce: Option<PathBuf>,
-    /// Run a cluster of so many nodes on this machine, which is temporary without --data. Each node's ports are at least 10 above the previous one's.
+    /// Run a cluster of so many nodes on this machine, by default in the folder ultrakv-nodes. Each node's ports are at least 10 above the previous one's.
     #[arg(
         long,
         value_name = "N",

@@ -1,6 +1,6 @@
 //! Node startup, in dependency order: settings, log, addresses, disk, GPUs, model, memory, actors, cluster, listeners.
 //!
-//! Addresses are bound first, and a member's certificates, ports and directories are checked, so that errors are reported
+//! Addresses are bound first, and the folders and a member's certificates and ports are checked, so that errors are reported
 //! before the model loads. No request is accepted until everything behind the listeners works.
 
 use std::path::Path;
@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use ultrakv_actors::{
-    Clock, Disk, DiskError, Gpus, MemoryFolder, MemoryFolderError, Node, NodePlan, buffer_limit,
+    Clock, Disk, DiskError, Gpus, MainFolder, MemoryFolder, MemoryFolderError, Node, NodePlan,
+    buffer_limit,
 };
 use ultrakv_base::to_usize;
 use ultrakv_cache::Dtype;
@@ -48,7 +49,7 @@ pub(crate) async fn boot(
     cluster_plan
         .check(&clock)
         .map_err(|error| cluster_failure(&error))?;
-    let disk = disk(&loaded.settings, &clock)?;
+    let (folders, disk) = open_folders(&loaded.settings, &clock)?;
     let gpus = gpus(&mut loaded).await;
     let engine = model(&loaded.settings).await?;
     let held = with_encoder(held, &loaded.settings).await?;
@@ -75,7 +76,7 @@ pub(crate) async fn boot(
 
     let mut plan = plan(&settings, engine.as_ref())?;
     plan.clock = clock.clone();
-    let (node, cluster) = start_actors(&settings, plan, cluster_plan, disk, gpus).await?;
+    let (node, cluster) = start_actors(&settings, plan, cluster_plan, folders, disk, gpus).await?;
 
     let parts = GatewayParts {
         node: node.clone(),
@@ -104,6 +105,7 @@ async fn start_actors(
     settings: &Settings,
     mut plan: NodePlan,
     cluster_plan: ClusterPlan,
+    folders: Folders,
     disk: Option<Disk>,
     gpus: Gpus,
 ) -> Result<(Node, ClusterHandle), Failure> {
@@ -133,7 +135,7 @@ async fn start_actors(
         reports,
         ..cluster_plan
     };
-    let cluster = ClusterHandle::start_in(plan, Folders::from_settings(settings), &node)
+    let cluster = ClusterHandle::start_in(plan, folders, &node)
         .await
         .map_err(|error| cluster_failure(&error))?;
     Ok((node, cluster))
@@ -156,27 +158,36 @@ fn log_warning(warning: &Warning) {
     tracing::warn!(code, key, %origin, "{message}");
 }
 
-/// Opens the disk tier. A main folder that cannot be used stops the start, because it may hold entries.
-fn disk(settings: &Settings, clock: &Clock) -> Result<Option<Disk>, Failure> {
-    let Some(path) = settings.persistence_path() else {
-        return Ok(None);
+/// Opens the folder of the entries, with the disk tier if there is one. A folder that cannot be used stops the start.
+fn open_folders(settings: &Settings, clock: &Clock) -> Result<(Folders, Option<Disk>), Failure> {
+    let folders = Folders::from_settings(settings);
+    folders.check().map_err(|error| cluster_failure(&error))?;
+    let path = settings.main_folder();
+    let Some(path) = path.filter(|_| !settings.lifecycle().ephemeral) else {
+        return Ok((folders, None));
     };
-    let folder = path.display();
-    match Disk::from_settings(&path, &settings.persistence, settings.cache.bytes_max, clock.clone()) {
-        Ok(disk) => Ok(Some(disk)),
-        Err(error @ DiskError::SameFolder { .. }) => {
-            Err(Failure::caused("opening persistence.block_paths", &error)
-                .code("persistence_unavailable")
-                .hint("list one folder on each disk"))
-        }
-        Err(error @ DiskError::Newer { .. }) => {
-            Err(Failure::caused(&format!("opening {folder}"), &error)
-                .code("persistence_newer")
-                .hint("run the newer binary again, or set persistence.path to an empty folder"))
-        }
-        Err(error) => Err(Failure::caused(&format!("opening {folder}"), &error)
+    let failure = |error| folder_failure(&path, &error);
+    if !settings.persistence.enabled {
+        let main = MainFolder::open(&path, clock.clone()).map_err(failure)?;
+        return Ok((folders.with_main(main), None));
+    }
+    let bytes_max = settings.cache.bytes_max;
+    let disk = Disk::from_settings(&path, &settings.persistence, bytes_max, clock.clone());
+    Ok((folders, Some(disk.map_err(failure)?)))
+}
+
+fn folder_failure(path: &Path, error: &DiskError) -> Failure {
+    let opening = format!("opening {}", path.display());
+    match error {
+        DiskError::SameFolder { .. } => Failure::caused("opening persistence.block_paths", error)
             .code("persistence_unavailable")
-            .hint("stop the node that uses the folder, free space or make it writable for this user, or correct persistence.path")),
+            .hint("list one folder on each disk"),
+        DiskError::Newer { .. } => Failure::caused(&opening, error)
+            .code("persistence_newer")
+            .hint("run the newer binary again, or set persistence.path to an empty folder"),
+        _ => Failure::caused(&opening, error)
+            .code("persistence_unavailable")
+            .hint("stop the node that uses the folder, or make it writable for this user; or name another with --data or persistence.path; or keep nothing with --ephemeral"),
     }
 }
 

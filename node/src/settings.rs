@@ -154,6 +154,7 @@ fn flags(arguments: &SettingsArguments) -> Result<Vec<FlagValue>, Failure> {
     }
     let join = (!arguments.join.is_empty()).then(|| arguments.join.join(","));
     let found = arguments.found.then(|| "true".to_owned());
+    let ephemeral = arguments.ephemeral.then(|| "true".to_owned());
     let services = arguments.services.then(|| "true".to_owned());
     let url = server_url(arguments).map(str::to_owned);
     let folder = arguments.model.clone().filter(|_| url.is_none());
@@ -173,6 +174,7 @@ fn flags(arguments: &SettingsArguments) -> Result<Vec<FlagValue>, Failure> {
         ),
         ("cluster.certs", &arguments.certs, "--certs"),
         ("node.data", &arguments.data, "--data"),
+        ("node.ephemeral", &ephemeral, "--ephemeral"),
         ("cluster.address", &arguments.address, "--address"),
         ("cluster.join", &join, "--join"),
         ("cluster.found", &found, "--found"),

@@ -86,22 +86,43 @@ pub(crate) async fn close(
     }
 }
 
-/// Stops a node that cannot go on. It hands nothing over, and the others take over when it stops responding.
-pub(crate) async fn abandon(running: Running) {
-    let cluster = &running.cluster;
-    running.gateway.announce_stop();
-    stop_serving(running.gateway, cluster, ABANDON_WITHIN).await;
+/// Stops a node that cannot go on. It hands nothing over, and the others take over when it stops responding. It saves as at a clean stop.
+pub(crate) async fn abandon(running: Running, grace: Grace) {
+    let Running {
+        gateway,
+        cluster,
+        node,
+        clock,
+    } = running;
+    gateway.announce_stop();
+    let saves = match node.cache().disk() {
+        Some(_) => grace.finish,
+        None => Duration::ZERO,
+    };
+    let (closing, deadlines) = watch::channel(clock.deadline(saves));
+    let close = async {
+        stop_serving(gateway, &cluster, ABANDON_WITHIN, saves).await;
+        drop(closing);
+    };
+    tokio::join!(close, save_blocks(node.cache(), deadlines, &clock));
     cluster.stop_node(ACTORS_WITHIN).await;
 }
 
 /// Finishes the requests `within` this time, seals the memory folder and syncs the entry log. Returns whether all requests finished.
-async fn stop_serving(gateway: Gateway, cluster: &ClusterHandle, within: Duration) -> bool {
+/// The process must end soon after that, or after the time that `saves` its blocks.
+async fn stop_serving(
+    gateway: Gateway,
+    cluster: &ClusterHandle,
+    within: Duration,
+    saves: Duration,
+) -> bool {
     let clock = cluster.clock();
     let disks_deadline = clock.deadline(within + DISKS_AFTER);
+    let last_deadline = clock.deadline(saves.max(within + DISKS_AFTER));
     let close = gateway.shutdown(clock.deadline(within));
     let finished = timeout(within + GATEWAY_AFTER, close).await;
     cluster.shut_down(disks_deadline).await;
-    exit::at_the_latest(clock.remaining(disks_deadline) + ACTORS_WITHIN + EXIT_WITHIN);
+    exit::at_the_latest(clock.remaining(last_deadline) + ACTORS_WITHIN + EXIT_WITHIN);
     finished.unwrap_or(false)
 }
 
@@ -121,17 +142,11 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
         // Load balancers keep sending requests here until they have polled `/readyz` again.
         notice.await;
         closing.send_replace(clock.deadline(grace.finish));
-        let finished = stop_serving(gateway, &cluster, grace.finish).await;
+        let finished = stop_serving(gateway, &cluster, grace.finish, grace.finish).await;
         drop(closing);
         finished
     };
-    let (finished, flushed) = tokio::join!(close, flush(node.cache(), deadlines, &clock));
-    if let Err(error) = flushed {
-        tracing::warn!(
-            code = "flush_incomplete", %error,
-            "not every block in memory was written to disk; raise limits.shutdown_timeout, or set cache.memory_path"
-        );
-    }
+    let (finished, ()) = tokio::join!(close, save_blocks(node.cache(), deadlines, &clock));
     let clean = cluster.stop_node(ACTORS_WITHIN).await;
     let seconds = stopwatch.elapsed().as_secs_f64();
     if finished && clean {
@@ -168,7 +183,7 @@ async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
             );
         }
     } else if aside.kept > 0 && cluster.status().members.len() > 1 {
-        let fate = if cluster.cache().disk().is_none() || cluster.is_entry_log_failing() {
+        let fate = if !cluster.has_entry_log() || cluster.is_entry_log_failing() {
             "are lost"
         } else {
             "are unavailable until it restarts"
@@ -177,6 +192,15 @@ async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
             code = "slots_not_handed_over",
             kept = aside.kept,
             "no other member is up to take this node's slots: entries that only it holds {fate}"
+        );
+    }
+}
+
+async fn save_blocks(cache: CacheHandle, deadlines: watch::Receiver<Deadline>, clock: &Clock) {
+    if let Err(error) = flush(cache, deadlines, clock).await {
+        tracing::warn!(
+            code = "flush_incomplete", %error,
+            "not every block in memory was written to disk; raise limits.shutdown_timeout, or set cache.memory_path"
         );
     }
 }

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import http.client
 import json
+import os
 import pathlib
 import shutil
 import socket
@@ -23,6 +24,9 @@ from .errors import EngineError
 _STOP_SECONDS = 60
 _POLL_SECONDS = 0.05
 _LOG_CHARACTERS = 1000
+_KEEPING_VARIABLES = frozenset(
+    {"KV_CACHE_ENABLE_PERSISTENCE", "ULTRAKV_PERSISTENCE__ENABLED", "ULTRAKV_NODE__DATA", "ULTRAKV_CACHE__MEMORY_PATH"}
+)
 
 
 def find_binary() -> str | None:
@@ -55,9 +59,13 @@ class PrivateNode:
         settings = folder / "settings.yaml"
         announce = folder / "announce.json"
         log = folder / "log"
+        if config.enable_persistence and config.persistence_path is None:
+            config = dataclasses.replace(config, persistence_path="cache_data")
         config.save(settings)
         command = [binary, "start", "--stop-with-stdin", "--config", str(settings), "--announce", str(announce)]
         command += ["--http", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--log-format", "text", "--log-level", "error"]
+        if not config.enable_persistence and _KEEPING_VARIABLES.isdisjoint(os.environ):
+            command.append("--ephemeral")
         with log.open("wb") as errors:
             # In a session of its own, so that Ctrl-C in a notebook or a shell does not stop it.
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors, start_new_session=True)

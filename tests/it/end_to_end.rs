@@ -288,13 +288,31 @@ fn commands_report_errors_and_exit_as_documented() {
         &["token"],
     );
     assert_output(
-        &["start", "--http", any, "--admin", any, "--model", &broken],
+        &[
+            "start",
+            "--http",
+            any,
+            "--admin",
+            any,
+            "--ephemeral",
+            "--model",
+            &broken,
+        ],
         1,
         &["config.json"],
     );
     let nowhere = "/nowhere/at/all";
     assert_output(
-        &["start", "--http", any, "--admin", any, "--model", nowhere],
+        &[
+            "start",
+            "--http",
+            any,
+            "--admin",
+            any,
+            "--ephemeral",
+            "--model",
+            nowhere,
+        ],
         1,
         &[nowhere],
     );
@@ -508,7 +526,10 @@ fn a_member_is_started_with_all_it_needs_or_not_at_all() {
     let start = |arguments: &[&str], expected: &[&str]| {
         assert_output(&[&["start"], arguments].concat(), 2, expected);
     };
-    start(&["--certs", "c"], &["cluster.certs", "needs node.data"]);
+    start(
+        &["--certs", "c", "--ephemeral"],
+        &["cluster.certs", "needs node.data"],
+    );
     start(
         &["--join", "node-1:7802"],
         &["cluster.join", "needs cluster.certs"],

@@ -129,6 +129,6 @@ def test_a_restore_revives_no_token_of_an_earlier_run(binary, tmp_path):
         backups.backup(binary, "create", tmp_path / "backup", node=node)
         common.output(binary, "token", "revoke", "revoked", "--admin", node.admin)
         persistence.restart(node)
-        assert backups.backup(binary, "restore", tmp_path / "backup", node=node)["restored"]["tokens"] == 1
+        assert backups.backup(binary, "restore", tmp_path / "backup", node=node)["restored"]["tokens"] == 0
         listed = common.output(binary, "token", "list", "--admin", node.admin)
         assert "kept" in listed and "revoked" not in listed

@@ -126,13 +126,10 @@ def test_a_start_with_wrong_settings_is_refused_and_loses_nothing(start, tmp_pat
     put(node, "key", b"value", "durable")
     assert refused_start(node) == "persistence_unavailable"
     persistence.stop(node)
-    assert refused_start(node, "persistence.enabled=false") == "entry_log_disabled"
     assert refused_start(node, f"persistence.path={tmp_path / 'unmounted'}") == "entry_log_missing"
     assert refused_start(node, "services.durable.share_group=other") == "entry_log_unused"
-    with pytest.raises(SystemExit, match=r"entry_log_unused.*service durable"):
-        start(services={})
-    with pytest.raises(SystemExit, match="entry_log_disabled"):
-        start(persistence={"path": str(tmp_path)})
+    for sections in ({"services": {}}, {"persistence": {"path": str(tmp_path), "enabled": False}}):
+        persistence.stop(start(**sections))
     persistence.start(node)
     assert get(node, "key", "durable") == b"value"
 
@@ -170,7 +167,7 @@ def test_a_node_whose_log_fails_serves_from_memory_reports_it_and_recovers(start
     def health():
         return json.loads(node.get("/api/v1/kv-cache/health")[1])["components"]["persistence"]
 
-    put(node, "early", b"value")
+    assert json.loads(call(node, "PUT", "early", b"value")[1])["ack"] == "all"
     assert refusal(call(node, "PUT", "late?ack=disk", b"value")) == (507, "entry_disk_unavailable")
     assert health() == "unhealthy"
     checks = json.loads(node.get("/readyz?verbose", "admin")[1])["checks"]
@@ -182,7 +179,8 @@ def test_a_node_whose_log_fails_serves_from_memory_reports_it_and_recovers(start
     assert (get(node, "early"), get(node, "late")) == (b"value", b"value")
 
 
-def test_ack_disk_is_refused_where_it_cannot_be_kept(node):
+def test_ack_disk_is_refused_where_it_cannot_be_kept(start):
+    node = start(node={"ephemeral": True}, persistence={})
     assert refusal(call(node, "PUT", "refused?ack=disk", b"value")) == (507, "entry_disk_unavailable")
     assert refusal(call(node, "PUT", "refused?ack=disk&class=cached", b"value")) == (400, "ack_invalid")
     assert get(node, "refused") is None

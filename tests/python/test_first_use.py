@@ -7,7 +7,7 @@ import re
 import zipfile
 
 import pytest
-from harness import launcher, testbed, workflows
+from harness import testbed, workflows
 from harness.services import AGENTS, BUL, FREE_PORTS, SETTINGS, Services
 from model_server import stream
 
@@ -81,8 +81,8 @@ def test_work_keeps_its_retention_and_its_folder_through_other_flags(binary, mod
     arguments = ["--model", model.url, "--data", tmp_path]
     with testbed.start_node(binary, SETTINGS | {"cache": {"work_retention": "90d"}}, arguments=arguments) as node:
         first = Services.of(node).document({"query": "Write to Ana"})
-    refusal = launcher.refusal(binary, *FREE_PORTS[:2], *arguments, code=1)
-    assert ("--services" in refusal, re.search("discard|clear|give up", refusal)) == (True, None)
+    with testbed.start_node(binary, arguments=arguments) as node:
+        assert set(node.doors) == {"http", "admin"}
     with testbed.start_node(binary, SETTINGS, arguments=arguments) as node:
         services = Services.of(node)
         assert days_left(services.json(f"{BUL}/tasks/{first['task_id']}")) == 89

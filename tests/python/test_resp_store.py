@@ -123,8 +123,9 @@ def test_mset_that_does_not_fit_writes_nothing(binary):
         assert client.dbsize() == 0
 
 
-def test_a_large_value_with_ack_disk_is_refused_without_a_disk(served):
-    assert Api(served).call("PUT", "/v1/kv/entries/large?parts=true&ack=disk", bytes(2 * MIB))[0] == 507
+def test_a_large_value_with_ack_disk_is_refused_without_a_disk(binary):
+    with resp.start_node(binary, resp.IN_MEMORY) as node:
+        assert Api(node).call("PUT", "/v1/kv/entries/large?parts=true&ack=disk", bytes(2 * MIB))[0] == 507
 
 
 def test_a_failover_brings_back_no_key_that_was_flushed_or_deleted(binary):

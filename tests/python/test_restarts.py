@@ -94,7 +94,7 @@ def test_failed_starts_a_larger_budget_and_a_new_disk_lose_nothing(stopped, tmp_
     for _ in range(2):
         start_with(stopped, "cache.bytes_max=16MiB", "cache.policy=lru", "persistence.enabled=true")
         assert whole(stopped, TEN) == 10
-        assert refused_start(stopped, f"node.data={tmp_path}/other") == "memory_path_unavailable"
+        assert refused_start(stopped, f"persistence.path={tmp_path}/other") == "memory_path_unavailable"
         stop(stopped)
 
 

@@ -99,16 +99,19 @@ def test_a_member_starts_with_what_a_full_disk_left_of_a_snapshot(binary):
         wait_until(lambda: Api(node).entry("GET", "key") == (200, b"value"), "the entry")
 
 
-def test_a_forgotten_member_exits_and_joins_again_after_a_restart(binary):
-    settings = {"cluster": {"repair_delay": "1s", "forget_after": "10s"}}
+def test_a_forgotten_member_saves_its_blocks_exits_and_joins_again_after_a_restart(binary):
+    settings = persistence.settings(16 * MIB, 32 * MIB) | {"cluster": {"repair_delay": "1s", "forget_after": "10s"}}
+    names = [f"block-{number}" for number in range(60)]
     with testbed.start_cluster(binary, 3, settings) as cluster:
-        away = cluster.nodes[2]
+        first, _, away = map(persistence.loaded, cluster.nodes)
+        Api(first).store(names)
         with testbed.paused(away):
             wait_until(lambda: slots_of(cluster, away) is None, "the member to be forgotten")
         assert away.process.wait(120) == 1
         assert "removed this node" in away.log.read_text()
         away.start()
         wait_until(lambda: slots_of(cluster, away), "it to get slots again", 120)
+        wait_until(lambda: len(Api(first).read(names)) == len(names), "all blocks")
 
 
 def test_a_drain_without_the_disk_tier_moves_memory_and_kept_prompts(binary, connect):

@@ -95,7 +95,7 @@ def test_a_log_that_nobody_reads_does_not_hold_up_the_stop(node, folder):
 def test_a_start_that_cannot_be_announced_keeps_the_memory(binary, node):
     stop(node)
     flags = [*persistence.settings_flags(node), "--announce", "/proc/ultrakv/announce"]
-    assert "writing the announce file" in launcher.refusal(binary, *flags, code=1)
+    assert "writing the announce file" in launcher.refusal(binary, *flags, code=1, cwd=node.folder.name)
     node.start()
     assert whole(node, TEN) == 10
 

@@ -11,6 +11,7 @@
 
 mod actor;
 mod delete;
+mod main_folder;
 mod meters;
 mod open;
 mod read;
@@ -26,11 +27,12 @@ use tokio::sync::watch;
 use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, RankedBlock, UserMark};
 use ultrakv_config::PersistenceSettings;
 use ultrakv_disk::{
-    Deletion, Journal, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
+    Deletion, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
 };
 
 use actor::FolderPort;
 pub(crate) use actor::PersistenceActor;
+pub use main_folder::MainFolder;
 pub(crate) use read::DiskBlock;
 
 use crate::clock::{Clock, Deadline};
@@ -291,24 +293,6 @@ impl Disk {
         self.until(deadline, is_loaded.wait_for(|is| *is))
             .await
             .map(drop)
-    }
-
-    /// Returns the journal, the file that holds the log of entries. Only one journal may be in use.
-    #[must_use]
-    pub fn journal(&self) -> Journal {
-        self.store().get(0).journal()
-    }
-
-    /// Returns the state that [`Disk::save_state`] saved before the node restarted. Does blocking I/O.
-    #[must_use]
-    pub fn saved_state(&self) -> Option<Vec<u8>> {
-        self.store().get(0).saved_state()
-    }
-
-    /// Saves a small state for the node's next start. Returns whether that start is guaranteed not to read an older state.
-    pub async fn save_state(&self, state: Vec<u8>, deadline: Deadline) -> bool {
-        let save = move |store: &Store| store.save_state(&state).is_ok();
-        self.inner.main.run(deadline, save).await == Ok(true)
     }
 
     pub(crate) fn retention(&self) -> Arc<Retention> {

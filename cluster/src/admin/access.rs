@@ -2,8 +2,6 @@
 //!
 //! A change is in effect on every node when it is acknowledged, and a token lookup never trusts metadata older than its lease.
 //! Only token digests are handled here, and limits are enforced elsewhere.
-//!
-//! A single-node cluster without a data folder keeps tokens and quotas in memory, like all its metadata, and loses them on exit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,6 +62,9 @@ pub enum AccessError {
         /// The nodes that have not confirmed the change.
         waiting: Vec<NodeId>,
     },
+    /// A standalone node has applied the change, but its disk does not have it.
+    #[error("the change is in effect, but could not be saved for the next start")]
+    Unsaved,
 }
 
 fn names(nodes: &[NodeId]) -> String {
@@ -79,6 +80,7 @@ impl AccessError {
             Self::Refused(refusal) => refusal.code(),
             Self::Unordered(error) => error.code(),
             Self::Unconfirmed { .. } => "access_unconfirmed",
+            Self::Unsaved => "change_unsaved",
         }
     }
 
@@ -91,11 +93,23 @@ impl AccessError {
             Self::Unconfirmed { .. } => {
                 "repeat the request to confirm the change, which is safe; a node that is cut off accepts no token after 5 s"
             }
+            Self::Unsaved => {
+                "check the disk of node.data and persistence.path, and repeat the request"
+            }
         }
     }
 }
 
 impl ClusterHandle {
+    /// Makes the committed changes of tokens, pins, quotas and strategies outlast this run.
+    ///
+    /// # Errors
+    /// [`AccessError::Unsaved`].
+    pub async fn save_changes(&self, deadline: Deadline) -> Result<(), AccessError> {
+        let is_saved = self.inner.stores.save_changes(deadline).await;
+        is_saved.then_some(()).ok_or(AccessError::Unsaved)
+    }
+
     /// Looks up a token's status. The lookup is local and cheap enough for every request.
     #[must_use]
     pub fn token(&self, digest: &TokenDigest) -> TokenStatus {
@@ -229,6 +243,7 @@ impl ClusterHandle {
             let outcomes = consensus.propose(vec![command], deadline).await?;
             match outcomes.into_iter().next() {
                 Some(Outcome::Applied(done)) => {
+                    self.save_changes(deadline).await?;
                     return Ok((done, consensus.read_point(deadline).await?));
                 }
                 Some(Outcome::Refused(refusal)) => return Err(refusal.into()),

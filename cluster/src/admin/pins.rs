@@ -88,6 +88,7 @@ impl ClusterHandle {
             };
             outcomes.push(outcome);
         }
+        self.save_changes(deadline).await?;
         Ok(outcomes)
     }
 
@@ -134,6 +135,7 @@ impl ClusterHandle {
         let addresses: Vec<BlockAddress> = keys.iter().map(address).collect();
         let blocks = &self.inner.blocks;
         blocks.pin(domain, &addresses, Pin::None, deadline).await?;
+        self.save_changes(deadline).await?;
         Ok(unpinned)
     }
 

@@ -182,7 +182,7 @@ impl Failover {
 /// Which of this node's data survives a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Persistence {
-    /// Whether this node writes blocks and entries to disk.
+    /// Whether this node writes its entries to disk.
     pub durable: bool,
     /// An explanation of which data survives a restart, for operators.
     pub detail: &'static str,
@@ -198,6 +198,10 @@ impl Persistence {
         durable: true,
         detail: "domain secrets, kept entries and evicted blocks are on disk, and a clean stop writes the \
                  other blocks",
+    };
+    const ENTRIES: Self = Self {
+        durable: true,
+        detail: "domain secrets and kept entries are on disk; blocks live in memory",
     };
     const METADATA: Self = Self {
         durable: false,
@@ -273,6 +277,7 @@ impl ClusterHandle {
             failover: Failover::of(raft.voters.len(), counts.values()),
             persistence: match (local.cache.disk(), &inner.plan.member) {
                 (Some(_), _) => Persistence::DISK,
+                (None, _) if self.has_entry_log() => Persistence::ENTRIES,
                 (None, Some(_)) => Persistence::METADATA,
                 (None, None) => Persistence::NONE,
             },

@@ -66,7 +66,8 @@ impl ClusterHandle {
             strategy: choice.map(|(strategy, _)| strategy.name().to_owned()),
             options: choice.map(|(_, options)| options).unwrap_or_default(),
         };
-        self.commit_command(command, deadline).await
+        self.commit_command(command, deadline).await?;
+        Ok(self.save_changes(deadline).await?)
     }
 
     /// Returns this node's most recently set cache budget.

@@ -382,6 +382,8 @@ impl ClusterHandle {
                 .try_for_each(applied)
                 .map_err(incomplete)?;
         }
+        let saved = self.save_changes(self.request_deadline());
+        saved.await.map_err(incomplete)?;
         let mut domains = Vec::new();
         for restored in &plan.domains {
             let Some((sharing, generation)) = restored else {

@@ -213,6 +213,7 @@ impl Stores {
 
     async fn start_disk(self: Arc<Self>) {
         let Some(disk) = self.local.cache.disk() else {
+            self.save_disk_state(Deadline::NEVER).await;
             return;
         };
         while !disk.read_indexes().await {
@@ -247,7 +248,7 @@ impl Stores {
         }
         if is_kept {
             self.note_overflow(LostStore::Disk, view, &records.backlog.overflowed);
-        } else if let Some(reason) = self.disk.loss() {
+        } else if let Some(reason) = self.disk.loss(disk) {
             self.local.cache.note_lost_cache(LostStore::Disk, reason);
         }
         self.local.cache.release_deleted(records.deletions).await;

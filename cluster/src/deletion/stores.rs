@@ -21,8 +21,6 @@ pub(crate) struct Stores {
     /// What this node saved in them before it last stopped.
     pub(crate) disk: FoundDisk,
     pub(crate) memory: FoundMemory,
-    /// Held while the disk tier's state file is saved, so that saves stay in order.
-    pub(crate) saving: tokio::sync::Mutex<()>,
     pub(crate) replay: Replay,
     pub(crate) erased: Arc<Erased>,
     /// The log index up to which the reconciler has applied the metadata, and so opened its domains.
@@ -75,7 +73,6 @@ impl Stores {
             local: Arc::clone(local),
             disk,
             memory,
-            saving: tokio::sync::Mutex::default(),
             replay: Replay::default(),
             erased: Arc::default(),
             published_index,

@@ -1,23 +1,25 @@
 //! Keeps this node's disk tier consistent with the metadata: it is loaded only once the node knows which domains exist and which
 //! deletions it missed.
 //!
-//! A node without a cluster keeps its metadata in memory, so it saves its domains' secrets beside the blocks.
+//! A node without a cluster keeps its metadata in memory, so it saves its domains' secrets beside its entries.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::internal::LossReason;
-use ultrakv_actors::{CacheHandle, Deadline, Disk, MemoryFolder};
+use ultrakv_actors::{CacheHandle, Deadline, Disk, MainFolder, MemoryFolder};
 use ultrakv_cluster_protocol::metadata::internal::{Cursor, RevokedTokens, UserErasures};
-use ultrakv_cluster_protocol::metadata::{ErasedUsers, KeySource, Secret, Sharing, View};
+use ultrakv_cluster_protocol::metadata::{Command, ErasedUsers, KeySource, Secret, Sharing, View};
+use ultrakv_config::TIER_SKIPPED_FILE;
 use ultrakv_wire::{BootId, DomainTag};
 
 use super::FoundMemory;
+use super::changes::EarlierChanges;
+use crate::ClusterPlan;
 use crate::deletion::stores::{Stores, saved_cursor};
 
 /// How long a reconciliation pass waits for the domains' secrets to be saved.
@@ -25,11 +27,9 @@ const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file in a member's data folder that holds the id that ties the folder to its disk tier.
 const TOKEN_FILE: &str = "disk-token";
-/// An empty file in a standalone node's data folder, from a run without the disk tier until that has been emptied.
-const SKIPPED_FILE: &str = "disk-skipped";
 
-/// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`], [`ErasedUsers`] and
-/// [`Withdrawn`] follow as further values, which earlier releases ignore. The path of its memory folder, if any, comes last.
+/// The contents of the state file, as MessagePack. A standalone node's [`ShareGroups`], [`ErasedUsers`], [`Withdrawn`] and the
+/// commands of its changes follow as further values, which earlier releases ignore. The path of its memory folder, if any, comes last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
     /// The random id that ties the disk tier to a member's data folder; `None` on a standalone node.
@@ -51,28 +51,29 @@ pub(crate) struct Withdrawn {
     pub(crate) tokens: RevokedTokens,
 }
 
-/// The disk tier's state as found at startup.
+/// The state file as found at startup.
 #[derive(Debug, Default)]
 pub(crate) struct FoundDisk {
+    /// Its folder. A member has the file only with a disk tier.
+    folder: Option<MainFolder>,
     saved: DiskState,
     erased: ErasedUsers,
     withdrawn: Withdrawn,
-    /// The tokens of this run for which a save has begun.
-    revoked: Mutex<RevokedTokens>,
+    pub(crate) changes: EarlierChanges,
     pub(crate) cursor: Option<Cursor>,
     /// The id in the data folder that ties it to its disk tier. If it differs from the saved one, the member ran without this disk tier,
     /// whose blocks may have been deleted meanwhile.
     token: Option<String>,
     /// Whether the data folder had such an id before this run.
     had_token: bool,
-    /// The [`SKIPPED_FILE`], if there is one.
-    skipped: Option<PathBuf>,
+    /// The paths that have a [`TIER_SKIPPED_FILE`].
+    skipped: Vec<PathBuf>,
     /// Whether this process's last attempt to save left a state file; `None` before the first.
     is_saved: Mutex<Option<bool>>,
 }
 
-fn saved_state(disk: &Disk) -> DiskState {
-    let saved = disk.saved_state().map(|it| rmp_serde::from_slice(&it));
+fn saved_state(folder: &MainFolder) -> DiskState {
+    let saved = folder.saved_state().map(|it| rmp_serde::from_slice(&it));
     saved.and_then(Result::ok).unwrap_or_default()
 }
 
@@ -98,17 +99,19 @@ pub(crate) fn saved_groups(mut state: &[u8]) -> ShareGroups {
     groups.unwrap_or_default()
 }
 
-/// The erased users and the revoked tokens in a state file. A value that is absent is empty.
-fn saved_withdrawn(mut state: &[u8]) -> Option<(ErasedUsers, Withdrawn)> {
+/// The erased users, the revoked tokens and the changes in a state file. A value that is absent is empty.
+fn saved_rest(mut state: &[u8]) -> Option<(ErasedUsers, Withdrawn, Vec<Command>)> {
     rmp_serde::from_read::<_, DiskState>(&mut state).ok()?;
     rmp_serde::from_read::<_, ShareGroups>(&mut state).ok()?;
     let erased = rmp_serde::from_read(&mut state).ok()?;
-    Some((erased, rmp_serde::from_slice(state).unwrap_or_default()))
+    let withdrawn = rmp_serde::from_read(&mut state).unwrap_or_default();
+    let changes = rmp_serde::from_slice(state).unwrap_or_default();
+    Some((erased, withdrawn, changes))
 }
 
 /// The domains of a standalone node's last run. Does blocking I/O.
-pub(crate) fn saved_tags(disk: &Disk) -> Vec<(Sharing, DomainTag)> {
-    let domains = saved_state(disk).domains.into_iter();
+pub(crate) fn saved_tags(folder: &MainFolder) -> Vec<(Sharing, DomainTag)> {
+    let domains = saved_state(folder).domains.into_iter();
     let tags = domains.map(|(sharing, secret, generation)| (sharing, secret.tag(generation)));
     tags.collect()
 }
@@ -121,29 +124,32 @@ impl FoundDisk {
 
     /// Whether the node's last run had this disk tier.
     pub(crate) fn is_from_last_run(&self) -> bool {
-        self.saved.token == self.token && self.skipped.is_none()
+        self.saved.token == self.token && self.skipped.is_empty()
     }
 
-    /// Notes that a standalone node runs without a disk tier, or finds that an earlier run did. Does blocking I/O.
-    pub(crate) fn check_skipped(&mut self, cache: &CacheHandle, data: &Path) -> io::Result<()> {
-        let path = data.join(SKIPPED_FILE);
-        if cache.disk().is_none() && data.is_dir() && !path.exists() {
+    /// Notes in a folder that a standalone node runs without a disk tier, or finds that an earlier run did. Does blocking I/O.
+    pub(crate) fn check_skipped(&mut self, cache: &CacheHandle, folder: &Path) -> io::Result<()> {
+        let path = folder.join(TIER_SKIPPED_FILE);
+        if cache.disk().is_none() && folder.is_dir() && !path.exists() {
             fs::File::create(&path)?;
-            fs::File::open(data)?.sync_all()?;
+            fs::File::open(folder)?.sync_all()?;
         }
-        self.skipped = path.exists().then_some(path);
+        self.skipped.extend(path.exists().then_some(path));
         Ok(())
     }
 
     /// Ends that note once the disk tier has been emptied. If it stays, the next start is empty too.
     pub(crate) async fn end_skipped(&self) {
-        if let Some(path) = self.skipped.clone() {
+        for path in self.skipped.clone() {
             let _stays = tokio::task::spawn_blocking(move || fs::remove_file(path)).await;
         }
     }
 
     /// Why the disk tier starts empty, given that it does; `None` if that is because it is new.
-    pub(crate) fn loss(&self) -> Option<LossReason> {
+    pub(crate) fn loss(&self, disk: &Disk) -> Option<LossReason> {
+        if !self.skipped.is_empty() && disk.report().segments_found == 0 {
+            return None;
+        }
         if self.saved == DiskState::default() {
             return self.had_token.then_some(LossReason::Missing);
         }
@@ -155,25 +161,30 @@ impl FoundDisk {
 
     /// Reads the saved state, and keeps the id in a member's data folder only if its disk tier has the same id. Does blocking I/O.
     pub(crate) fn read(
+        plan: &ClusterPlan,
         cache: &CacheHandle,
-        data: Option<&Path>,
+        folder: Option<MainFolder>,
         boot: BootId,
         memory: &FoundMemory,
     ) -> io::Result<Self> {
-        let Some(path) = data.map(|data| data.join(TOKEN_FILE)) else {
-            let on_disk = cache.disk().and_then(Disk::saved_state);
+        let Some(member) = &plan.member else {
+            let on_disk = folder.as_ref().and_then(MainFolder::saved_state);
             let is_saved = Mutex::new(on_disk.is_none().then_some(false));
             let state = on_disk.or_else(|| memory.disk_state()).unwrap_or_default();
-            let (erased, withdrawn) = saved_withdrawn(&state).unwrap_or_default();
+            let (erased, withdrawn, changes) = saved_rest(&state).unwrap_or_default();
             return Ok(Self {
+                folder,
                 saved: rmp_serde::from_slice(&state).unwrap_or_default(),
                 erased,
                 withdrawn,
+                changes: EarlierChanges::new(changes, |it| plan.services.contains_key(it)),
                 is_saved,
                 ..Self::default()
             });
         };
-        let saved = cache.disk().map(saved_state).unwrap_or_default();
+        let path = member.data.join(TOKEN_FILE);
+        let folder = folder.filter(|_| cache.disk().is_some());
+        let saved = folder.as_ref().map(saved_state).unwrap_or_default();
         let mut token = fs::read_to_string(&path).ok();
         let had_token = token.is_some();
         if token != saved.token || token.is_none() && cache.disk().is_some() {
@@ -181,6 +192,7 @@ impl FoundDisk {
             fs::File::open(&path)?.sync_all()?;
         }
         Ok(Self {
+            folder,
             saved,
             token,
             had_token,
@@ -259,7 +271,8 @@ impl Stores {
         let erased = self.erased_users();
         let withdrawn = self.withdrawn();
         // Empty values at the end are left out, so that an earlier release's file needs no write.
-        let has_withdrawn = withdrawn != Withdrawn::default();
+        let changes = self.changes();
+        let has_withdrawn = !changes.is_empty() || withdrawn != Withdrawn::default();
         let has_erased = has_withdrawn || !erased.is_empty();
         if has_erased || !groups.is_empty() {
             state.extend(rmp_serde::to_vec(&groups).unwrap_or_default());
@@ -270,6 +283,9 @@ impl Stores {
         if has_withdrawn {
             state.extend(rmp_serde::to_vec(&withdrawn).unwrap_or_default());
         }
+        if !changes.is_empty() {
+            state.extend(rmp_serde::to_vec(&changes).unwrap_or_default());
+        }
         // A reader that expects one of the values above takes this for its absence.
         if let Some(folder) = self.local.cache.memory_folder() {
             state.extend(mark_of(folder));
@@ -278,17 +294,12 @@ impl Stores {
 
     /// Saves the current [`DiskState`], and returns whether the next run is safe from reading an older one.
     pub(crate) async fn save_disk_state(&self, deadline: Deadline) -> bool {
-        let Some(disk) = self.local.cache.disk() else {
+        let Some(folder) = &self.disk.folder else {
             return true;
         };
-        let _in_order = self.saving.lock().await;
-        let is_safe = disk.save_state(self.disk_state(), deadline).await;
-        let disk = disk.clone();
-        let read_back = move || is_safe && disk.saved_state().is_some();
-        let read_back = tokio::task::spawn_blocking(read_back);
-        let read_back = tokio::time::timeout(self.local.clock.remaining(deadline), read_back).await;
-        *self.disk.is_saved.lock() = Some(matches!(read_back, Ok(Ok(true))));
-        is_safe
+        let saved = folder.save_state(|| self.disk_state(), deadline).await;
+        *self.disk.is_saved.lock() = Some(matches!(saved, Ok(true)));
+        saved.is_ok()
     }
 
     /// Saves a standalone node's domain secrets unless they are on disk, and returns whether they are. Members have them in Raft.
@@ -313,20 +324,6 @@ impl Stores {
             self.save_disk_state(deadline).await;
         }
         is_saved()
-    }
-
-    /// Saves a standalone node's state in the background, if it has revoked a token since the last call.
-    pub(super) fn save_revocations(self: &Arc<Self>, view: &View) {
-        let Some(revoked) = view.revoked_tokens() else {
-            return;
-        };
-        let mut known = self.disk.revoked.lock();
-        if self.local.is_member() || *known == *revoked {
-            return;
-        }
-        known.clone_from(revoked);
-        let node = Arc::clone(self);
-        tokio::spawn(async move { node.save_disk_state(Deadline::NEVER).await });
     }
 }
 
@@ -360,5 +357,22 @@ mod tests {
         let grouped = [&golden[..], b"\x81\xa4chat\xa3all"].concat();
         assert_eq!(rmp_serde::from_slice::<DiskState>(&grouped).unwrap(), state);
         assert_eq!(saved_groups(&grouped)["chat"], "all");
+    }
+
+    #[test]
+    fn the_changes_of_version_1_are_read() {
+        let (.., changes) = saved_rest(include_bytes!("golden/state-changes-v1.bin")).unwrap();
+        let [
+            Command::TokenSet(token),
+            Command::PinSet(_),
+            Command::QuotaSet(quota),
+            Command::StrategySet { strategy, .. },
+        ] = changes.as_slice()
+        else {
+            panic!("{changes:?}");
+        };
+        assert_eq!(token.name, "till");
+        assert_eq!(quota.quota.unwrap().bytes_max, Some(7_654_321));
+        assert_eq!(strategy.as_deref(), Some("lru"));
     }
 }

@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::internal::{LossReason, LostStore};
-use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, Disk, MemoryFolder};
+use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, MainFolder, MemoryFolder};
 use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::metadata::internal::Cursor;
 
@@ -28,7 +28,7 @@ struct MemoryState {
     run: String,
     is_member: bool,
     has_data: bool,
-    /// Whether the disk tier's state file names the folder.
+    /// Whether the state file names the folder.
     is_disk_marked: bool,
     /// What that file has or would have, such as a standalone node's secrets.
     disk_state: Vec<u8>,
@@ -43,7 +43,9 @@ impl MemoryState {
         token: Option<&str>,
         member_run: Option<&str>,
         cache: &CacheHandle,
+        main: Option<&MainFolder>,
     ) -> bool {
+        let token = token.filter(|token| !token.is_empty());
         let matches_token = token.map_or(!self.has_data, |token| token.starts_with(&self.run));
         if !matches_token || self.is_member != member_run.is_some() {
             return false;
@@ -51,7 +53,7 @@ impl MemoryState {
         if let Some(member_run) = member_run {
             return token.is_some_and(|token| token.contains(member_run));
         }
-        let Some(state) = cache.disk().and_then(Disk::saved_state) else {
+        let Some(state) = main.and_then(MainFolder::saved_state) else {
             return self.has_data || !self.is_disk_marked;
         };
         let names_folder = cache
@@ -74,6 +76,7 @@ impl FoundMemory {
     pub(crate) fn read(
         cache: &CacheHandle,
         data: Option<&Path>,
+        main: Option<&MainFolder>,
         member_run: Option<BootId>,
         run: BootId,
     ) -> io::Result<Self> {
@@ -85,8 +88,9 @@ impl FoundMemory {
         let saved = cache
             .memory_folder()
             .and_then(|folder| rmp_serde::from_slice::<MemoryState>(&folder.saved_state()?).ok());
-        let saved =
-            saved.filter(|saved| saved.is_last_run(token.as_deref(), member_run.as_deref(), cache));
+        let saved = saved.filter(|saved| {
+            saved.is_last_run(token.as_deref(), member_run.as_deref(), cache, main)
+        });
         let had_folder = token.as_ref().is_some_and(|token| !token.is_empty());
         if had_folder && cache.memory_folder().is_some_and(MemoryFolder::is_new) {
             cache.note_lost_cache(LostStore::Memory, LossReason::Missing);
@@ -110,7 +114,7 @@ impl FoundMemory {
         self.saved.as_ref()?.cursor
     }
 
-    /// The last run's state, for a standalone node whose disk tier has none.
+    /// The last run's state, for a standalone node that has no state file.
     pub(super) fn disk_state(&self) -> Option<Vec<u8>> {
         Some(self.saved.as_ref()?.disk_state.clone())
     }

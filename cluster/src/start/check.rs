@@ -1,11 +1,12 @@
-//! Preflight checks of a member's certificates, ports and data folder.
+//! Preflight checks of a member's certificates and ports, and of every node's data folder.
 //!
 //! Startup first loads a model, which can take minutes, so these errors are reported before that. The checks hold on to nothing,
 //! and the real start repeats them.
 
-use std::fs::{self, File};
+use std::fs::{DirBuilder, File};
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use rustix::fs::{Access, FlockOperation};
@@ -15,6 +16,7 @@ use ultrakv_cluster_transport::tls::{Credentials, Identity};
 
 use crate::start::plan::{ClusterPlan, MemberPlan};
 use crate::start::{ClusterStartError, log_folder};
+use crate::storage::Folders;
 
 impl ClusterPlan {
     /// Checks whether a member could start with this plan, as far as that can be determined quickly.
@@ -27,9 +29,21 @@ impl ClusterPlan {
         };
         let credentials = Credentials::load(&member.certs, clock.unix())?;
         Identity::new(&credentials)?;
-        ports(member)?;
-        folder(&member.data).map_err(|source| ClusterStartError::Data {
-            path: member.data.clone(),
+        Ok(ports(member)?)
+    }
+}
+
+impl Folders {
+    /// Creates the data folder if necessary, and checks that the node could use it.
+    ///
+    /// # Errors
+    /// If it cannot be written, or a member uses it.
+    pub fn check(&self) -> Result<(), ClusterStartError> {
+        let Some(path) = &self.data else {
+            return Ok(());
+        };
+        folder(path).map_err(|source| ClusterStartError::Data {
+            path: path.clone(),
             source,
         })
     }
@@ -46,7 +60,7 @@ fn ports(member: &MemberPlan) -> Result<(), TransportError> {
 
 /// Checks that this process can write to the data folder, and that no other node uses it.
 fn folder(data: &Path) -> io::Result<()> {
-    fs::create_dir_all(data)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(data)?;
     rustix::fs::access(data, Access::WRITE_OK | Access::EXEC_OK)?;
     // The library that keeps the log locks this file while a node runs.
     match File::open(log_folder(data).join("db")) {

@@ -30,29 +30,53 @@ pub(super) fn find_saved(
         .get(consensus.node())
         .map_or(node.boot_id(), |me| me.boot);
     let member_run = plan.member.is_some().then_some(last_run);
-    let memory =
-        FoundMemory::read(&node.cache(), data, member_run, node.boot_id()).map_err(unusable)?;
-    let mut disk =
-        FoundDisk::read(&node.cache(), member_data, node.boot_id(), &memory).map_err(unusable)?;
-    if let (None, Some(data)) = (member_data, data) {
-        disk.check_skipped(&node.cache(), data).map_err(unusable)?;
+    let memory = FoundMemory::read(
+        &node.cache(),
+        data,
+        folders.main.as_ref(),
+        member_run,
+        node.boot_id(),
+    )
+    .map_err(unusable)?;
+    let mut disk = FoundDisk::read(
+        plan,
+        &node.cache(),
+        folders.main.clone(),
+        node.boot_id(),
+        &memory,
+    )
+    .map_err(unusable)?;
+    if plan.member.is_none() {
+        // In both, because a later run may have only one of them.
+        for folder in folders.data.iter().chain(&folders.persistence) {
+            disk.check_skipped(&node.cache(), folder)
+                .map_err(unusable)?;
+        }
     }
     Ok((disk, memory))
 }
 
-/// Loads the entry log of a node that has a disk tier, or refuses the start.
+/// Loads the entry log, or refuses the start. Also returns the plan, with every service that has entries.
 pub(super) async fn open_entry_log(
-    plan: &ClusterPlan,
+    mut plan: ClusterPlan,
     folders: Folders,
     node: &Node,
     consensus: &Consensus,
     network: &NodeNetwork,
-) -> Result<Option<EntryLog>, ClusterStartError> {
-    let plan = plan.clone();
+) -> Result<(ClusterPlan, Option<EntryLog>), ClusterStartError> {
     let node = node.clone();
     let consensus = consensus.clone();
     let transports = network.transports.clone();
-    let load = move || storage::load(&plan, &folders, &node, &consensus, transports.as_deref());
+    let load = move || {
+        let log = storage::load(
+            &mut plan,
+            &folders,
+            &node,
+            &consensus,
+            transports.as_deref(),
+        );
+        log.map(|log| (plan, log))
+    };
     let loaded = tokio::task::spawn_blocking(load).await;
     let loaded = loaded.map_err(|_| ClusterStartError::Panicked)?;
     loaded.map_err(|error| ClusterStartError::Data {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ultrakv_actors::{Disk, Journal, Node};
+use ultrakv_actors::{Journal, MainFolder, Node};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::metadata::{Sharing, View};
 use ultrakv_cluster_protocol::replica::LogImage;
@@ -19,19 +19,19 @@ use crate::network::dispatch::Transports;
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Loads the entry log; `None` for a node without a disk tier. Does blocking I/O.
+/// Loads the entry log; `None` for an ephemeral node. A standalone node's plan gains the services that have entries and that its
+/// settings leave out. Does blocking I/O.
 pub(crate) fn load(
-    plan: &ClusterPlan,
+    plan: &mut ClusterPlan,
     folders: &Folders,
     node: &Node,
     consensus: &Consensus,
     transports: Option<&Transports>,
 ) -> Result<Option<EntryLog>, StorageError> {
     let marker = folders.marker();
-    let cache = node.cache();
     let now = node.clock().unix().0;
     let member = plan.member.as_ref().map(|_| consensus.node());
-    let Some(disk) = cache.disk() else {
+    let Some(main) = &folders.main else {
         // A folder that cannot be locked is another node's.
         let unused = folders.journal().ok().flatten();
         let unused = unused.as_ref().map(read_image).transpose()?;
@@ -42,7 +42,7 @@ pub(crate) fn load(
         }
         return Ok(None);
     };
-    let journal = disk.journal();
+    let journal = main.journal();
     let (mut image, damage) = read_image(&journal)?;
     let has_entries = unexpired(&image, now).next().is_some();
     let owner = image.member();
@@ -67,7 +67,7 @@ pub(crate) fn load(
             "repaired the entry log"
         );
     }
-    let is_named = member.is_some() || check_domains(plan, disk, &image, now)?;
+    let is_named = member.is_some() || check_domains(plan, main, &image, now)?;
     let id = image.id(member).filter(|_| is_named);
     if id.is_none() {
         marker.remove()?;
@@ -122,37 +122,45 @@ pub(super) fn holds(view: &View, slot: u16, node: NodeId) -> bool {
     view.is_log_current(slot, node) || in_sync.into_iter().flatten().any(|it| it.node == node)
 }
 
-/// Checks that a standalone node still has the secret and a service for every logged entry's domain, and returns whether it has the secrets
+/// Makes sure that a standalone node has the secret and a service for every logged entry's domain, and returns whether it has the secrets
 /// of its last run.
 fn check_domains(
-    plan: &ClusterPlan,
-    disk: &Disk,
+    plan: &mut ClusterPlan,
+    main: &MainFolder,
     image: &LogImage,
     now: u64,
 ) -> Result<bool, StorageError> {
-    let saved = saved_tags(disk);
+    let saved = saved_tags(main);
     if saved.is_empty() && unexpired(image, now).next().is_some() {
         return Err(StorageError::NoSecrets);
     }
-    let groups = saved_groups(&disk.saved_state().unwrap_or_default());
-    // A service that is left out finds its group's entries when it returns. One that moves would miss them.
-    let has_moved = |group: &String| {
-        let mut members = groups.iter().filter(|(_, saved)| *saved == group);
-        members
-            .any(|(it, _)| (plan.services.get(it)).is_some_and(|now| now.as_ref() != Some(group)))
-    };
-    let is_used = |sharing: &Sharing| match sharing {
-        Sharing::Alone(service) => plan.services.get(service) == Some(&None),
-        Sharing::Group(group) => {
-            !has_moved(group) && plan.services.values().flatten().any(|it| it == group)
+    let groups = saved_groups(&main.saved_state().unwrap_or_default());
+    for (sharing, tag) in &saved {
+        let entries = || unexpired(image, now).filter(|put| put.key.tag() == *tag);
+        let (services, group) = match sharing {
+            Sharing::Alone(service) => (vec![service], None),
+            Sharing::Group(group) => {
+                let members = groups.iter().filter(|(_, saved)| *saved == group);
+                (Vec::from_iter(members.map(|(it, _)| it)), Some(group))
+            }
+        };
+        // A service that moves would miss its entries. One that is left out of a group finds them when it returns.
+        let mut declared = services.iter().filter_map(|it| plan.services.get(*it));
+        let has_moved = declared.any(|now| now.as_ref() != group);
+        let is_used = match sharing {
+            Sharing::Alone(service) => plan.services.contains_key(service),
+            Sharing::Group(group) => plan.services.values().flatten().any(|it| it == group),
+        };
+        if is_used && !has_moved || entries().next().is_none() {
+            continue;
         }
-    };
-    for (sharing, tag) in saved.iter().filter(|(sharing, _)| !is_used(sharing)) {
-        let entries = unexpired(image, now).filter(|put| put.key.tag() == *tag);
-        if let entries @ 1.. = entries.count() {
+        if has_moved || services.is_empty() {
             let domain = sharing.label();
+            let entries = entries().count();
             return Err(StorageError::Unused { domain, entries });
         }
+        let left_out = services.into_iter().map(|it| (it.clone(), group.cloned()));
+        plan.services.extend(left_out);
     }
     Ok(!saved.is_empty())
 }

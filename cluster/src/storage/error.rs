@@ -14,13 +14,13 @@ pub enum StorageError {
     /// The entry log is damaged, and no running node has its entries.
     #[error("the entry log is damaged")]
     Damaged,
-    /// The data folder names an entry log that the disk tier's folder does not have.
+    /// The data folder names an entry log that the main folder does not have.
     #[error(
         "node.data records that this node has entries, but their log is not in persistence.path"
     )]
     Missing,
-    /// The node has entries on disk, but persistence is disabled.
-    #[error("this node has entries on disk, but persistence.enabled is false")]
+    /// An ephemeral member has entries on disk.
+    #[error("this member has entries on disk, but is ephemeral")]
     Disabled,
     /// The entry log belongs to another node, which the text describes.
     #[error("the entries in persistence.path belong to {0}")]
@@ -34,9 +34,7 @@ pub enum StorageError {
     )]
     NoSecrets,
     /// The entry log has entries of a domain that no service is configured to use.
-    #[error(
-        "{domain} has stored entries ({entries}), but the settings leave it out or change its share_group"
-    )]
+    #[error("{domain} has stored entries ({entries}), but the settings change its share_group")]
     Unused {
         /// The service or share group whose logged entries no configured service uses.
         domain: String,
@@ -83,9 +81,7 @@ impl StorageError {
             Self::Missing | Self::NoMetadata => {
                 "mount the volume, or give --data and persistence.path as before; docs/operations.md covers a folder that is lost"
             }
-            Self::Disabled => {
-                "start with the earlier flags, such as --services, or set persistence.enabled=true"
-            }
+            Self::Disabled => "leave out --ephemeral",
             Self::OtherNode(_) => {
                 "give --data, --certs and persistence.path as before; to move entries to another node, use `ultrakv backup`"
             }
@@ -93,7 +89,7 @@ impl StorageError {
                 "put a copy of that file back, or run `ultrakv storage discard` with this node's settings and restore a backup"
             }
             Self::Unused { .. } => {
-                "start with the earlier flags and settings, such as --services; docs/persistence.md covers removing or regrouping a service"
+                "start with the earlier settings; docs/persistence.md covers regrouping a service"
             }
         }
     }

@@ -88,7 +88,7 @@ fn check_standalone(loaded: &Loaded, problems: &mut Vec<Problem>) {
     for (key, is_set) in is_set {
         if is_set {
             let reason = "needs cluster.certs, which is not set: nodes authenticate each other with certificates";
-            let hint = "create them with `ultrakv certs`, then set cluster.certs (--certs) and node.data (--data)";
+            let hint = "create them with `ultrakv certs`, then set cluster.certs (--certs)";
             refuse(loaded, problems, [key; 2], reason.to_owned(), hint);
         }
     }
@@ -133,9 +133,9 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
         }
     }
     if settings.node.data.is_none() {
-        let reason = "needs node.data, which is not set: a member's Raft log and votes must survive a restart";
-        let hint =
-            "set node.data (--data) to a directory on a persistent disk that only this node uses";
+        let reason =
+            "needs node.data, even with node.ephemeral: a member's votes must survive a restart";
+        let hint = "set node.data (--data) to a folder that only this node uses";
         refuse(
             loaded,
             problems,

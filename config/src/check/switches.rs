@@ -40,17 +40,6 @@ const SWITCHES: &[Switch] = &[
         hint: "set cluster.certs, or remove this setting",
     },
     Switch {
-        keys: &["node.data"],
-        is_on: |it| {
-            let settings = it.settings;
-            settings.cluster.is_member()
-                || settings.persistence.enabled
-                || settings.lifecycle().memory_path.is_some()
-        },
-        message: "keeps no data: the node runs standalone, in memory",
-        hint: "set persistence.enabled=true or cluster.certs, or remove this setting",
-    },
-    Switch {
         keys: &["node.dedicated"],
         is_on: |it| !it.loaded.has_weights() || it.loaded.is_set("cache.bytes_max"),
         message: "does not raise the budget of a node that loads a model's folder",
@@ -63,8 +52,14 @@ const SWITCHES: &[Switch] = &[
         hint: "set cluster.rdma=true, or remove this setting",
     },
     Switch {
+        keys: &["persistence.path"],
+        is_on: |it| !it.settings.lifecycle().ephemeral,
+        message: "has no effect: the node keeps nothing",
+        hint: "leave out --ephemeral, or remove this setting",
+    },
+    Switch {
         keys: &["persistence.*"],
-        is_on: |it| it.settings.persistence.enabled,
+        is_on: |it| it.settings.persistence.enabled || it.path == "persistence.path",
         message: "has no effect: the disk tier is off",
         hint: "set persistence.enabled=true, or remove this setting",
     },

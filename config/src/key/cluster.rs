@@ -20,7 +20,7 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.certs",
         Kind::Path,
         cluster.certs,
-        "Directory from `ultrakv certs node`; enables clustering and requires node.data."
+        "Directory from `ultrakv certs node`; enables clustering."
     ),
     setting!(
         "cluster.address",

@@ -135,7 +135,13 @@ pub(super) const KEYS: &[Key] = &[
         "node.data",
         Kind::Path,
         node.data,
-        "Directory for cluster metadata, and by default for the disk tier; required with cluster.certs."
+        "Folder for what outlasts a restart, one for each node. With persistence.path, the default is that path with the ending .data."
+    ),
+    setting!(
+        "node.ephemeral",
+        Kind::Flag,
+        extension.lifecycle.ephemeral,
+        "Keep nothing: every start is empty. A member still needs node.data for its votes."
     ),
     setting!(
         "cache.enabled",

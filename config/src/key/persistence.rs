@@ -10,13 +10,13 @@ pub(super) const KEYS: &[Key] = &[
         "persistence.enabled",
         Kind::Flag,
         persistence.enabled,
-        "Write evicted blocks to disk, and keep blocks and entries across restarts. On by default with node.data, except that a node with cache.memory_path also needs --services, and a member --services and --data."
+        "Write evicted blocks to disk, and keep blocks across restarts. On by default if the node has a disk tier from an earlier run."
     ),
     setting!(
         "persistence.path",
         Kind::Path,
         persistence.path,
-        "Folder of the disk tier, one for each node. Default: cache in node.data, or else cache_data in the working directory."
+        "Folder of the entry log and the disk tier, one for each node. Default: cache in node.data."
     ),
     setting!(
         "persistence.block_paths",

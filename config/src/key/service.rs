@@ -186,7 +186,7 @@ const KEYS: &[ServiceKey] = &[
         "ack",
         Kind::Choice(&["all", "disk"]),
         ack,
-        "Default acknowledgement of entry writes: all (in memory) or disk."
+        "Default acknowledgement of entry writes: all (in memory) or disk. Without it, HTTP waits for the disks while they work, and Redis does not."
     ),
     setting!(
         "resp_values",

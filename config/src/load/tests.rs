@@ -2,6 +2,7 @@
 
 mod book;
 mod database;
+mod folders;
 mod saved;
 mod services;
 
@@ -13,6 +14,13 @@ use super::*;
 use crate::settings::{Devices, KvDtype, Settings, Strategy};
 use crate::source::FlagValue;
 use crate::{effective, to_yaml};
+
+/// The settings of a node that sets nothing.
+fn defaults() -> Settings {
+    let mut settings = Settings::default();
+    settings.node.data = Some("ultrakv-data".into());
+    settings
+}
 
 /// Loads settings from a file named `kv.yaml`, variables and flags.
 fn load_from(
@@ -75,11 +83,11 @@ fn empty_input_gives_the_defaults() {
         "kv_cache: {}\nservices:\n",
         "null",
     ] {
-        assert_eq!(settings_of(yaml), Settings::default(), "{yaml:?}");
+        assert_eq!(settings_of(yaml), defaults(), "{yaml:?}");
     }
     assert_eq!(
         load(&Sources::default()).expect("defaults").settings,
-        Settings::default()
+        defaults()
     );
 }
 
@@ -421,10 +429,7 @@ fn kubernetes_and_foreign_variables_are_skipped() {
         ("CACHE_BYTES_MAX", "1"),
     ];
     let loaded = load_from("", &env, &[]).expect("settles");
-    assert_eq!(
-        (loaded.settings, loaded.warnings),
-        (Settings::default(), Vec::new())
-    );
+    assert_eq!((loaded.settings, loaded.warnings), (defaults(), Vec::new()));
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn operator_settings_override_profile_settings() {
 #[test]
 fn profiles_are_not_loaded_without_service_listeners() {
     let settings = load(&Sources::default()).expect("settles").settings;
-    assert_eq!(settings, Settings::default());
+    assert_eq!(settings.services, Settings::default().services);
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub(crate) struct Extension {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LifecycleSettings {
+    /// Whether the node keeps no entries and no blocks.
+    pub ephemeral: bool,
     /// The folder on tmpfs or hugetlbfs in which the blocks outlast the process, if any.
     pub memory_path: Option<PathBuf>,
     /// How long the services keep new work; `None` keeps it until it is deleted.

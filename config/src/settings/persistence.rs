@@ -12,7 +12,7 @@ use super::extension::Extension;
 pub struct PersistenceSettings {
     /// Whether the disk tier is enabled.
     pub enabled: bool,
-    /// The disk tier's configured folder, if any; see [`Settings::persistence_path`].
+    /// The configured folder of the entry log and the disk tier, if any; see [`Settings::main_folder`].
     pub path: Option<PathBuf>,
     /// The folders for blocks; if there are none, blocks are in the disk tier's folder.
     pub block_paths: Vec<PathBuf>,
@@ -46,13 +46,16 @@ impl Default for PersistenceSettings {
 }
 
 impl Settings {
+    /// The folder of the entry log, and of a disk tier. A standalone node has none if it is ephemeral.
+    #[must_use]
+    pub fn main_folder(&self) -> Option<PathBuf> {
+        let in_data = self.node.data.as_ref().map(|data| data.join("cache"));
+        self.persistence.path.clone().or(in_data)
+    }
+
     /// The folder of the disk tier, if that is enabled.
     #[must_use]
     pub fn persistence_path(&self) -> Option<PathBuf> {
-        let in_data = self.node.data.as_ref().map(|data| data.join("cache"));
-        let path = self.persistence.path.clone().or(in_data);
-        self.persistence
-            .enabled
-            .then(|| path.unwrap_or_else(|| "cache_data".into()))
+        self.main_folder().filter(|_| self.persistence.enabled)
     }
 }

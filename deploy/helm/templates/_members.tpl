@@ -77,7 +77,7 @@ persistence: {bytes_max: {{ div (mul 4 (include "ultrakv.bytes" .storage.size)) 
 {{- $settings = mergeOverwrite $settings (dict "persistence" (dict "enabled" true "block_paths" $paths)) }}
 {{- else }}
 {{- /* A disk tier would fill the machine's system disk. */}}
-{{- $settings = omit $settings "persistence" }}
+{{- $_ = set $settings "persistence" (dict "enabled" false) }}
 {{- end }}
 {{- $_ = set $member "settings" (omit $settings "service_doors") }}
 {{- $_ = set $member "component" "blocks" }}

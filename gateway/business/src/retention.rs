@@ -1,4 +1,4 @@
-//! Applies `cache.work_retention` to stored work that has no retention, counted from the node's start.
+//! Applies `cache.work_retention` to stored work that has no retention, counted from when it is found.
 //!
 //! That includes the work that releases up to 0.3.0 stored on their defaults. Its entries expire after a week until they pass here.
 //!
@@ -18,31 +18,33 @@ use crate::task::{Decision, RecordRef, Tasks};
 const MARK: &str = "retention-1";
 /// The timeout of listing a service's work, and of changing one piece of it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause after the first incomplete pass. It doubles up to `PAUSE_MAX`.
+/// The pause after the first incomplete pass. It doubles up to `PAUSE_MAX`, which is also the pause after a complete one.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_hours(1);
 
-/// Passes over the stored work until every service's has the retention.
+/// Gives every service's work the retention, and checks that again and again: a restored backup may bring work that lacks it.
 pub async fn apply(tasks: Tasks, settings: Arc<Settings>) {
-    let services = settings.services.values();
-    let mut waiting = Vec::from_iter(services.filter_map(|it| it.profile.as_deref()));
     let retention = settings.lifecycle().work_retention;
-    let mut pause = PAUSE_MIN;
+    let services = settings.services.values();
+    let profiles = Vec::from_iter(services.filter_map(|it| it.profile.as_deref()));
+    let mut retry_pause = PAUSE_MIN;
     loop {
-        for profile in std::mem::take(&mut waiting) {
+        let mut pause = PAUSE_MAX;
+        for profile in &profiles {
             let is_complete = apply_to(&tasks, profile, retention).await;
             if let Err(problem) = &is_complete {
-                tracing::debug!(service = profile.name, ?problem, "could not apply the retention");
+                tracing::debug!(
+                    service = profile.name,
+                    ?problem,
+                    "could not apply the retention"
+                );
             }
             if !is_complete.unwrap_or(false) {
-                waiting.push(profile);
+                pause = retry_pause;
             }
         }
-        if waiting.is_empty() {
-            return;
-        }
         tokio::time::sleep(pause).await;
-        pause = PAUSE_MAX.min(2 * pause);
+        retry_pause = PAUSE_MAX.min(2 * retry_pause);
     }
 }
 

@@ -86,7 +86,7 @@ pub struct StatsSnapshot {
 
 fn describe_disk(disk: Option<&DiskReport>) -> String {
     let Some(disk) = disk else {
-        return "memory only: the folder could not be opened".to_owned();
+        return "blocks are in memory only".to_owned();
     };
     let mut detail = match disk.status {
         DiskStatus::Loading => format!(
@@ -130,11 +130,11 @@ impl StatsSnapshot {
         });
         let disk = sources.cluster.cache().disk().map(Disk::report);
         let is_log_failing = sources.cluster.is_entry_log_failing();
-        if sources.settings.persistence.enabled {
+        if sources.settings.persistence.enabled || is_log_failing {
             // A node without its disk still serves, so this check only informs.
             let mut detail = describe_disk(disk.as_ref());
             if is_log_failing {
-                let path = sources.settings.persistence_path().unwrap_or_default();
+                let path = sources.settings.main_folder().unwrap_or_default();
                 detail += &format!(
                     "; entries are in memory only: their log cannot be written to {}, or that disk hangs",
                     path.display()
@@ -163,7 +163,7 @@ impl StatsSnapshot {
             process: sources.processor.stats(),
             shards,
             persistence: match disk.as_ref().map(|disk| disk.status) {
-                None if !sources.settings.persistence.enabled => "none",
+                None if !sources.settings.persistence.enabled && !is_log_failing => "none",
                 Some(DiskStatus::Loading) if !is_log_failing => "loading",
                 Some(DiskStatus::Ready) if !is_log_failing => "healthy",
                 _ => "unhealthy",

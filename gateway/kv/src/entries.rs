@@ -7,9 +7,11 @@ use std::fmt::NumBuffer;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::Response;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use ultrakv_actors::{Deadline, Domain};
 use ultrakv_cache::EntryClass;
-use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, EntryRouter, OnlyIf};
+use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, EntryRefusal, EntryRouter, OnlyIf};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Body, Params};
 use ultrakv_gateway_core::limits::ResponseDeadline;
@@ -48,7 +50,7 @@ enum Class {
 }
 
 /// When a write is acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Ack {
     /// Acknowledges a write when every copy of the entry is in memory.
@@ -57,12 +59,12 @@ enum Ack {
     Disk,
 }
 
-/// Returns the requested acknowledgement level, or else the default of the caller's service.
-fn ack(requested: Option<Ack>, state: &KvState, caller: &Caller) -> EntryAck {
+/// Returns the acknowledgement level that the request or the caller's service has chosen.
+fn chosen_ack(requested: Option<Ack>, state: &KvState, caller: &Caller) -> Option<EntryAck> {
     match requested {
-        Some(Ack::All) => EntryAck::All,
-        Some(Ack::Disk) => EntryAck::Disk,
-        None => state.default_ack(&caller.service),
+        Some(Ack::All) => Some(EntryAck::All),
+        Some(Ack::Disk) => Some(EntryAck::Disk),
+        None => state.service_ack(&caller.service),
     }
 }
 
@@ -94,6 +96,9 @@ struct EntryPutResponse {
     /// The entry version that was written; also the entity tag.
     #[schema(example = 7)]
     version: u64,
+    /// What the write has waited for. A `kept` entry gets `all` by default only while a copy has no working log.
+    #[schema(inline)]
+    ack: Ack,
 }
 
 /// The result of a deletion.
@@ -133,7 +138,7 @@ async fn get_entry(
     ResponseDeadline(deadline): ResponseDeadline,
     caller: Caller,
 ) -> Result<Response, Problem> {
-    let entries = state.cluster.entries(ack(None, &state, &caller));
+    let entries = state.cluster.entries(state.default_ack(&caller.service));
     let store = Store::new(&state, &entries, &caller.service, deadline);
     let found = store.get(&domain, name.as_bytes()).await?;
     let (
@@ -183,7 +188,7 @@ async fn get_entry(
         ("class" = inline(Option<Class>), Query, description = "`kept` (default) is never evicted; `cached` can be; `policy` follows the service's Redis `maxmemory-policy`."),
         ("parts" = Option<bool>, Query, description = "`true` takes a value of up to 64 MiB, for Redis clients to read. The response then has version 0 and no `etag`."),
         ("ttl_ms" = Option<u64>, Query, description = "TTL of the entry. Default: none."),
-        ("ack" = inline(Option<Ack>), Query, description = "`all`, or `disk` to wait for the disk of every copy. Default: the service's `ack`, else `all`."),
+        ("ack" = inline(Option<Ack>), Query, description = "`all`, or `disk` to wait for the disk of every copy. Default: the service's `ack`, else `disk` while the disks work."),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The value; it may be empty."),
     responses(
@@ -208,56 +213,51 @@ async fn put_entry(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let ack = match (params.class, params.ack) {
-        (Some(Class::Cached), Some(Ack::Disk)) => {
-            let message = "`cached` entries are not written to disk";
-            return Err(Problem::bad_request("ack_invalid", message)
-                .hint("omit `ack`, or use `class=kept`")
-                .param("ack"));
-        }
-        (Some(Class::Cached), _) => EntryAck::All,
-        (_, requested) => ack(requested, &state, &caller),
-    };
-    let entries = state.cluster.entries(ack);
-    let key = name.as_bytes();
-    let store = Store::new(&state, &entries, &caller.service, deadline);
-    let ttl_ms = params.ttl_ms;
+    if params.class == Some(Class::Cached) && params.ack == Some(Ack::Disk) {
+        let message = "`cached` entries are not written to disk";
+        return Err(Problem::bad_request("ack_invalid", message)
+            .hint("omit `ack`, or use `class=kept`")
+            .param("ack"));
+    }
     let class = match params.class.unwrap_or_default() {
         Class::Kept => EntryClass::Kept,
         Class::Cached => EntryClass::Cached,
         Class::Policy => {
-            Box::pin(class_by_policy(&store, &caller.service, ttl_ms.is_some())).await?
+            let entries = state.cluster.entries(EntryAck::All);
+            let store = Store::new(&state, &entries, &caller.service, deadline);
+            let has_ttl = params.ttl_ms.is_some();
+            Box::pin(class_by_policy(&store, &caller.service, has_ttl)).await?
         }
     };
-    let version = if params.parts {
-        let expires = ttl_ms.map(|ms| store.now_ms().saturating_add_unsigned(ms));
-        let content = Content {
-            bytes: body.bytes.clone(),
+    let write = Write {
+        state: &state,
+        service: &caller.service,
+        domain: &domain,
+        key: name.as_bytes(),
+        value: &body.bytes,
+        options: EntryOptions {
             class,
-            expires,
-        };
-        Box::pin(store.put_large(&domain, key, condition(&headers)?, content)).await?;
-        0
-    } else if is_guarded(&body.bytes) {
-        let message = "the value begins with 16 bytes that the node reserves for itself";
-        return Err(Problem::bad_request("value_reserved", message)
-            .hint("encode the value, or give it a prefix"));
-    } else {
-        let put = |entries: EntryRouter, only_if| {
-            let value = body.bytes.clone();
-            let options = EntryOptions {
-                class,
-                ttl_ms,
-                only_if,
-            };
-            let domain = &domain;
-            async move { entries.put(domain, key, value, options, deadline).await }
-        };
-        store
-            .write_one(&domain, key, condition(&headers)?, put)
-            .await?
+            ttl_ms: params.ttl_ms,
+            only_if: condition(&headers)?,
+        },
+        is_in_parts: params.parts,
+        deadline,
     };
-    let body = serde_json::to_vec(&EntryPutResponse { version }).unwrap_or_default();
+    let chosen = match class {
+        EntryClass::Kept => chosen_ack(params.ack, &state, &caller),
+        EntryClass::Cached => Some(EntryAck::All),
+    };
+    let mut written = write
+        .run(chosen.unwrap_or_else(|| state.cluster.strongest_entry_ack()))
+        .await;
+    // A log can fail between the choice and the write.
+    let lacks_disk = |problem: &Problem| problem.code() == EntryRefusal::DiskUnavailable.code();
+    if chosen.is_none() && written.as_ref().is_err_and(lacks_disk) {
+        written = Box::pin(write.run(EntryAck::All)).await;
+    }
+    let written = written?;
+    let version = written.version;
+    let body = serde_json::to_vec(&written).unwrap_or_default();
     let mut response = response_with(body);
     let json = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, json);
@@ -267,6 +267,58 @@ async fn put_entry(
         response.headers_mut().insert(header::ETAG, tag);
     }
     Ok(response)
+}
+
+/// A write of one entry.
+struct Write<'a> {
+    state: &'a KvState,
+    service: &'a str,
+    domain: &'a Domain,
+    key: &'a [u8],
+    value: &'a Bytes,
+    options: EntryOptions,
+    is_in_parts: bool,
+    deadline: Deadline,
+}
+
+impl Write<'_> {
+    async fn run(&self, ack: EntryAck) -> Result<EntryPutResponse, Problem> {
+        let Self {
+            domain,
+            key,
+            options,
+            deadline,
+            ..
+        } = *self;
+        let entries = self.state.cluster.entries(ack);
+        let store = Store::new(self.state, &entries, self.service, deadline);
+        let version = if self.is_in_parts {
+            let expires_in = |ms| store.now_ms().saturating_add_unsigned(ms);
+            let content = Content {
+                bytes: self.value.clone(),
+                class: options.class,
+                expires: options.ttl_ms.map(expires_in),
+            };
+            Box::pin(store.put_large(domain, key, options.only_if, content)).await?;
+            0
+        } else if is_guarded(self.value) {
+            let message = "the value begins with 16 bytes that the node reserves for itself";
+            return Err(Problem::bad_request("value_reserved", message)
+                .hint("encode the value, or give it a prefix"));
+        } else {
+            let put = |entries: EntryRouter, only_if| {
+                let value = self.value.clone();
+                let options = EntryOptions { only_if, ..options };
+                async move { entries.put(domain, key, value, options, deadline).await }
+            };
+            store.write_one(domain, key, options.only_if, put).await?
+        };
+        let ack = match ack {
+            EntryAck::Disk => Ack::Disk,
+            _ => Ack::All,
+        };
+        Ok(EntryPutResponse { version, ack })
+    }
 }
 
 /// Deletes an entry.
@@ -300,7 +352,8 @@ async fn delete_entry(
     headers: HeaderMap,
 ) -> Result<axum::Json<EntryDeleteResponse>, Problem> {
     let only_if = condition(&headers)?;
-    let entries = state.cluster.entries(ack(params.ack, &state, &caller));
+    let ack = chosen_ack(params.ack, &state, &caller);
+    let entries = state.cluster.entries(ack.unwrap_or(EntryAck::All));
     let store = Store::new(&state, &entries, &caller.service, deadline);
     let key = name.as_bytes();
     let domain = &domain;

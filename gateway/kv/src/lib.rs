@@ -114,17 +114,17 @@ impl KvState {
         self.leases.blocks()
     }
 
-    /// Returns the service's acknowledgement level for entry writes that do not specify one.
-    fn default_ack(&self, service: &str) -> EntryAck {
-        match self
-            .settings
-            .services
-            .get(service)
-            .and_then(|it| it.ack.as_deref())
-        {
-            Some("disk") => EntryAck::Disk,
-            _ => EntryAck::All,
+    /// Returns the acknowledgement level that a service's settings name.
+    fn service_ack(&self, service: &str) -> Option<EntryAck> {
+        match self.settings.services.get(service)?.ack.as_deref()? {
+            "disk" => Some(EntryAck::Disk),
+            _ => Some(EntryAck::All),
         }
+    }
+
+    /// Returns the service's acknowledgement level for Redis's writes.
+    fn default_ack(&self, service: &str) -> EntryAck {
+        self.service_ack(service).unwrap_or(EntryAck::All)
     }
 
     /// Returns the acknowledgement level for writes that a power cut must not reorder: the disks, wherever there are any.

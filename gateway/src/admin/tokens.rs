@@ -188,6 +188,8 @@ async fn revoke(
             );
         }
         (None, _) => {
+            // An earlier request may have revoked it, and failed to save that.
+            state.cluster.save_changes(deadline).await?;
             let detail = "no token has this name or id";
             return Err(Problem::not_found("no_such_token", detail)
                 .hint("see /v1/tokens for the list; to revoke a token from the token file, delete its line"));

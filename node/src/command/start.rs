@@ -120,7 +120,7 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
     let trigger = match trigger {
         Ok(trigger) => trigger,
         Err(failure) => {
-            shutdown::abandon(running).await;
+            shutdown::abandon(running, grace).await;
             return Err(failure);
         }
     };

@@ -47,6 +47,7 @@ class Program:
             raise CheckError("not_installed", message)
         announce = self._folder / "node.json"
         command = [self._path, "start", "--stop-with-stdin", "--announce", str(announce), "--http", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
+        command.append("--ephemeral")
         # LRU admits the newest prompts even if the memory cannot hold all.
         command += ["--set", f"cache.bytes_max={budget >> 20}MiB", "--set", "cache.strategy=lru"]
         with running("the node", command, self._environment, self._folder / "node.log") as child:

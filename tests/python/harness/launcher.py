@@ -1,6 +1,7 @@
 """The one place that runs `ultrakv start`. `common.Node` adds settings and addresses to it, and `nodes.Cluster` forms a cluster."""
 
 import contextlib
+import os
 import pathlib
 import re
 import subprocess
@@ -11,13 +12,13 @@ STOP_SECONDS = 20
 
 
 class Process:
-    """`ultrakv start` with exactly these arguments, until the `with` block ends. The options are those of `Popen`."""
+    """`ultrakv start` with exactly these arguments, in a folder of its own, until the `with` block ends. The options are `Popen`'s."""
 
     def __init__(self, binary, *arguments, folder=None, **options):
         self.folder = folder or tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         self.log = pathlib.Path(self.folder.name, "node.log")
-        self.command = [binary, "start", *arguments]
-        self._options = options
+        self.command = [os.path.abspath(binary) if os.path.dirname(binary) else binary, "start", *arguments]
+        self._options = {"cwd": self.folder.name} | options
         self.start()
 
     def launch(self):
@@ -69,8 +70,8 @@ class LocalCluster(Process):
         super().close(seconds)
 
 
-def refusal(binary, *arguments, code=2):
+def refusal(binary, *arguments, code=2, **options):
     """The message of a start that must end with this exit code."""
-    with Process(binary, *arguments) as node:
+    with Process(binary, *arguments, **options) as node:
         assert node.process.wait(120) == code, node.log.read_text()
         return node.log.read_text()

@@ -64,13 +64,15 @@ def settings_flags(node):
 
 def refused_start(node, *changes):
     """The error code of a start with these settings changed."""
-    message = launcher.refusal(node.command[0], *settings_flags(node), *(f"--set={change}" for change in changes), code=1)
+    flags = [*settings_flags(node), *(f"--set={change}" for change in changes)]
+    message = launcher.refusal(node.command[0], *flags, code=1, cwd=node.folder.name)
     return re.search(r"error\[(\w+)\]", message)[1]
 
 
 def storage(node, command):
     """The result of `ultrakv storage COMMAND` with the node's settings."""
-    return json.loads(subprocess.check_output([node.command[0], "storage", command, *settings_flags(node), "-o", "json"]))
+    arguments = [node.command[0], "storage", command, *settings_flags(node), "-o", "json"]
+    return json.loads(subprocess.check_output(arguments, cwd=node.folder.name))
 
 
 def drop_page_cache(folder):

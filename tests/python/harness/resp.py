@@ -15,6 +15,8 @@ SETTINGS = {"resp": {"bind": "127.0.0.1:0"}}
 BLOCKS = {"services": {"default": {"resp_values": "blocks"}}}
 # For benchmarks: rates are counted, with a limit that is never reached.
 UNLIMITED = {"limits": {"block_rate": "4000000000/minute"}, "cache": {"bytes_max": 2 << 30}}
+# Against a peer that keeps nothing.
+IN_MEMORY = UNLIMITED | {"node": {"ephemeral": True}}
 # In 2096, so that nothing expires during a run.
 FUTURE_SECONDS = 4_000_000_000
 

@@ -5,6 +5,8 @@ use ultrakv_cluster_protocol::metadata::{JobId, JobState, MemberState, Refusal};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
+use crate::AccessError;
+
 /// Why an operation on the cluster was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OperateError {
@@ -65,6 +67,9 @@ pub enum OperateError {
     /// The metadata state machine refused the operation.
     #[error(transparent)]
     Refused(#[from] Refusal),
+    /// The change could not be saved.
+    #[error(transparent)]
+    Access(#[from] AccessError),
     /// No response arrived; the operation may have been applied.
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -87,6 +92,7 @@ impl OperateError {
             Self::NoSeed { .. } => "no_seed",
             Self::NoQuorum => "no_quorum",
             Self::Refused(refusal) => refusal.code(),
+            Self::Access(error) => error.code(),
             Self::Request(error) => error.code(),
         }
     }
@@ -119,6 +125,7 @@ impl OperateError {
                 "bring members back until more than half of the voters are reachable; `ultrakv cluster status` shows them"
             }
             Self::Refused(refusal) => refusal.hint(),
+            Self::Access(error) => error.hint(),
             Self::Request(RequestError::Deadline) => {
                 "the operation may have been applied: check `ultrakv cluster jobs` before you retry"
             }

@@ -127,7 +127,7 @@ impl EntryRefusal {
                 "use another name; only a fault or millions of years of writes can cause this"
             }
             Self::DiskUnavailable => {
-                "set persistence.enabled on every node, and check their logs for disk errors"
+                "check the nodes' logs for disk errors, and that none is ephemeral or older than 0.4.0"
             }
         }
     }

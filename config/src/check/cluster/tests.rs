@@ -48,9 +48,9 @@ fn warned(found: Result<Loaded, ConfigError>) -> Vec<(&'static str, String)> {
 #[test]
 fn a_member_needs_certificates_and_a_folder_to_found_or_to_join() {
     refused(
-        load_flags(&MEMBER[..1]),
+        load_flags(&[MEMBER[0], ("node.ephemeral", "true")]),
         "cluster.certs",
-        "needs node.data, which is not set",
+        "needs node.data",
     );
     refused(
         load_flags(&[("cluster.found", "yes")]),

@@ -34,11 +34,9 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
         backup.interval=6h | backup.target=/b backup.enabled=false | backup.enabled=true
         backup.blocks=false | | backup.target=/b backup.enabled=true
         backup.keep=5 | | backup.target=/b backup.enabled=false
-        persistence.path=/p | persistence.enabled=false | persistence.enabled=true
+        persistence.path=/p | node.ephemeral=true | node.ephemeral=false
         persistence.block_paths=/a,/b | | persistence.enabled=true
         persistence.stripe=true | persistence.enabled=true | persistence.block_paths=/a,/b
-        node.data=/d | persistence.enabled=false | persistence.enabled=true
-        node.data=/d | persistence.enabled=false | cache.memory_path=/m
         node.dedicated=true | model.folder=/m | cache.bytes_max=1GiB
         cluster.zone=a | | cluster.certs=/c node.data=/d
         cluster.rdma_devices=mlx5_0 | cluster.certs=/c node.data=/d | cluster.rdma=true
@@ -72,7 +70,7 @@ fn a_setting_has_a_warning_until_its_switch_is_on() {
 #[test]
 fn a_name_of_the_original_system_has_the_same_warning() {
     assert_eq!(
-        ignored("kv_cache.persistence_path=/p"),
+        ignored("kv_cache.persistence_path=/p node.ephemeral=true"),
         ["persistence.path"]
     );
 }

@@ -553,6 +553,36 @@ async fn a_rendered_file_has_the_text_of_the_record_that_comes_with_it() {
 }
 
 #[tokio::test]
+async fn a_task_without_a_retention_loses_the_ttls_of_an_earlier_release() {
+    let fixture = fixture().await;
+    let tasks = &fixture.left;
+    let records = tasks.records();
+    let deadline = fixture.deadline();
+    let task = completed_task(&fixture, output_of(0xff)).await;
+    let mut names = task.files[0].payload.piece_names();
+    assert!(!names.is_empty());
+    names.push(commit::record_name(task.id));
+    for name in &names {
+        let entry = RecordRef {
+            service: SERVICE,
+            name,
+            ttl_ms: Some(604_800_000),
+        };
+        records.touch(entry, deadline).await.unwrap();
+    }
+
+    assert_eq!(tasks.ids(SERVICE, deadline).await.unwrap(), [task.id]);
+    tasks.retain(SERVICE, task.id, deadline).await.unwrap();
+    let domain = records.domain(SERVICE).unwrap();
+    for name in &names {
+        let entry = records
+            .cluster()
+            .entry_get(&domain, name.as_bytes(), deadline);
+        assert_eq!(entry.await.unwrap().unwrap().ttl_ms, None, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn a_task_whose_chunks_have_expired_is_missing() {
     let fixture = fixture().await;
     let tasks = &fixture.left;

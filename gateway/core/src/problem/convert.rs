@@ -154,6 +154,7 @@ impl From<AccessError> for Problem {
             AccessError::Refused(_) => StatusCode::CONFLICT,
             AccessError::Unordered(_) => StatusCode::SERVICE_UNAVAILABLE,
             AccessError::Unconfirmed { .. } => StatusCode::GATEWAY_TIMEOUT,
+            AccessError::Unsaved => StatusCode::INSUFFICIENT_STORAGE,
         };
         Self::new(status, error.code(), error.to_string()).hint(error.hint())
     }
@@ -202,6 +203,7 @@ impl From<OperateError> for Problem {
             | OperateError::Member { .. }
             | OperateError::Refused(_) => StatusCode::CONFLICT,
             OperateError::NoSeed { .. } | OperateError::NoQuorum => StatusCode::SERVICE_UNAVAILABLE,
+            OperateError::Access(cause) => Self::from(cause.clone()).status(),
             OperateError::Request(cause) => Self::from(*cause).status(),
         };
         let problem = Self::new(status, error.code(), error.to_string()).hint(error.hint());

@@ -77,13 +77,7 @@ async fn clear_computed(
     caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<Json<ClearResponse>, Problem> {
-    respond(
-        &state,
-        &caller.service,
-        ClearScope::Computed,
-        deadline,
-    )
-    .await
+    respond(&state, &caller.service, ClearScope::Computed, deadline).await
 }
 
 /// Deletes all that the caller's service and its share group have stored, with their users' work.

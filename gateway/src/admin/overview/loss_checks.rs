@@ -26,11 +26,12 @@ pub(super) fn findings(state: &AppState) -> Vec<Finding> {
             advice,
         ));
     }
-    if let Some(path) = state.settings.persistence_path()
+    if let Some(path) = state.settings.main_folder()
+        && state.cluster.has_entry_log()
         && matches!(path.try_exists(), Ok(false))
     {
         let detail = format!(
-            "the disk tier's folder {} was deleted, so the next start will be empty",
+            "the folder {} was deleted, so the next start will be empty",
             path.display()
         );
         let advice = "find what deleted or unmounted persistence.path, and restart the node";

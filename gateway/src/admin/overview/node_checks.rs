@@ -339,7 +339,7 @@ fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     let settings = &state.settings;
     for (key, folder) in [
         ("node.data", settings.node.data.clone()),
-        ("persistence.path", settings.persistence_path()),
+        ("persistence.path", settings.persistence.path.clone()),
     ] {
         let space = folder.and_then(|folder| rustix::fs::statvfs(folder).ok());
         let free = space.map(|space| space.f_bavail.saturating_mul(space.f_frsize));

@@ -129,8 +129,8 @@ impl DemoNode {
             .arg(&announce)
             .arg("--certs")
             .arg(certs)
-            // Not `--data`, which would also turn persistence on.
-            .args(["--set", &format!("node.data={}", file("data").display())])
+            .arg("--data")
+            .arg(file("data"))
             .args(["--set", &format!("node.name={name}")])
             .args(all.flat_map(|setting| ["--set", setting]));
         if let Some(model) = model {
@@ -148,7 +148,7 @@ impl DemoNode {
             .filter_map(|name| Some((name, std::env::var_os(name)?)));
         match files {
             Some(files) => command.args(*files),
-            None => command.env_clear().envs(kept),
+            None => command.arg("--ephemeral").env_clear().envs(kept),
         };
         let child = command
             .stdin(Stdio::piped())

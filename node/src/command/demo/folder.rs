@@ -1,9 +1,10 @@
 //! The folder of a local cluster's certificates, logs and data: a temporary one, or one that a later start continues.
 
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use ultrakv_config::ports;
@@ -66,8 +67,11 @@ impl Folder {
     pub(super) fn kept(path: &Path, count: u16) -> Result<Self, Failure> {
         let refuse =
             |reason: &str| Failure::new(Status::Usage, format!("{}: {reason}", path.display()));
-        let failed = |error: io::Error| refuse(&format!("cannot be used: {error}"));
-        std::fs::create_dir_all(path).map_err(failed)?;
+        let elsewhere = "name another folder with --data, or keep nothing with --ephemeral";
+        let failed = |error: io::Error| refuse(&format!("cannot be used: {error}")).hint(elsewhere);
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o700);
+        builder.create(path).map_err(failed)?;
         let mut names = std::fs::read_dir(path).map_err(failed)?.flatten();
         if !path.join(PORT_FILE).exists() && names.any(|it| it.file_name() != "lost+found") {
             return Err(refuse("has files that are not those of --nodes")
@@ -75,7 +79,7 @@ impl Folder {
         }
         if path.join(format!("node-{}.data", count + 1)).exists() {
             return Err(refuse(&format!("has the data of more than {count} nodes"))
-                .hint("start as many nodes as before"));
+                .hint("start as many nodes as before, or add --data or --ephemeral"));
         }
         let mut file = File::options()
             .read(true)
@@ -84,7 +88,7 @@ impl Folder {
             .open(path.join(PORT_FILE))
             .map_err(failed)?;
         file.try_lock()
-            .map_err(|_| refuse("is in use by another cluster"))?;
+            .map_err(|_| refuse("is in use by another cluster").hint(elsewhere))?;
         let first_port = first_port(&mut file).map_err(failed)?;
         Ok(Self {
             path: path.to_owned(),

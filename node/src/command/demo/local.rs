@@ -16,6 +16,8 @@ use crate::hub::{self, Part};
 use crate::signals::Interrupts;
 use crate::{output, settings};
 
+/// The folder of a cluster that names none, in its working directory.
+const FOLDER: &str = "ultrakv-nodes";
 /// The least distance between the ports of consecutive nodes.
 const PORT_STEP_MIN: u16 = 10;
 
@@ -70,12 +72,11 @@ pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failu
     }
     crate::command::block_on(async {
         let mut interrupts = Interrupts::listen()?;
-        let (folder, fate) = match &arguments.data {
-            Some(path) => (Folder::kept(Path::new(path), count)?, ""),
-            None => (
-                Folder::temporary()?,
-                ", which is removed at the end; --data keeps them",
-            ),
+        let (folder, fate) = match arguments.data.as_deref() {
+            None if loaded.settings.lifecycle().ephemeral => {
+                (Folder::temporary()?, ", which is removed at the end")
+            }
+            path => (Folder::kept(Path::new(path.unwrap_or(FOLDER)), count)?, ""),
         };
         let mut cluster = DemoCluster::in_folder(folder, &Clock::machine(), None)?;
         tokio::select! {
@@ -125,9 +126,6 @@ async fn start(
     // The timeouts must fit each other.
     if LONG_TIMEOUTS.iter().all(is_unset) {
         defaults.extend(LONG_TIMEOUTS);
-    }
-    if Folder::is_at(cluster.folder()) && !is_set(loaded, "persistence.enabled") {
-        defaults.push("persistence.enabled=true");
     }
     let services = || settings.services.iter().filter(|it| it.1.profile.is_some());
     let ports = listeners

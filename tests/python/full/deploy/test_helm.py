@@ -55,7 +55,7 @@ def test_voters_take_nothing_that_is_meant_for_gpu_machines():
     for pod, is_blocks in (voter, False), (blocks, True):
         assert {field in pod["spec"] for field in ("nodeSelector", "hostNetwork", "hostIPC")} == {is_blocks}
         assert {key in settings(pod)["cluster"] for key in ("rdma", "blocks_only")} == {is_blocks}
-        assert ("persistence" in settings(pod)) != is_blocks
+        assert settings(pod)["persistence"]["enabled"] != is_blocks
         assert not [mount for mount in container(pod)["volumeMounts"] if mount["name"].startswith("ca")]
 
 

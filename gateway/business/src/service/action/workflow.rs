@@ -307,7 +307,7 @@ async fn execute(
 /// Returns the JSON view of a workflow and its last run.
 fn workflow_json(call: &Call, stored: &StoredWorkflow, run: Option<&TaskRecord>) -> Value {
     let status = run.map_or("created", |record| record.status.name());
-    json!({
+    let mut shown = json!({
         "workflow_id": stored.id,
         "name": stored.definition.name,
         "description": stored.definition.description,
@@ -320,11 +320,15 @@ fn workflow_json(call: &Call, stored: &StoredWorkflow, run: Option<&TaskRecord>)
         "progress": run.map(|record| record.progress),
         "started_at": run.and_then(|record| record.began_ms).map(view::instant),
         "completed_at": run.and_then(|record| record.ended_ms).map(view::instant),
-        "expires_at": run.and_then(TaskRecord::expires_ms).map(view::instant),
         "attempt": run.map(|record| record.attempt),
         "node": run.and_then(TaskRecord::node),
         "error": run.and_then(|record| view::error(record, call.language)),
-    })
+    });
+    if let Some(record) = run {
+        let expires_at = record.expires_ms().map(view::instant);
+        put(&mut shown, "expires_at", expires_at.into());
+    }
+    shown
 }
 
 /// The run's own warnings, and those about its texts with the names of their steps.
