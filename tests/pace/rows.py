@@ -77,7 +77,8 @@ def _hybrid(model, tokens_target, ranks=1, **fields):
     return Row(1024, {"sessions": (tokens_target, 1)}, model=model, ranks=ranks, **fields)
 
 
-_KIMI_K3 = _hybrid(KIMI_K3, 0.5, ranks=8, match_tokens=128, scale=576, sessions=436, peers=("selective:kv_aware", "selective:cache_aware_32"))
+_KIMI_K3_PEERS = ("selective:kv_aware", "selective:cache_aware_32")
+_KIMI_K3 = _hybrid(KIMI_K3, 0.5, ranks=8, match_tokens=128, scale=576, sessions=436, peers=_KIMI_K3_PEERS)
 _GEMMA_3 = _hybrid(GEMMA_3, 0.7, engines=12, page_tokens=64, gpu_gb=40, scale=128, sessions=386)
 ROWS = {
     "steady": Row(1024, {"agents": (0.4, 0.4), "trace": (0.8, 1)}),
