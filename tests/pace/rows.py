@@ -91,7 +91,8 @@ ROWS = {
     "llama": Row(1024, {"sessions": (1, 1)}, engines=4, sessions=178),
     "kimi-k3": _KIMI_K3,
     "kimi-k3-half": _KIMI_K3._replace(gib=512, peer_memory=2, targets={"sessions": (1, 1)}),
-    "kimi-k3-ample": _KIMI_K3._replace(gib=2048, peers=(f"{ENDLESS}:cache_aware_32",), targets={"sessions": (1.05, 1.05)}),
+    # One engine, because a router that moved sessions would make several endless caches miss.
+    "kimi-k3-ample": _KIMI_K3._replace(gib=2048, peers=(f"{ENDLESS}:cache_aware_32",), targets={"sessions": (1.05, 1.05)}).part(1 / 8),
     "kimi-k3-context": _KIMI_K3._replace(context_ranks=8),
     "qwen3.5": _hybrid(QWEN_3_5, 0.7, ranks=8, engines=4, scale=256, sessions=691),
     "deepseek-v4": _hybrid(DEEPSEEK_V4, 0.7, gpus=8, engines=24, scale=146, sessions=2997),

@@ -256,7 +256,7 @@ class Pages:
             # Views of the layer, whose first axes are rows, heads and tokens.
             view = functools.partial(np.ndarray, dtype=f"u{size}", buffer=block)
             shape = (rows, heads, tokens, numbers)
-            areas = [view(shape, offset=start, strides=(row, head, token, size))]
+            areas: list[Any] = [view(shape, offset=start, strides=(row, head, token, size))]
             if self.packing is Packing.TRANSPOSED_KEYS:
                 shape = (rows, heads, tokens, numbers // 2)
                 values = start + tokens * token // 2
