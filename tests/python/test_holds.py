@@ -188,7 +188,8 @@ def test_the_capacity_curve_adds_the_caches_of_engines_that_save_late(binary, co
             cache = connect(node).namespace("m", tokens=16)
             of_request(cache).hold(chain(1), 1, engine=engine)
             chains = [chain(BLOCKS) for _ in range(24)]
-            for keys in chains * 4:
+            # The curve samples blocks at random. With so many rounds, the first one's misses stay far below the threshold.
+            for keys in chains * 10:
                 cache.lookup(keys)
                 cache.store(keys, PAYLOAD)
             wait_until(lambda: prompts.missed(node).total() >= 24 * BLOCKS * 16, "the reports")
