@@ -6,25 +6,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ultrakv_cache::{ArenaId, BlockKey};
+use ultrakv_cache::{ArenaId, BlockKey, Now};
 
 /// The most damaged blocks that are remembered for one domain.
 const DAMAGED_MAX: usize = 4_096;
 
-/// Times are in Unix milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct DeletionTimes(BTreeMap<ArenaId, Deletions>);
 
 #[derive(Debug, Default)]
 struct Deletions {
     /// The last time at which any block may have been deleted.
-    cleared: u64,
+    cleared: Now,
     /// These have no time. An engine may have loaded them, and its later requests do not mend its copy.
     damaged: BTreeSet<BlockKey>,
 }
 
 impl DeletionTimes {
-    pub(crate) fn open(&mut self, arena: ArenaId, now: u64) {
+    pub(crate) fn open(&mut self, arena: ArenaId, now: Now) {
         self.0.entry(arena).or_default().cleared = now;
     }
 
@@ -32,19 +31,19 @@ impl DeletionTimes {
         self.0.remove(&arena);
     }
 
-    pub(crate) fn clear(&mut self, arena: ArenaId, now: u64) {
+    pub(crate) fn clear(&mut self, arena: ArenaId, now: Now) {
         if let Some(deletions) = self.0.get_mut(&arena) {
             deletions.cleared = now.max(deletions.cleared);
         }
     }
 
-    pub(crate) fn clear_all(&mut self, now: u64) {
+    pub(crate) fn clear_all(&mut self, now: Now) {
         for deletions in self.0.values_mut() {
             deletions.cleared = now.max(deletions.cleared);
         }
     }
 
-    pub(crate) fn damage(&mut self, arena: ArenaId, key: BlockKey, now: u64) {
+    pub(crate) fn damage(&mut self, arena: ArenaId, key: BlockKey, now: Now) {
         let Some(deletions) = self.0.get_mut(&arena) else {
             return;
         };
@@ -56,7 +55,7 @@ impl DeletionTimes {
     }
 
     /// Whether a block was found damaged, or may have been deleted at `since` or later.
-    pub(crate) fn is_deleted(&self, arena: ArenaId, key: &BlockKey, since: u64) -> bool {
+    pub(crate) fn is_deleted(&self, arena: ArenaId, key: &BlockKey, since: Now) -> bool {
         let deletions = self.0.get(&arena);
         deletions.is_none_or(|it| it.cleared >= since || it.damaged.contains(key))
     }
@@ -77,30 +76,31 @@ mod tests {
 
     fn opened_at_10() -> DeletionTimes {
         let mut times = DeletionTimes::default();
-        times.open(OURS, 10);
-        times.open(THEIRS, 10);
+        times.open(OURS, Now(10));
+        times.open(THEIRS, Now(10));
         times
     }
 
     #[test]
     fn what_came_before_a_clearing_counts_as_deleted_in_that_domain() {
         let mut times = opened_at_10();
-        times.clear(OURS, 20);
-        let deleted = |since| [OURS, THEIRS].map(|arena| times.is_deleted(arena, &key(0), since));
+        times.clear(OURS, Now(20));
+        let deleted =
+            |since| [OURS, THEIRS].map(|arena| times.is_deleted(arena, &key(0), Now(since)));
         assert_eq!(deleted(10), [true, true]);
         assert_eq!(deleted(20), [true, false]);
         assert_eq!(deleted(21), [false, false]);
-        assert!(times.is_deleted(ArenaId(3), &key(0), 21));
+        assert!(times.is_deleted(ArenaId(3), &key(0), Now(21)));
     }
 
     #[test]
     fn too_many_damaged_blocks_count_as_a_clearing() {
         let mut times = opened_at_10();
         for number in 0..=DAMAGED_MAX {
-            times.damage(OURS, key(number), 20);
+            times.damage(OURS, key(number), Now(20));
         }
-        assert!(times.is_deleted(OURS, &key(0), 20));
-        assert!(!times.is_deleted(OURS, &key(0), 21));
-        assert!(times.is_deleted(OURS, &key(DAMAGED_MAX), 21));
+        assert!(times.is_deleted(OURS, &key(0), Now(20)));
+        assert!(!times.is_deleted(OURS, &key(0), Now(21)));
+        assert!(times.is_deleted(OURS, &key(DAMAGED_MAX), Now(21)));
     }
 }

@@ -9,6 +9,7 @@ mod background;
 mod bug;
 mod client;
 mod clock;
+pub mod copies;
 mod coverage;
 #[doc(hidden)]
 pub mod deletions;
@@ -179,7 +180,8 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
         bug: plan.bug,
         has_logs: plan
             .bug
-            .map_or(seed.is_multiple_of(5), |bug| bug == Bug::SyncSkipped),
+            .map_or(matches!(seed % 5, 0 | 2), |bug| bug == Bug::SyncSkipped),
+        is_only_killed: plan.bug.is_none() && seed % 5 == 2,
     };
     let scheduler_index = node_count.saturating_add(CLIENTS);
     let net = Network::new(

@@ -17,6 +17,7 @@
 mod branch;
 mod chains;
 mod choose;
+mod deleted;
 mod direct;
 mod drain;
 mod environment;
@@ -53,11 +54,13 @@ mod write;
 mod tests;
 
 pub use chains::{ChainLocation, ChainPart, ChainWriter};
+pub use deleted::{COPY_LIFETIME, CopyGate, RecentDeletions};
 pub use direct::{Endpoint, Location};
 pub use environment::{
     BlockArenas, BlockLayout, DirectorySource, NodeAvailability, RecordSink, SinkError,
 };
 pub use feed::BlockReports;
+pub(crate) use hold::Also;
 pub use hold::Exists;
 pub use mover::BlockMover;
 pub use named::NamedChain;

@@ -10,6 +10,7 @@
 
 pub(crate) mod blocks;
 mod diagnosis;
+pub(crate) mod erasure_file;
 pub(crate) mod purge;
 pub(crate) mod replay;
 pub(crate) mod stores;

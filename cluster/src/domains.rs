@@ -29,7 +29,7 @@ impl UnknownService {
     /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
-        "name a service that the settings list under `services`"
+        "name a service that the settings list under `services`; `ultrakv doctor` names those that the cluster has no room for"
     }
 }
 

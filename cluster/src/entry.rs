@@ -10,10 +10,10 @@ mod ttl;
 mod tests;
 
 pub(crate) use host::EntryLog;
+pub(crate) use host::{CutId, CutStep, SlotCursor, SlotPage};
 pub use host::{
     EntryCounts, EntryHost, HostLinks, HostPlan, LiveMembers, Proposer, SlotState, TenureCheck,
 };
-pub(crate) use host::{SlotCursor, SlotPage};
 pub use router::{
     EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryPermit,
     EntryRefusal, EntryReply, EntryRouter, EntrySlots, EntryStep, ForwardHandler, NextOwner,
@@ -22,8 +22,8 @@ pub use router::{
 #[cfg(feature = "sabotage")]
 pub use ultrakv_cluster_protocol::replica::InjectedFaults;
 pub use ultrakv_cluster_protocol::replica::{
-    Append, COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Change, CopyEntry, Delay, Effect, Event, Found,
-    Full, GUARD_BYTES_MAX, GUARD_MARK, JOINERS_MAX, Key, Log, LogImage, LogRecord, Message,
+    Append, COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Change, CopyEntry, Delay, DiskWait, Effect, Event,
+    Found, Full, GUARD_BYTES_MAX, GUARD_MARK, JOINERS_MAX, Key, Log, LogImage, LogRecord, Message,
     NAME_BYTES_MAX, OnlyIf, Op, Ownership, PARKED_MAX, PREPARED_BYTES_MAX, PREPARED_MAX, Page,
     PeerCapacities, PlanAction, Progress, Proposal, ProposalReason, RECORD_BYTES_MAX, RESERVE_MARK,
     Record, Refusal, Replica, Request, Seq, SlotResponse, SlotTarget, Step, Store, Stored, Tenure,

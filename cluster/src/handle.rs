@@ -182,7 +182,15 @@ impl ClusterHandle {
                 || me.state == MemberState::Draining && emptied.is_some()
         });
         let domains = local.domains.load();
-        let has_domain = |service: &String| domains.domain(service, None).is_ok();
+        let mut refused = Vec::new();
+        if local
+            .has_refused_services
+            .load(std::sync::atomic::Ordering::SeqCst)
+        {
+            refused = local.refused_services(&view);
+        }
+        let has_domain =
+            |service: &String| domains.domain(service, None).is_ok() || refused.contains(service);
         (self.is_up() || is_drained)
             && view.slots().ownerless() == 0
             && local.services.keys().all(has_domain)
@@ -249,32 +257,10 @@ impl ClusterHandle {
         self.inner.entries.with_ack(ack)
     }
 
-    /// [`EntryAck::Disk`] if every full member has a working entry log or has given up its entries, and otherwise [`EntryAck::All`].
+    /// Whether any member has an entry log.
     #[must_use]
-    pub fn strongest_entry_ack(&self) -> EntryAck {
-        let view = self.inner.local.consensus.view();
-        let has_given_up = |node| {
-            let counts = view.slots().counts().get(&node);
-            counts.is_none_or(|it| it.owned + it.following == 0) && view.may_give_up_entries(node)
-        };
-        let own_log = self.inner.local.host.log();
-        let lags = |node| node == self.node_id() && own_log.is_some_and(|log| log.is_lagging());
-        let has_log = |node| {
-            view.entry_log(node)
-                .is_some_and(|log| !(log.is_failing || lags(node)) || has_given_up(node))
-        };
-        // A member reports its log before its shards.
-        let mut members = view.members().full();
-        let are_all_logging = members.all(|(node, it)| has_log(node) || it.shards.is_empty());
-        let has_any_log = match self.inner.plan.is_blocks_only() {
-            true => view.members().full().any(|(node, _)| has_log(node)),
-            false => has_log(self.node_id()),
-        };
-        if has_any_log && are_all_logging {
-            EntryAck::Disk
-        } else {
-            EntryAck::All
-        }
+    pub fn has_any_entry_log(&self) -> bool {
+        self.inner.local.consensus.view().has_entry_logs()
     }
 
     /// Whether this node has an entry log.

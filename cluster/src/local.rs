@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -11,6 +12,7 @@ use ultrakv_cluster_protocol::metadata::{Command, JobKind};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::{Incarnation, NodeId};
 
+use crate::block::CopyGate;
 use crate::domains::Domains;
 use crate::entry::EntryHost;
 use crate::network::dispatch::Transports;
@@ -25,12 +27,15 @@ pub(crate) struct LocalNode {
     pub(crate) services: BTreeMap<String, Option<String>>,
     /// The services' quotas from the settings.
     pub(crate) quotas: BTreeMap<String, Quota>,
+    /// Set once an attempt to make room in the full table of services has failed.
+    pub(crate) has_refused_services: AtomicBool,
     pub(crate) consensus: Consensus,
     pub(crate) cache: CacheHandle,
     pub(crate) host: EntryHost,
     /// `None` on a standalone node.
     pub(crate) transports: Option<Arc<Transports>>,
     pub(crate) domains: Arc<ArcSwap<Domains>>,
+    pub(crate) copies: Arc<CopyGate>,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
 }

@@ -16,6 +16,7 @@ mod memory;
 mod pins;
 pub(crate) mod proposals;
 mod replaced;
+mod services;
 mod stop;
 pub(crate) mod worker;
 
@@ -27,12 +28,11 @@ pub(crate) use disk::{FoundDisk, saved_groups, saved_tags};
 pub(crate) use join::{Joining, Origin, Phase};
 pub(crate) use memory::FoundMemory;
 use pins::PinKeeper;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::metadata::{
-    BRANCHES_SINCE, Command, JobKind, JobState, JobUpdate, MemberRecord, MemberState, Secret,
-    ServiceSet, Sharing, Slots, View,
+    BRANCHES_SINCE, Command, JobKind, JobState, JobUpdate, MemberRecord, MemberState, Slots, View,
 };
 use ultrakv_cluster_protocol::rebalance::DRAIN_BLOCKS;
 use ultrakv_cluster_transport::mesh::Mesh;
@@ -89,6 +89,8 @@ struct Reconciler {
     resolved_ms: Option<u64>,
     /// The task that resolves host names; at most one runs at a time.
     resolving: Option<JoinHandle<()>>,
+    /// The task that makes room for refused services.
+    making_room: JoinSet<()>,
     members_revision: Option<Vec<(NodeId, u64)>>,
     /// The metadata revision for which a complete pass left nothing to do.
     settled: Option<u64>,
@@ -110,6 +112,7 @@ pub(crate) async fn run(parts: Arc<ReconcilerParts>) -> Failed {
         live_members: None,
         resolved_ms: None,
         resolving: None,
+        making_room: JoinSet::new(),
         members_revision: None,
         settled: None,
         pin_keeper: PinKeeper::default(),
@@ -175,11 +178,27 @@ impl Reconciler {
         let published = &self.parts.cluster_view.published_index;
         published.send_replace(view.applied_index());
         let is_registered = self.register_self(&view).await;
+        self.follow_refused_services(&view);
         self.parts.throttle.limit(view.jobs().throttle_bytes_s());
         self.drive_drain(&view).await;
         self.parts.tend_metadata(&view).await;
         let is_settled = is_registered && self.parts.purges.are_finished();
         self.settled = is_settled.then_some(view.revision());
+    }
+
+    /// Starts to make room for refused services, once this node has started.
+    fn follow_refused_services(&mut self, view: &View) {
+        let local = &self.parts.local;
+        let _ended = self.making_room.try_join_next();
+        let me = view
+            .members()
+            .get(local.me)
+            .filter(|me| me.boot == local.boot);
+        let has_started =
+            me.is_some_and(|me| me.state != MemberState::Joining) && view.slots().ownerless() == 0;
+        if has_started && self.making_room.is_empty() && !local.refused_services(view).is_empty() {
+            self.making_room.spawn(Arc::clone(local).make_room());
+        }
     }
 
     /// Updates the peers' addresses when a member has changed, and periodically.
@@ -341,7 +360,7 @@ impl Reconciler {
                 ));
             }
         }
-        commands.extend(parts.missing_services(view));
+        commands.extend(parts.stores.missing_services(view));
         if commands.is_empty() && !parts.stores.disk.changes.are_restored() {
             if let Err(error) = parts.stores.restore_changes().await {
                 tracing::debug!(%error, "failed to restore the last run's changes; retrying");
@@ -472,36 +491,5 @@ impl ReconcilerParts {
         {
             self.local.propose(vec![expiry]).await;
         }
-    }
-
-    /// Returns the commands that register the configured services that the cluster does not have yet.
-    fn missing_services(&self, view: &View) -> Vec<Command> {
-        let missing = self
-            .local
-            .services
-            .iter()
-            .filter(|(service, _)| view.services().find(service).is_none());
-        let set = missing.filter_map(|(service, group)| {
-            let sharing = match group {
-                Some(group) => Sharing::Group(group.clone()),
-                None => Sharing::Alone(service.clone()),
-            };
-            let saved = self.stores.saved_domain(&sharing);
-            let set = |secret| ServiceSet {
-                service: service.clone(),
-                sharing,
-                secret,
-            };
-            Some(match saved {
-                Some((secret, generation, restored)) => Command::ServiceRestore {
-                    set: set(secret),
-                    generation,
-                    restored,
-                },
-                // This new secret is used only if the command is the first to register its domain.
-                None => Command::ServiceSet(set(Secret::generate(self.local.entropy.draw().ok()?))),
-            })
-        });
-        set.collect()
     }
 }

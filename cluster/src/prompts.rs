@@ -10,7 +10,7 @@ use ultrakv_wire::NodeId;
 use crate::block::{BlockLayout as _, BlockMover, BlockParts, NodeAvailability, domain_of};
 use crate::deletion::stores::Stores;
 use crate::domains::Tenant;
-use crate::entry::{EntryError, EntrySlots, OnlyIf};
+use crate::entry::{EntryAck, EntryError, EntrySlots, OnlyIf};
 use crate::handle::ClusterHandle;
 use crate::membership::layout::ClusterView;
 use crate::membership::worker::worker;
@@ -95,7 +95,7 @@ impl ClusterHandle {
         domain: &Domain,
         deadline: Deadline,
     ) -> Result<usize, EntryError> {
-        let entries = self.entries(self.strongest_entry_ack());
+        let entries = self.entries(EntryAck::DiskIfWorking);
         let mut deleted = 0;
         for slots in [EntrySlots::All, EntrySlots::Copies] {
             let mut next = Some(0);

@@ -32,6 +32,8 @@ pub(crate) enum File {
     State,
     /// The file of the entry log.
     Entries,
+    /// A standalone node's erased users.
+    Erasures,
     /// The random id of a block folder other than the main one.
     Id,
     /// The main folder's list of the other folders, with the deletions that they have missed.
@@ -61,6 +63,7 @@ impl File {
             Self::Index(number) => format!("{number:010}.index"),
             Self::State => "state".to_owned(),
             Self::Entries => "entries".to_owned(),
+            Self::Erasures => "erasures".to_owned(),
             Self::Id => "folder-id".to_owned(),
             Self::Folders => "folders".to_owned(),
             Self::Retained => "retained".to_owned(),
@@ -78,6 +81,7 @@ impl File {
             Self::Index(number),
             Self::State,
             Self::Entries,
+            Self::Erasures,
             Self::Id,
             Self::Folders,
             Self::Retained,
@@ -94,6 +98,7 @@ impl File {
             Self::Index(number) => (b"UKVINDEX", number),
             Self::State => (b"UKVSTATE", 0),
             Self::Entries => (b"UKVENTRY", 0),
+            Self::Erasures => (b"UKVERASE", 0),
             Self::Id => (b"UKVDIRID", 0),
             Self::Folders => (b"UKVDLIST", 0),
             Self::Retained => (b"UKVRETAI", 0),

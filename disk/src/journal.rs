@@ -1,9 +1,10 @@
-//! The file of the entry log: opaque records that are appended in synced groups, and replaced as a whole to compact them.
+//! The file of the entry log, or of erasures: opaque records that are appended, synced in groups, and replaced as a whole to
+//! compact them.
 //!
 //! ```text
 //! header 24 · synced length u64 · checksum u64 · records of (length u32 · bytes · checksum u64, seeded with the offset)
 //! ```
-//! The synced length is written after each sync. It tells a torn tail, which was never acknowledged, from damage.
+//! The synced length is written after each sync. It tells a torn tail, which was never acknowledged as synced, from damage.
 
 mod compaction;
 mod replay;
@@ -15,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use compaction::Compaction;
+use parking_lot::Mutex;
 pub use replay::Damage;
 use replay::{PLAIN_RECORD_BYTES_MAX, locator, replay};
 use ultrakv_base::to_u64;
@@ -29,12 +31,13 @@ const SLACK_BYTES: u64 = 8 << 20;
 const WRITE_BYTES: usize = 1 << 20;
 /// A long write is synced in steps of this size, so that the syncs of other files do not wait behind all of it.
 const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
-const DRAFT: &str = "entries.new";
+const DRAFT_SUFFIX: &str = "new";
 
-/// The file of the entry log. Methods that return an I/O result block.
+/// A file of records. Methods that return an I/O result block.
 #[derive(Debug)]
 pub struct Journal {
     storage: Arc<dyn Storage>,
+    file: File,
     /// The length of the entry log's file; `None` until the first rewrite, and after an error: nothing is appended to a file whose tail is
     /// in doubt.
     length: Option<u64>,
@@ -48,9 +51,10 @@ fn mark(length: u64) -> Vec<u8> {
 }
 
 impl Journal {
-    pub(crate) const fn new(storage: Arc<dyn Storage>) -> Self {
+    pub(crate) const fn new(storage: Arc<dyn Storage>, file: File) -> Self {
         Self {
             storage,
+            file,
             length: None,
             length_max: 0,
             generation: 0,
@@ -65,7 +69,8 @@ impl Journal {
         if !folder.join(File::Entries.name()).try_exists()? {
             return Ok(None);
         }
-        Ok(Some(Self::new(Arc::new(Folder::open(folder)?))))
+        let storage = Arc::new(Folder::open(folder)?);
+        Ok(Some(Self::new(storage, File::Entries)))
     }
 
     /// Appends four bytes to a long record, with which a flipped bit in it is repaired. They are read back as part of the record.
@@ -83,7 +88,9 @@ impl Journal {
     /// If the file cannot be read, or has a newer format.
     pub fn read(&self, accept: impl FnMut(&[u8]) -> bool) -> io::Result<Damage> {
         let bytes = self.contents()?;
-        bytes.map_or(Ok(Damage::default()), |bytes| replay(&bytes, accept))
+        bytes.map_or(Ok(Damage::default()), |bytes| {
+            replay(self.file, &bytes, accept)
+        })
     }
 
     /// As [`Journal::read`], but returns whether the file is intact, and sets it aside if not.
@@ -104,7 +111,7 @@ impl Journal {
     /// If it cannot be renamed.
     pub fn set_aside(&self, suffix: &str) -> io::Result<String> {
         let name = self.unused_name(suffix)?;
-        self.storage.rename(&File::Entries.name(), &name)?;
+        self.storage.rename(&self.file.name(), &name)?;
         Ok(name)
     }
 
@@ -120,19 +127,23 @@ impl Journal {
         Ok(name)
     }
 
+    fn name_with(&self, suffix: &str) -> String {
+        format!("{}.{suffix}", self.file.name())
+    }
+
     fn unused_name(&self, suffix: &str) -> io::Result<String> {
         let files = self.storage.list()?;
-        let mut name = format!("entries.{suffix}");
+        let mut name = self.name_with(suffix);
         let mut number = 1;
         while files.iter().any(|(file, _)| *file == name) {
             number += 1;
-            name = format!("entries.{suffix}.{number}");
+            name = self.name_with(&format!("{suffix}.{number}"));
         }
         Ok(name)
     }
 
     fn contents(&self) -> io::Result<Option<Vec<u8>>> {
-        let name = File::Entries.name();
+        let name = self.file.name();
         let Some(length) = self.storage.length(&name)? else {
             return Ok(None);
         };
@@ -159,19 +170,35 @@ impl Journal {
         self.length.is_none_or(|length| length > self.length_max)
     }
 
-    /// Appends records and syncs them.
+    /// Appends records. They outlast the process, and after a [`Journal::sync`] also a power cut.
+    ///
+    /// # Errors
+    /// If some may not be in the file. It is then never appended to again.
+    pub fn append(&mut self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
+        let offset = self.length.take().ok_or(io::ErrorKind::InvalidInput)?;
+        let length = write(&*self.storage, &self.file.name(), offset, records)?;
+        self.length = Some(length);
+        Ok(())
+    }
+
+    /// Syncs the records that were appended so far. Others can be appended meanwhile. Only one sync may run at a time.
     ///
     /// # Errors
     /// If some may not be on disk. The file is then never appended to again.
-    pub fn append(&mut self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
-        let name = File::Entries.name();
-        let offset = self.length.take().ok_or(io::ErrorKind::InvalidInput)?;
-        let length = write(&*self.storage, &name, offset, records)?;
-        self.storage.sync(&name)?;
-        let pieces: [&[u8]; 1] = [&mark(length)];
-        self.storage.write(&name, to_u64(HEADER_BYTES), &pieces)?;
-        self.length = Some(length);
-        Ok(())
+    pub fn sync(journal: &Mutex<Self>) -> io::Result<()> {
+        let before = journal.lock();
+        let name = before.file.name();
+        let length = before.length.ok_or(io::ErrorKind::InvalidInput)?;
+        let generation = before.generation;
+        let storage = Arc::clone(&before.storage);
+        drop(before);
+        let mut outcome = storage.sync(&name);
+        let mut after = journal.lock();
+        // A file that has taken its place was synced with all these records.
+        if outcome.is_ok() && after.generation == generation {
+            outcome = storage.write(&name, to_u64(HEADER_BYTES), &[&mark(length)]);
+        }
+        outcome.inspect_err(|_| after.length = None)
     }
 
     /// Replaces the file atomically with a new one that holds these records.
@@ -182,24 +209,26 @@ impl Journal {
         self.length = None;
         self.replace(records).inspect_err(|_| {
             // This only frees space; the next attempt removes it too.
-            let _ = self.storage.remove(DRAFT);
+            let _ = self.storage.remove(&self.name_with(DRAFT_SUFFIX));
         })
     }
 
     fn replace(&mut self, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
-        self.storage.remove(compaction::DRAFT)?;
-        let length = write_draft(&*self.storage, DRAFT, records)?;
-        self.install(DRAFT, length)
+        self.storage
+            .remove(&self.name_with(compaction::DRAFT_SUFFIX))?;
+        let draft = self.name_with(DRAFT_SUFFIX);
+        let length = write_draft(&*self.storage, &draft, records)?;
+        self.install(&draft, length)
     }
 
     /// Completes a draft whose records end at `length`, and puts it in the place of the file.
     fn install(&mut self, draft: &str, length: u64) -> io::Result<()> {
         self.storage
-            .write(draft, 0, &[&File::Entries.header(VERSION), &mark(length)])?;
+            .write(draft, 0, &[&self.file.header(VERSION), &mark(length)])?;
         self.storage.sync(draft)?;
         self.length = None;
         self.generation += 1;
-        self.storage.rename(draft, &File::Entries.name())?;
+        self.storage.rename(draft, &self.file.name())?;
         self.length = Some(length);
         self.length_max = length.saturating_mul(2).saturating_add(SLACK_BYTES);
         Ok(())

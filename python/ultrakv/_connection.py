@@ -6,13 +6,14 @@ import codecs
 import contextlib
 import functools
 import json
+import math
 import os
 import socket
 import ssl
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time
 from typing import Any
 
 from xxhash import xxh3_64, xxh3_64_intdigest  # type: ignore[import-not-found, unused-ignore]
@@ -38,6 +39,7 @@ _REGIONS_MAX = 64
 _SEND_BYTES = 2 << 20
 # The version of the options of a prompt that brought each one.
 _PROMPT_VERSIONS = {"engine": 2, "prefix": 2, "reserve": 2, "spans": 4, "tails": 4}
+_BEGAN_VERSION = 5
 _HELD = 0x8000
 _KNOWN = 1
 _NOT_STORED = 2
@@ -153,7 +155,9 @@ class Connection:
         try:
             self.stream = (TlsStream if isinstance(sock, ssl.SSLSocket) else Stream)(sock)
             self.stream.deadline = deadline
-            description = json.loads(self._call(HELLO, hello))
+            response = self._call(HELLO, hello)
+            self._hello_at = monotonic()
+            description = json.loads(response)
             self.version: int = description["version"]
             self.node: str = description["node"]
             self.local: str | None = description["local"]
@@ -257,7 +261,16 @@ class Connection:
         if not self._prompts_version or not (chain.user or chain.prompt):
             return b""
         prompt = {name: value for name, value in chain.prompt.items() if _PROMPT_VERSIONS.get(name, 1) <= self._prompts_version}
+        if isinstance(began := prompt.pop("began", None), float):
+            prompt |= self._began(began)
         return _options({"user": chain.user, "prompt": prompt})
+
+    def _began(self, began: float) -> dict[str, object]:
+        """A time of this machine's monotonic clock, in a form that the node can use whatever its own clock shows."""
+        ago = monotonic() - began
+        if self._prompts_version < _BEGAN_VERSION:
+            return {"began_unix_ms": int((time() - ago) * 1000)}
+        return {"began": {"after_hello_ms": math.floor((began - self._hello_at) * 1000), "ago_ms": max(0, math.ceil(ago * 1000))}}
 
     def _request(self, kind: int, chain: Chain, positions: Sequence[int], views: list[memoryview], addresses: BufferAddresses) -> bytes:
         self._ensure_handle(chain)

@@ -17,7 +17,7 @@ _PROMPTS_MAX = 1 << 17
 
 class Owner(NamedTuple):
     cache_salt: str | None = None
-    # When a request last asked for the prompt, by `time.time()`. A node declines its pages if the user was erased since.
+    # When a request last asked for the prompt, by `time.monotonic()`. A node declines its pages if the user was erased since.
     requested_at: float | None = None
 
 
@@ -35,7 +35,7 @@ class Prompts:
 
     def record(self, first_key: str, cache_salt: str | None, *, is_request: bool) -> None:
         if is_request or first_key not in self._owners:
-            self._owners[first_key] = Owner(cache_salt, time.time())
+            self._owners[first_key] = Owner(cache_salt, time.monotonic())
         self._owners.move_to_end(first_key)
         if len(self._owners) > _PROMPTS_MAX:
             self._owners.popitem(last=False)

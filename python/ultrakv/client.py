@@ -10,6 +10,7 @@ import math
 import os
 import ssl
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -294,7 +295,7 @@ class Namespace:
         Args:
             traceparent: The W3C trace context under which nodes record the calls.
             will_keep: `keep` will follow, so a full cache must not decline the stores.
-            began: The request's `time.time()`. Its stores are declined if its user was erased since.
+            began: The request's `time.time()`. Its stores are declined if its user was erased since, or the node has restarted.
             ticket: The ``ultrakv_ticket`` that the gateway sent with the request.
             is_too_slow: The engine will not load, so a counted lookup's hit is a miss.
             local_blocks: The leading blocks that the engine's own cache has, which are no miss. A lookup counts them as used.
@@ -307,7 +308,7 @@ class Namespace:
             "ticket": ticket,
             "too_slow": is_too_slow,
             "late": is_late,
-            "began_unix_ms": int((began or 0) * 1000),
+            "began": began and monotonic() - (time.time() - began),
             "engine": {"local_blocks": local_blocks, "tail_tokens": tail_tokens} if local_blocks or tail_tokens else None,
         }
         view = copy.copy(self)

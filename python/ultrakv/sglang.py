@@ -247,7 +247,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
                 owner = self.ultrakv_prompts.owner(chain[0]) if self.ultrakv_prompts else Owner()
                 if owner is None:
                     break
-                view = cache.for_user(owner.cache_salt).for_request(began=owner.requested_at)
+                began = owner.requested_at and time.time() - (time.monotonic() - owner.requested_at)
+                view = cache.for_user(owner.cache_salt).for_request(began=began)
                 pages = request(view, [key.encode() for key in chain], len(chain) - len(run), done)
                 done += pages
                 if pages < len(run):

@@ -191,6 +191,7 @@ impl Member {
             layout: Arc::<Fleet>::clone(&link.fleet),
             arenas: Arc::<Link>::clone(&link),
             callers: link,
+            copies: Arc::default(),
             throttle: Arc::default(),
             options: BlockOptions::default(),
         };

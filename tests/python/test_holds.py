@@ -205,7 +205,7 @@ def test_a_wrong_hold_is_refused(client):
     cache = client.namespace("m")
     with pytest.raises(RequestError, match="option_invalid"):
         of_request(cache).hold(chain(2), 3)
-    with pytest.raises(RequestError, match="hold needs began_unix_ms"):
+    with pytest.raises(RequestError, match="hold needs began"):
         cache.hold(chain(2), 2)
 
 

@@ -211,7 +211,7 @@ impl CacheHandle {
     ) -> Result<Vec<BlockKey>, RequestError> {
         for arena in &selection.arenas {
             let mut times = self.inner.deletion_times.lock();
-            times.clear(*arena, self.unix_ms());
+            times.clear(*arena, self.block_shard().clock.now());
         }
         let mut keys = Vec::new();
         for store in stores {

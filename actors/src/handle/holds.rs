@@ -1,7 +1,7 @@
 //! What engines report about their own caches: their hits, the chains that they hold, and whether a late save is still allowed.
 
 use ultrakv_cache::internal::Hold;
-use ultrakv_cache::{BlockAddress, BlockKey};
+use ultrakv_cache::{BlockAddress, BlockKey, Now};
 
 use super::CacheHandle;
 use crate::clock::Deadline;
@@ -58,7 +58,10 @@ impl CacheHandle {
 
     /// Remembers that any block may have been deleted without this node's knowledge.
     pub fn note_missed_deletions(&self) {
-        self.inner.deletion_times.lock().clear_all(self.unix_ms());
+        self.inner
+            .deletion_times
+            .lock()
+            .clear_all(self.block_shard().clock.now());
     }
 
     /// How many of these blocks precede the first that may have been deleted, cleared or found damaged since this time.
@@ -67,10 +70,10 @@ impl CacheHandle {
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
-        since_unix_ms: u64,
+        since: Now,
     ) -> usize {
         let times = self.inner.deletion_times.lock();
-        let is_deleted = |it: &BlockAddress| times.is_deleted(domain.arena, &it.key, since_unix_ms);
+        let is_deleted = |it: &BlockAddress| times.is_deleted(domain.arena, &it.key, since);
         let first_deleted = addresses.iter().position(is_deleted);
         first_deleted.unwrap_or(addresses.len())
     }

@@ -176,7 +176,10 @@ impl CacheHandle {
     #[must_use]
     pub fn open_arena(&self) -> ArenaId {
         let arena = self.inner.arenas.open();
-        self.inner.deletion_times.lock().open(arena, self.unix_ms());
+        self.inner
+            .deletion_times
+            .lock()
+            .open(arena, self.block_shard().clock.now());
         arena
     }
 

@@ -62,7 +62,7 @@ impl CacheHandle {
         self.inner
             .deletion_times
             .lock()
-            .damage(arena, key, self.unix_ms());
+            .damage(arena, key, self.block_shard().clock.now());
         // If this fails, the block's next load queues it again.
         let _busy = self
             .remove_anywhere(&[BlockAddress { key, run: key }], deadline)

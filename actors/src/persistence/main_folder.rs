@@ -68,6 +68,12 @@ impl MainFolder {
         self.files.store().journal()
     }
 
+    /// The list of erased users. Only one may be in use.
+    #[must_use]
+    pub fn erasures(&self) -> Journal {
+        self.files.store().erasures()
+    }
+
     /// The state that was last saved, if it is intact. Does blocking I/O.
     #[must_use]
     pub fn saved_state(&self) -> Option<Vec<u8>> {

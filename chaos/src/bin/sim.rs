@@ -16,7 +16,9 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_actors::Clock;
-use ultrakv_chaos::sim::{Bug, Coverage, CoverageEvent, Plan, Report, deletions, replay, run};
+use ultrakv_chaos::sim::{
+    Bug, Coverage, CoverageEvent, Plan, Report, copies, deletions, replay, run,
+};
 
 /// Simulates the cluster protocols from a seed and checks invariants at every step.
 #[derive(Parser)]
@@ -217,6 +219,7 @@ fn run_batch(
 ) -> anyhow::Result<ExitCode> {
     for seed in from..from.saturating_add(seeds.min(DELETION_SEEDS_MAX)) {
         deletions::run(seed).map_err(anyhow::Error::msg)?;
+        copies::run(seed).map_err(anyhow::Error::msg)?;
     }
     let clock = Clock::machine();
     let next = AtomicU64::new(from);

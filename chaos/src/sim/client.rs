@@ -364,7 +364,7 @@ impl Client {
                 let value = known.map(|(value, _)| value);
                 self.end(&pending, Outcome::Value(value), context);
             }
-            SlotResponse::Done { version, .. } => {
+            SlotResponse::Done { version, .. } | SlotResponse::Replicated { version, .. } => {
                 let known = match pending.history_op {
                     HistoryOp::Write(value) | HistoryOp::CompareAndSet { value, .. } => {
                         Some((value, version))

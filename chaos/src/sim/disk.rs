@@ -1,10 +1,13 @@
-//! Entry logs on simulated disks, power cuts of all nodes, and the check that no write that was acknowledged on disk is lost.
+//! Entry logs on simulated disks, stops of all nodes at once, and the check that no acknowledged write is lost.
 //!
-//! In a run with entry logs, every write asks for `ack=disk`.
+//! In one kind of run, every write asks for `ack=disk`, and a node that ends loses what it has not synced. In the other, no write waits
+//! for a sync, and nodes are only killed.
 
 use std::collections::BTreeMap;
 
-use ultrakv_cluster::entry::{Event, Key, Log, LogImage, LogRecord, Record, Version};
+use ultrakv_cluster::entry::{
+    Change, DiskWait, Event, Key, Log, LogImage, LogRecord, Record, Version,
+};
 use ultrakv_cluster::{Epoch, Incarnation};
 
 use super::bug::Bug;
@@ -27,39 +30,66 @@ pub(super) struct SimulatedLog {
     image: LogImage,
     on_disk: LogImage,
     unsynced: Vec<LogRecord>,
+    /// The writes that have reached the disk since the last crash.
+    written: Vec<(u16, Record)>,
     position: u64,
     synced: u64,
     /// The wall clock, which all nodes share.
     pub(super) unix_ms: u64,
+    is_only_killed: bool,
 }
 
 impl SimulatedLog {
+    pub(super) fn new(is_only_killed: bool) -> Self {
+        Self {
+            is_only_killed,
+            ..Self::default()
+        }
+    }
+
     /// Persists the first `count` unsynced records of the entry log, and drops the rest.
     fn write(&mut self, count: usize) {
         for record in self.unsynced.drain(..).take(count) {
             self.on_disk.apply(&record);
+            if let LogRecord::Write { slot, record, .. } = record {
+                self.written.push((slot, record));
+            }
         }
     }
 
-    /// Simulates the end of the log's process. Of the unsynced records, none or a random prefix survives.
-    pub(super) fn crash(&mut self, rng: &mut Rng) {
+    /// Simulates the end of the log's process. Of the unsynced records, all survive a kill, and a random prefix a power cut.
+    ///
+    /// The deletions on its disk are added to `deleted`: a restore applies them even if they were only prepared.
+    pub(super) fn crash(&mut self, rng: &mut Rng, deleted: &mut Versions) {
         let count = self
             .unsynced
             .iter()
-            .take_while(|_| rng.bernoulli_ppm(500_000));
+            .take_while(|_| self.is_only_killed || rng.bernoulli_ppm(500_000));
         let count = count.count();
         self.write(count);
+        for (slot, record) in self.written.drain(..) {
+            let parts = record.parts();
+            for (key, change) in parts.unwrap_or_else(|| vec![(record.key, record.change)]) {
+                if change == Change::Delete {
+                    deleted.record(slot, key, record.version);
+                }
+            }
+        }
         self.image = self.on_disk.clone();
         self.synced = self.position;
     }
 }
 
 impl Log for SimulatedLog {
-    fn append(&mut self, record: LogRecord) -> u64 {
-        if self.image.apply(&record) {
+    fn append(&mut self, record: LogRecord) -> Option<u64> {
+        self.image.apply(&record).then(|| {
             self.unsynced.push(record);
             self.position += 1;
-        }
+            self.position
+        })
+    }
+
+    fn position(&self) -> u64 {
         self.position
     }
 
@@ -75,9 +105,15 @@ impl Log for SimulatedLog {
         self.image.copy(slot, founded)
     }
 
-    fn is_required(&self, _: u64) -> bool {
-        true
+    fn disk_wait(&self) -> Option<DiskWait> {
+        (!self.is_only_killed).then_some(DiskWait::Required)
     }
+
+    fn is_slow(&self, _: Incarnation) -> bool {
+        false
+    }
+
+    fn note_slow(&mut self, _: Incarnation) {}
 
     fn has_log(&self, _: Incarnation) -> bool {
         true
@@ -143,7 +179,7 @@ impl World {
         let now = self.net.now();
         self.trace.line(now, None, || "power cut".to_owned());
         self.coverage.record(CoverageEvent::PowerCut);
-        self.is_power_cut = true;
+        self.is_power_cut |= !self.setup.is_only_killed;
         for node_index in self.running() {
             self.end(node_index);
             let at = now.plus(self.scheduler.rng().between(20_000, 1_200_000));

@@ -39,6 +39,8 @@ pub(super) struct Setup {
     pub(super) bug: Option<Bug>,
     /// Whether nodes have entry logs.
     pub(super) has_logs: bool,
+    /// Whether those logs lose nothing when a node ends, and no write waits for a sync.
+    pub(super) is_only_killed: bool,
 }
 
 impl Setup {

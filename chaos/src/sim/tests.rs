@@ -40,12 +40,21 @@ fn a_few_seeds_have_no_violation() {
 
 #[test]
 fn no_write_that_was_acknowledged_on_disk_is_lost_in_power_cuts() {
+    check_runs_with_restores([5, 10, 15, 20]);
+}
+
+#[test]
+fn no_acknowledged_write_is_lost_when_all_nodes_are_killed() {
+    check_runs_with_restores([7, 12, 17, 22]);
+}
+
+fn check_runs_with_restores(seeds: [u64; 4]) {
     let plan = Plan {
         seconds: 30,
         ..PLAN
     };
     let mut coverage = Coverage::default();
-    for seed in [5, 10, 15, 20] {
+    for seed in seeds {
         let report = replay(seed, &plan);
         assert!(report.violation.is_none(), "{report:#?}");
         coverage.merge(&report.coverage);

@@ -215,7 +215,11 @@ impl World {
         let disk =
             disk.unwrap_or_else(|| Consensus::new(node_index, membership, timing).persisted());
         let mut process = Process::new(setup, incarnation, shard, node_index, disk, rng);
-        process.log = setup.has_logs.then(|| host.log.take().unwrap_or_default());
+        process.log = setup.has_logs.then(|| {
+            host.log
+                .take()
+                .unwrap_or_else(|| SimulatedLog::new(setup.is_only_killed))
+        });
         host.process = Some(process);
         if !self.nodes.contains(&node_index) {
             self.nodes.push(node_index);
@@ -232,14 +236,17 @@ impl World {
 
     /// Ends a node's process at once; its disk stays.
     pub(super) fn end(&mut self, node_index: NodeIndex) {
+        let mut process = self.host_mut(node_index).and_then(|it| it.process.take());
+        if let Some(process) = &mut process
+            && let Some(log) = &mut process.log
+        {
+            log.crash(&mut process.rng, &mut self.oracle.deleted);
+        }
         let Some(host) = self.host_mut(node_index) else {
             return;
         };
-        if let Some(mut process) = host.process.take() {
+        if let Some(process) = process {
             host.disk = Some(process.consensus.persisted());
-            if let Some(log) = &mut process.log {
-                log.crash(&mut process.rng);
-            }
             host.log = process.log;
         }
         host.is_stopped = false;

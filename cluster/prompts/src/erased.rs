@@ -1,15 +1,12 @@
 //! The erasures that this node has applied lately: the marks of their blocks, how many it found, and the late stores that they forbid.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use ultrakv_actors::{CacheHandle, Deletion, DomainTag, RequestError};
-use ultrakv_cache::{BlockKey, UserMark};
-use ultrakv_cluster_protocol::metadata::internal::user_of;
-use ultrakv_cluster_protocol::metadata::{
-    DeletedBlock, ERASURES_SINCE, Erasure, MissedDeletions, View,
-};
+use ultrakv_actors::{Deletion, DomainTag};
+use ultrakv_cache::{BlockKey, Now, UserMark};
+use ultrakv_cluster_protocol::metadata::internal::{Backlog, user_of};
+use ultrakv_cluster_protocol::metadata::{DeletedBlock, Erasure, View};
 
 use crate::Prompts;
 
@@ -19,7 +16,7 @@ const RECENT_MAX: usize = 16_384;
 #[derive(Debug)]
 struct Recent {
     erasure: Erasure,
-    at_unix_ms: u64,
+    at: Now,
     /// The erased blocks that no report has yet.
     blocks: usize,
 }
@@ -47,8 +44,8 @@ fn marks_of<'a>(
 #[derive(Debug, Default)]
 pub struct Erased {
     recent: Mutex<VecDeque<Recent>>,
-    /// The time of the last erasure that was dropped from `recent`, in Unix milliseconds.
-    forgotten_unix_ms: AtomicU64,
+    /// The time of the last erasure that was dropped from `recent`, or whose user is unknown.
+    forgotten_at: Mutex<Option<Now>>,
 }
 
 impl Erased {
@@ -62,18 +59,19 @@ impl Erased {
 
     /// Remembers erasures, before their blocks are searched.
     #[doc(hidden)]
-    pub fn remember(&self, erasures: &[Erasure], now_unix_ms: u64) {
+    pub fn remember(&self, backlog: &Backlog, now: Now) {
         let mut recent = self.recent.lock();
-        for erasure in erasures {
-            if recent.len() == RECENT_MAX
-                && let Some(dropped) = recent.pop_front()
-            {
-                self.forgotten_unix_ms
-                    .store(dropped.at_unix_ms, Ordering::SeqCst);
+        let mut forgotten_at = self.forgotten_at.lock();
+        if backlog.is_unknown || !backlog.overflowed.is_empty() {
+            *forgotten_at = Some(now);
+        }
+        for erasure in &backlog.erasures {
+            if recent.len() == RECENT_MAX {
+                *forgotten_at = recent.pop_front().map(|it| it.at).max(*forgotten_at);
             }
             recent.push_back(Recent {
                 erasure: *erasure,
-                at_unix_ms: now_unix_ms,
+                at: now,
                 blocks: 0,
             });
         }
@@ -100,48 +98,6 @@ impl Erased {
         }
     }
 
-    /// Erases the blocks of the users whose erasure this node has missed, and returns whether there were such erasures.
-    ///
-    /// # Errors
-    /// If the cache did not respond.
-    pub async fn apply(
-        &self,
-        cache: &CacheHandle,
-        view: &View,
-        missed: &MissedDeletions,
-        now_unix_ms: u64,
-    ) -> Result<bool, RequestError> {
-        let Some(deletion) = self.begin(view, missed, now_unix_ms) else {
-            return Ok(false);
-        };
-        cache.forget_all(&deletion).await?;
-        cache.scrub(&deletion).await?;
-        Ok(true)
-    }
-
-    /// Remembers the erasures that this node has missed, and returns the blocks that it must erase, if any.
-    pub fn begin(
-        &self,
-        view: &View,
-        missed: &MissedDeletions,
-        now_unix_ms: u64,
-    ) -> Option<Deletion> {
-        let erasures = Vec::from_iter(missed.erasures());
-        // Any user may be among the deletions that are not listed.
-        let is_all = missed.count().is_none() && view.version() >= ERASURES_SINCE;
-        let deletion = match is_all {
-            true => Deletion::All,
-            false => Self::deletion(view, &erasures)?,
-        };
-        self.remember(&erasures, now_unix_ms);
-        Some(deletion)
-    }
-
-    /// Counts the blocks that were erased after [`Self::begin`].
-    pub fn count(&self, view: &View, missed: &MissedDeletions, erased: &[BlockKey]) {
-        self.count_found(view, &Vec::from_iter(missed.erasures()), erased);
-    }
-
     pub(crate) fn take_count(&self, erasures: &[DeletedBlock]) -> usize {
         let mut recent = self.recent.lock();
         let own = recent
@@ -152,22 +108,15 @@ impl Erased {
 }
 
 impl Prompts {
-    /// Whether a service's user was erased after a request of that user began, so that the request must store nothing more.
+    /// Whether a service's user may have been erased after a request of that user began, so that the request must store nothing more.
+    /// `began` is on this node's monotonic clock, and `None` if that was before the node started.
     #[must_use]
-    pub fn is_erased_since(&self, domain: DomainTag, cache_salt: &str, began_unix_ms: u64) -> bool {
+    pub fn is_erased_since(&self, domain: DomainTag, cache_salt: &str, began: Option<Now>) -> bool {
+        let erased = &self.node.erased;
         let user = user_of(cache_salt);
-        let recent = self.node.erased.recent.lock();
-        let mut later = recent
-            .iter()
-            .rev()
-            .take_while(|it| it.at_unix_ms >= began_unix_ms);
-        later.any(|it| it.erasure.user_in(domain) == Some(user))
-    }
-
-    /// Whether [`Self::is_erased_since`] still has every erasure that this node applied since that time.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn knows_erasures_since(&self, unix_ms: u64) -> bool {
-        self.node.erased.forgotten_unix_ms.load(Ordering::SeqCst) < unix_ms
+        let recent = erased.recent.lock();
+        let mut later = recent.iter().rev().take_while(|it| Some(it.at) >= began);
+        *erased.forgotten_at.lock() >= began
+            || later.any(|it| it.erasure.user_in(domain) == Some(user))
     }
 }

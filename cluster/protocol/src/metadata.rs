@@ -54,8 +54,9 @@ pub use view::View;
 #[doc(hidden)]
 pub mod internal {
     pub use super::deletion_log::{
-        ABSENCE_MAX_DAYS, Backlog, Cursor, DiskState, ErasureCommands, IN_MEMORY_SUFFIX, KeyPrefix,
-        MemberStores, RevokedTokens, StoreKind, UserErasures, key_prefix, user_of,
+        ABSENCE_MAX_DAYS, Backlog, Cursor, DiskState, ErasureCommands, ErasureMark,
+        IN_MEMORY_SUFFIX, KeyPrefix, MemberStores, RevokedTokens, Since, StoreKind, UserErasures,
+        key_prefix, user_of,
     };
     pub use super::salts::unnamed_salt;
 }
@@ -63,8 +64,8 @@ pub mod internal {
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
 /// ([`Command::since`]). Versions 4 to 10 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
 /// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`], `SICK_MEMBERS_SINCE` and
-/// `BLOCK_MEMBERS_SINCE`.
-pub const COMMANDS_VERSION: u16 = 11;
+/// `BLOCK_MEMBERS_SINCE`. Nor does [`CUTS_SINCE`].
+pub const COMMANDS_VERSION: u16 = 12;
 
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
 pub const BRANCHES_SINCE: u16 = 6;
@@ -89,6 +90,9 @@ const BLOCK_MEMBERS_SINCE: u16 = 10;
 
 /// The version from which the cluster has one log of deletions.
 const LOG_SINCE: u16 = 11;
+
+/// The version from which members keep a cut of their entries for a backup, and say which services they use.
+pub const CUTS_SINCE: u16 = 12;
 
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;

@@ -28,6 +28,7 @@ mod group;
 mod guard;
 mod join;
 mod log;
+mod logged;
 mod machine;
 mod message;
 mod order;
@@ -50,7 +51,7 @@ pub use environment::{Full, Page, Store, Tenure, World};
 #[cfg(feature = "sabotage")]
 pub use fault_injection::InjectedFaults;
 pub use guard::{GUARD_BYTES_MAX, GUARD_MARK, GUARDS_SINCE, RESERVE_MARK};
-pub use log::{Log, LogImage, LogRecord};
+pub use log::{DiskWait, Log, LogImage, LogRecord};
 pub use machine::{Replica, Timing};
 pub use message::{Effect, Event, Message, Progress, Proposal, ProposalReason};
 pub use owner::{JOINERS_MAX, PARKED_MAX};

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::plan::BLOCK_BYTES_MAX;
 use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockHeader, BlockKey, ENTRY_OVERHEAD_BYTES, HEADER_BYTES};
+use ultrakv_cluster_protocol::metadata::internal::ErasureMark;
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, KeySource, PinRecord, QuotaRecord, Sharing, TokenDigest, TokenRecord,
 };
@@ -27,7 +28,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 use super::BackupError::{self, Damaged};
 
 const MAGIC: &[u8; 8] = b"UKVBACKP";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const PREAMBLE_BYTES: usize = 20;
 const LENGTHS_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 8;
@@ -45,6 +46,9 @@ pub(super) struct Manifest {
     pub(super) cluster: ClusterId,
     pub(super) domains: Vec<DomainRecord>,
     pub(super) tokens: Vec<(TokenDigest, TokenRecord)>,
+    /// The services' last erasures before the backup. Version 1 lacks them.
+    #[serde(default)]
+    pub(super) erasures: Option<Vec<ErasureMark>>,
 }
 
 /// A domain in a backup's manifest: a service on its own, or a share group. Entries and blocks refer to it by its index in the manifest.
@@ -322,7 +326,7 @@ impl Verifier {
         covered.advance(MAGIC.len());
         self.checksum = Some(expected);
         match covered.get_u32_le() {
-            VERSION => Ok(()),
+            1..=VERSION => Ok(()),
             0 => Err(Damaged("its format version is 0")),
             version => Err(BackupError::Newer(version)),
         }

@@ -10,7 +10,7 @@ use super::peer::Request;
 use super::restore::{BATCH_RECORDS_MAX, incomplete};
 use super::slots::UnreadSlots;
 use super::{BackupError, RETRY_FOR};
-use crate::entry::EntryError;
+use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
 /// The lowest command version at which every member serves [`Request::DropCached`].
@@ -34,7 +34,7 @@ impl ClusterHandle {
         }
         let mut slots = UnreadSlots::all();
         while !slots.is_empty() {
-            let mut entries = slots.read(self).await.map_err(incomplete)?;
+            let mut entries = slots.read(self, None).await.map_err(incomplete)?;
             entries.retain(|entry| tags.contains(&entry.key.tag()));
             for batch in entries.chunks(BATCH_RECORDS_MAX) {
                 try_join_all(batch.iter().map(|entry| self.clear_entry(&entry.key))).await?;
@@ -47,7 +47,7 @@ impl ClusterHandle {
         let until = self.clock().deadline(RETRY_FOR);
         let mut only_if = OnlyIf::Always;
         loop {
-            let entries = self.entries(self.strongest_entry_ack());
+            let entries = self.entries(EntryAck::DiskIfWorking);
             let deletion = entries.delete_key(key.clone(), only_if, self.request_deadline());
             let Err(error) = deletion.await else {
                 return Ok(());

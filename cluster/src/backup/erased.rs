@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ultrakv_cache::{BlockKey, INTERNAL_PREFIX, UserId, UserMark};
+use ultrakv_cluster_protocol::metadata::internal::Since;
 use ultrakv_cluster_protocol::metadata::{ErasedName, Keyring, View};
 
 use super::archive::{Item, Manifest};
 use crate::deletion::stores::Stores;
 
-/// How far the clock of the node that made the archive may have been ahead.
+/// How far the clock of the node that made the archive may have been ahead. Only archives of version 1, and erasures from before the log of
+/// deletions, are ordered by their times.
 const CLOCK_SKEW_MS: u64 = 5_000;
 
 pub(super) struct ErasedFilter<'a> {
@@ -31,7 +33,9 @@ impl<'a> ErasedFilter<'a> {
         let listed = stores.erased_users();
         let mut names = BTreeSet::from_iter(listed.since(since_unix_ms));
         let mut is_complete = listed.is_complete_since(since_unix_ms);
-        let logged = stores.withdrawn().users;
+        let logged = stores.user_erasures(&source);
+        let marks = manifest.erasures.as_deref();
+        let since = marks.map_or(Since::UnixMs(since_unix_ms), Since::Marks);
         for domain in &manifest.domains {
             // The service may have another secret than in the archive.
             let keyring = source.services().keyring(&domain.sharing);
@@ -39,8 +43,9 @@ impl<'a> ErasedFilter<'a> {
                 .map(Keyring::secret)
                 .filter(|it| *it != domain.keys.secret);
             for secret in other.into_iter().chain([domain.keys.secret]) {
-                names.extend(logged.names_since(secret, domain.keys, since_unix_ms));
-                is_complete &= logged.is_complete_since(secret, since_unix_ms);
+                let (later, are_all) = logged.names_since(secret, domain.keys, since);
+                names.extend(later);
+                is_complete &= are_all;
             }
         }
         Self {

@@ -1,4 +1,4 @@
-//! Gathers an archive: the metadata, each slot's entries from its owner, and one copy of each block.
+//! Gathers an archive: the metadata, the entries of one cut, and one copy of each block.
 //!
 //! The members' blocks are listed in a [`Catalog`] a round at a time. After each round, those whose ancestors are known are sent.
 
@@ -11,11 +11,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use ultrakv_actors::{Deadline, DomainTag};
+use ultrakv_actors::DomainTag;
 use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, UserMark};
 use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
-use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
+use ultrakv_cluster_protocol::replica::{CopyEntry, GUARD_MARK};
 use ultrakv_wire::NodeId;
 
 use super::archive::{
@@ -25,9 +25,8 @@ use super::catalog::Catalog;
 use super::peer::{Found, ListedBlock, Listing, Request, failed, unpack};
 use super::slots::UnreadSlots;
 use super::table::blocking;
-use super::{BackupError, Chunks, RETRY_FOR};
+use super::{BackupError, Chunks, Cut};
 use crate::domains::UnknownService;
-use crate::entry::EntryFound;
 use crate::handle::ClusterHandle;
 
 /// The pages that the first round lists, of up to 1 024 blocks each. Later rounds double, since a longer one cuts fewer chains in two.
@@ -42,13 +41,13 @@ pub trait GuardedValues: Send + Sync {
     /// The domains of the entries that a service's guarded values refer to. A backup takes these only from [`Self::read`].
     fn internal_domains(&self, service: &str) -> Vec<[u8; 32]>;
 
-    /// The entries that restore a key's present value, in the order in which they must be written.
+    /// The entries that restore what a guarded entry of a cut stands for, in the order in which they must be written.
     fn read<'a>(
         &'a self,
         service: &'a str,
-        key: &'a Key,
-        deadline: Deadline,
-    ) -> BoxFuture<'a, Result<Vec<(Key, EntryFound)>, BackupError>>;
+        entry: CopyEntry,
+        cut: &'a Cut,
+    ) -> BoxFuture<'a, Result<Vec<CopyEntry>, BackupError>>;
 }
 
 /// A block that is still to be read.
@@ -68,8 +67,10 @@ struct Export {
     domains: Domains,
     guarded: Option<Arc<dyn GuardedValues>>,
     internal_domains: BTreeSet<[u8; 32]>,
-    /// The keys of the last page of entries that have guarded values.
-    guarded_keys: Vec<Key>,
+    /// The entries of the last page that have guarded values.
+    guarded_entries: Vec<CopyEntry>,
+    /// `None` once all entries are read.
+    cut: Option<Cut>,
     slots: UnreadSlots,
     /// The members whose blocks are still to be listed, each with the shard and the position at which its listing continues.
     unlisted: VecDeque<(NodeId, usize, u32)>,
@@ -116,7 +117,7 @@ impl ClusterHandle {
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<(u64, Chunks), BackupError> {
         let view = self.backup_view().await?;
-        let mut export = self.begin_export(&view, &spool, service, guarded)?;
+        let mut export = self.begin_export(&view, &spool, service, guarded).await?;
         let alive = view
             .members()
             .present()
@@ -143,26 +144,33 @@ impl ClusterHandle {
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<Chunks, BackupError> {
         let view = self.current_view().await?;
-        let export = self.begin_export(&view, &std::env::temp_dir(), service, guarded)?;
+        let export = self
+            .begin_export(&view, &std::env::temp_dir(), service, guarded)
+            .await?;
         Ok(stream::try_unfold(export, Export::next_chunk).boxed())
     }
 
-    fn begin_export(
+    async fn begin_export(
         &self,
         view: &View,
         spool: &Path,
         service: Option<&str>,
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<Export, BackupError> {
-        let (manifest, domains) = manifest(view, service, self.clock().unix().0)?;
+        let (mut manifest, domains) = manifest(view, service, self.clock().unix().0)?;
+        let secrets = manifest.domains.iter().map(|domain| domain.keys.secret);
+        manifest.erasures = Some(self.inner.stores.erasure_marks(view, secrets));
         let internal =
             |(_, service): &(usize, String)| Some(guarded.as_ref()?.internal_domains(service));
+        let internal_domains = domains.values().filter_map(internal).flatten().collect();
+        let cut = Cut::take(self, domains.keys().copied().collect()).await?;
         let mut export = Export {
             cluster: self.clone(),
-            internal_domains: domains.values().filter_map(internal).flatten().collect(),
+            internal_domains,
             domains,
             guarded,
-            guarded_keys: Vec::new(),
+            guarded_entries: Vec::new(),
+            cut: Some(cut),
             slots: UnreadSlots::all(),
             unlisted: VecDeque::new(),
             round_pages: ROUND_PAGES_MIN,
@@ -233,6 +241,7 @@ fn manifest(
         tokens: tokens
             .map(|(digest, token)| (*digest, TokenRecord::clone(token)))
             .collect(),
+        erasures: None,
     };
     Ok((manifest, indexes))
 }
@@ -244,10 +253,12 @@ impl Export {
             if let Some(chunk) = self.encoder.pop() {
                 return Ok(Some((chunk, self)));
             }
-            if let Some(key) = self.guarded_keys.pop() {
-                self.write_guarded(&key).await?;
+            if let Some(entry) = self.guarded_entries.pop() {
+                self.write_guarded(entry).await?;
             } else if !self.slots.is_empty() {
                 self.write_entries().await?;
+            } else if self.cut.take().is_some() {
+                self.check_domains().await?;
             } else if !self.blocks.is_empty() {
                 self.write_blocks().await?;
             } else if self.catalog.lock().can_take() {
@@ -313,51 +324,53 @@ impl Export {
     }
 
     async fn write_entries(&mut self) -> Result<(), BackupError> {
-        for entry in self.slots.read(&self.cluster).await? {
+        for entry in self.slots.read(&self.cluster, self.cut.as_ref()).await? {
             if self.internal_domains.contains(&entry.key.domain) {
                 continue;
             }
             if self.guarded.is_some() && entry.value.starts_with(GUARD_MARK) {
-                self.guarded_keys.push(entry.key);
+                self.guarded_entries.push(entry);
             } else {
-                self.write_entry(
-                    &entry.key,
-                    Bytes::from_owner(entry.value),
-                    entry.class,
-                    entry.ttl_ms,
-                )?;
+                self.write_entry(entry)?;
             }
         }
         Ok(())
     }
 
-    async fn write_guarded(&mut self, key: &Key) -> Result<(), BackupError> {
-        let (Some(guarded), Some((_, service))) = (&self.guarded, self.domains.get(&key.tag()))
+    async fn write_guarded(&mut self, entry: CopyEntry) -> Result<(), BackupError> {
+        let domain = self.domains.get(&entry.key.tag());
+        let (Some(guarded), Some(cut), Some((_, service))) = (&self.guarded, &self.cut, domain)
         else {
             return Ok(());
         };
-        let until = self.cluster.clock().deadline(RETRY_FOR);
-        let entries = loop {
-            let read = guarded
-                .read(service, key, self.cluster.request_deadline())
-                .await;
-            if read.is_ok() || !self.cluster.may_retry(until).await {
-                break read?;
-            }
-        };
-        for (key, found) in entries {
-            self.write_entry(&key, found.value, found.class, found.ttl_ms)?;
+        for entry in guarded.read(service, entry, cut).await? {
+            self.write_entry(entry)?;
         }
         Ok(())
     }
 
-    fn write_entry(
-        &mut self,
-        key: &Key,
-        value: Bytes,
-        class: EntryClass,
-        ttl_ms: Option<u64>,
-    ) -> Result<(), BackupError> {
+    /// Fails if a service was purged while its entries were read, because a cut does not keep those.
+    async fn check_domains(&mut self) -> Result<(), BackupError> {
+        let view = self.cluster.current_view().await?;
+        for (tag, (_, service)) in &self.domains {
+            let keyring = view.services().find(service).map(|(_, keyring)| keyring);
+            if keyring.is_some_and(|it| it.tag(it.generation) != *tag) {
+                let reason =
+                    format!("all data of the service {service} was removed during the backup");
+                return Err(BackupError::Unavailable(reason));
+            }
+        }
+        Ok(())
+    }
+
+    fn write_entry(&mut self, entry: CopyEntry) -> Result<(), BackupError> {
+        let CopyEntry {
+            key,
+            value,
+            class,
+            ttl_ms,
+            ..
+        } = entry;
         let domain = self.domains.get(&key.tag());
         let (Some(&(domain, _)), Some(&namespace)) = (domain, key.domain.last_chunk::<16>()) else {
             return Ok(());
@@ -369,7 +382,8 @@ impl Export {
             is_kept: class == EntryClass::Kept,
             expires_unix_ms: ttl_ms.map(|ms| self.cluster.clock().unix().0.saturating_add(ms)),
         });
-        self.encoder.write(&record, &key.name, value)
+        self.encoder
+            .write(&record, &key.name, Bytes::from_owner(value))
     }
 
     /// Takes the next blocks that one request can read.

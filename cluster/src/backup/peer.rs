@@ -1,4 +1,5 @@
-//! The requests with which a backup reads each member's entries and blocks, and a restore drops its cached entries.
+//! The requests with which a backup reads each member's entries and blocks, a restore drops its cached entries, and a member asks
+//! which services the others use.
 //!
 //! They travel over the bulk transport as [`Kind::BlockRead`], with the request as the payload. Their header is not that of a block
 //! read, so a node without backups refuses them.
@@ -10,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{BlockAddress, BlockKey, Pin};
+use ultrakv_cluster_protocol::replica::Key;
 use ultrakv_cluster_transport::peer::{Caller as _, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
@@ -17,7 +19,7 @@ use ultrakv_wire::frame::Kind;
 use super::archive::PinKind;
 use super::{BackupError, REQUEST_TIMEOUT, RETRY_FOR};
 use crate::block::domain_of;
-use crate::entry::SlotCursor;
+use crate::entry::{CutId, CutStep, SlotCursor};
 use crate::handle::ClusterHandle;
 use crate::local::LocalNode;
 
@@ -30,7 +32,7 @@ struct Marker {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// Reads entries of these slots. The response's payload is a [`crate::entry::SlotPage`].
     Entries(Vec<SlotCursor>),
     /// Lists the blocks of a shard (or the disk, after the last shard) from a position. The response's payload is a [`Listing`].
@@ -39,6 +41,14 @@ pub(super) enum Request {
     Read(DomainTag, Vec<([u8; 32], [u8; 32])>),
     /// Drops a domain's cached entries, also those of which the member has only a copy. The response has no content.
     DropCached(DomainTag),
+    /// Takes a step of a cut. The response's payload is the slots that it adds.
+    Cut(CutId, CutStep),
+    /// As `Entries`, from a cut.
+    CutEntries(CutId, Vec<SlotCursor>),
+    /// Reads one entry of a cut, which is the response's payload.
+    CutEntry(CutId, Key),
+    /// Asks for the services that the member neither declares nor has data of. The response's payload is their names.
+    UnusedServices,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -88,20 +98,26 @@ pub(crate) async fn serve(node: &LocalNode, request: &PeerMessage) -> Result<Pee
     let deadline = node.clock.deadline(REQUEST_TIMEOUT);
     let request: Request = rmp_serde::from_slice(&request.payload).map_err(refused)?;
     match request {
-        Request::Entries(slots) => {
-            let page = node.host.export(slots, deadline).await.map_err(refused)?;
-            pack(Kind::Answer, &page)
+        Request::Entries(slots) => respond(node.host.export(None, slots, deadline).await),
+        Request::Cut(cut, step) => respond(node.host.step_cut(cut, step, deadline).await),
+        Request::CutEntries(cut, slots) => {
+            respond(node.host.export(Some(cut), slots, deadline).await)
+        }
+        Request::CutEntry(cut, key) => respond(node.host.read_in_cut(cut, key, deadline).await),
+        Request::UnusedServices => respond(node.unused_services(deadline).await),
+        Request::List(..) | Request::Read(..)
+            if node.copies.is_catching_up(&node.consensus.view(), node.me) =>
+        {
+            Err(refused("it has yet to apply deletions that it has missed"))
         }
         Request::List(shard, from) => list(node, shard, from, deadline).await,
         Request::Read(tag, blocks) => read(node, tag, blocks, deadline).await,
-        Request::DropCached(tag) => {
-            node.host
-                .drop_cached(tag, deadline)
-                .await
-                .map_err(refused)?;
-            pack(Kind::Answer, &())
-        }
+        Request::DropCached(tag) => respond(node.host.drop_cached(tag, deadline).await.map(drop)),
     }
+}
+
+fn respond(result: Result<impl Serialize, impl Display>) -> Result<PeerMessage, Refused> {
+    pack(Kind::Answer, &result.map_err(refused)?)
 }
 
 async fn list(
@@ -182,26 +198,41 @@ async fn read(
     PeerMessage::response(&found, payload).map_err(refused)
 }
 
+impl LocalNode {
+    /// Sends a request to a member, which may be this node.
+    pub(crate) async fn ask_member(
+        &self,
+        node: NodeId,
+        request: &Request,
+        deadline: Deadline,
+    ) -> Result<PeerMessage, BackupError> {
+        let request = pack(Kind::BlockRead, request).map_err(|error| failed(node, error))?;
+        match &self.transports {
+            Some(transports) if node != self.me => {
+                let call = transports.call(node, request, deadline);
+                call.await.map_err(|error| failed(node, error))
+            }
+            _ => serve(self, &request)
+                .await
+                .map_err(|error| failed(node, error)),
+        }
+    }
+}
+
 impl ClusterHandle {
-    /// Sends a request to a member, which may be this node, and repeats it for a while if it fails.
+    /// As [`LocalNode::ask_member`], but repeats the request for a while if it fails.
     pub(super) async fn call_member(
         &self,
         node: NodeId,
         request: &Request,
     ) -> Result<PeerMessage, BackupError> {
-        let local = &self.inner.local;
-        let request = pack(Kind::BlockRead, request).map_err(|error| failed(node, error))?;
         let until = self.clock().deadline(RETRY_FOR);
         loop {
-            let response = match &local.transports {
-                Some(transports) if node != local.me => {
-                    let call = transports.call(node, request.clone(), self.request_deadline());
-                    call.await.map_err(|error| failed(node, error))
-                }
-                _ => serve(local, &request)
-                    .await
-                    .map_err(|error| failed(node, error)),
-            };
+            let response = self
+                .inner
+                .local
+                .ask_member(node, request, self.request_deadline())
+                .await;
             if response.is_ok() || !self.may_retry(until).await {
                 return response;
             }
@@ -210,7 +241,7 @@ impl ClusterHandle {
 }
 
 /// Decodes the payload of a member's response.
-pub(super) fn unpack<T: DeserializeOwned>(
+pub(crate) fn unpack<T: DeserializeOwned>(
     node: NodeId,
     response: &PeerMessage,
 ) -> Result<T, BackupError> {

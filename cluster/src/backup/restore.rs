@@ -317,7 +317,7 @@ impl ClusterHandle {
             return Err(BackupError::Mismatch(reason.to_owned()));
         }
         let view = self.backup_view().await?;
-        let revoked = self.inner.stores.withdrawn().tokens;
+        let revoked = self.inner.stores.revoked_tokens();
         let mut plan = Plan::new(&view, &manifest, service, has_blocks, &revoked)?;
         let domains = self.restore_metadata(&plan).await?;
         self.clear_entries(&plan.unpurged).await?;
@@ -431,7 +431,7 @@ impl ClusterHandle {
         loop {
             // The entries that these replace were deleted from disk, so `kept` ones use the strongest acknowledgement.
             let entries = self.entries(if entry.is_kept {
-                self.strongest_entry_ack()
+                EntryAck::DiskIfWorking
             } else {
                 EntryAck::All
             });

@@ -1,4 +1,4 @@
-//! Reads all entries of the cluster page by page, each slot's from its owner.
+//! Reads all entries of the cluster page by page, from a cut or from the slots' owners.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use ultrakv_cluster_protocol::replica::{CopyEntry, Key};
 use ultrakv_wire::NodeId;
 
 use super::peer::{Request, unpack};
-use super::{BackupError, RETRY_FOR};
+use super::{BackupError, Cut, RETRY_FOR};
 use crate::entry::{SlotCursor, SlotPage};
 use crate::handle::ClusterHandle;
 
@@ -29,11 +29,16 @@ impl UnreadSlots {
     pub(super) async fn read(
         &mut self,
         cluster: &ClusterHandle,
+        cut: Option<&Cut>,
     ) -> Result<Vec<CopyEntry>, BackupError> {
         let until = cluster.clock().deadline(RETRY_FOR);
         loop {
-            if let Some((node, slots)) = self.next(cluster) {
-                let response = cluster.call_member(node, &Request::Entries(slots)).await?;
+            if let Some((node, slots)) = self.next(cluster, cut) {
+                let request = match cut {
+                    Some(cut) => Request::CutEntries(cut.id, slots),
+                    None => Request::Entries(slots),
+                };
+                let response = cluster.call_member(node, &request).await?;
                 let page: SlotPage = unpack(node, &response)?;
                 if !page.finished.is_empty() || page.unfinished.is_some() {
                     for slot in page.finished {
@@ -51,9 +56,16 @@ impl UnreadSlots {
     }
 
     /// The owner of the first slot that is left, and some of its slots.
-    fn next(&self, cluster: &ClusterHandle) -> Option<(NodeId, Vec<SlotCursor>)> {
+    fn next(
+        &self,
+        cluster: &ClusterHandle,
+        cut: Option<&Cut>,
+    ) -> Option<(NodeId, Vec<SlotCursor>)> {
         let view = cluster.inner.local.consensus.view();
-        let owner = |slot: u16| Some(view.slots().get(slot)?.ownership.owner()?.node);
+        let owner = |slot: u16| match cut {
+            Some(cut) => cut.holder(slot),
+            None => Some(view.slots().get(slot)?.ownership.owner()?.node),
+        };
         let node = owner(*self.0.keys().next()?)?;
         let owned = self
             .0

@@ -17,12 +17,11 @@ use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 
 use super::loads::Load;
-use super::local::Listing;
+use super::local::{Listing, WriteTerms};
 use super::message::Code;
 use super::options::Ack;
 use super::recent::Copies;
 use super::router::Inner;
-use super::serve::code_of;
 use super::survey::{PROBE_TIMEOUT, Survey};
 use super::telemetry;
 use super::write::count_offered;
@@ -442,7 +441,8 @@ impl Branch {
                 self.first = run.first().map(|put| put.address);
                 self.route = Route::Elsewhere;
                 self.announce();
-                codes = self.write(me, run, self.listing(run), deadline).await;
+                let terms = WriteTerms::for_client(self.listing(run), deadline);
+                codes = self.write(me, run, terms).await;
                 let stored = codes.iter().filter(|code| **code == Code::Done).count();
                 telemetry::count(telemetry::STORED_OFF_TARGET, to_u64(stored));
             }
@@ -451,7 +451,8 @@ impl Branch {
         let stored = codes.iter().take_while(|code| code.is_stored());
         if let Some(fork) = self.find_fork(run, stored.map(|code| *code == Code::Known)) {
             let fork = std::slice::from_ref(fork);
-            let list = |node: &NodeId| self.write(*node, fork, Listing::Required, deadline);
+            let terms = WriteTerms::for_client(Listing::Required, deadline);
+            let list = |node: &NodeId| self.write(*node, fork, terms);
             Box::pin(join_all(self.nodes.iter().map(list))).await;
         }
         let copies = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
@@ -476,8 +477,8 @@ impl Branch {
         run: &[BlockPut],
         deadline: Deadline,
     ) -> Vec<Code> {
-        let listing = self.listing(run);
-        let write = |node: &NodeId| self.write(*node, run, listing, deadline);
+        let terms = WriteTerms::for_client(self.listing(run), deadline);
+        let write = |node: &NodeId| self.write(*node, run, terms);
         let results = join_all(nodes.iter().map(write)).await;
         let taken = |codes: &Vec<Code>| codes.iter().take_while(|code| code.is_stored()).count();
         for (node, codes) in nodes.iter().zip(&results) {
@@ -503,18 +504,12 @@ impl Branch {
     }
 
     /// Writes a run to one node, and returns a code for each block.
-    async fn write(
-        &self,
-        node: NodeId,
-        run: &[BlockPut],
-        listing: Listing,
-        deadline: Deadline,
-    ) -> Vec<Code> {
+    async fn write(&self, node: NodeId, run: &[BlockPut], terms: WriteTerms) -> Vec<Code> {
         let router = &self.router;
         if node != router.parts.me && !run.is_empty() {
             let sent = router
                 .writer
-                .send_with_timeout(node, &self.domain, run, listing, deadline)
+                .send_with_timeout(node, &self.domain, run, terms)
                 .await;
             let bytes = run.iter().map(|put| put.header.payload_bytes).sum();
             router
@@ -530,11 +525,11 @@ impl Branch {
             let listing = match codes.last() {
                 Some(code) if !code.is_stored() => break,
                 Some(_) => Listing::Optional,
-                None => listing,
+                None => terms.listing,
             };
             let local = &router.writer.local;
-            let stored = local.put(&self.domain, put.clone(), listing, deadline);
-            codes.push(code_of(&stored.await));
+            let stored = local.put(&self.domain, put.clone(), WriteTerms { listing, ..terms });
+            codes.push(stored.await.unwrap_or(Code::Unsure));
         }
         codes.resize(run.len(), Code::NotAdmitted);
         count_offered(
@@ -542,7 +537,7 @@ impl Branch {
             &router.parts.reports,
             &self.domain,
             run,
-            deadline,
+            terms.deadline,
         )
         .await;
         codes

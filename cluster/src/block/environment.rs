@@ -54,6 +54,16 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// The position up to which all running members have applied the log of deletions.
+    fn deletions_settled(&self) -> u64 {
+        0
+    }
+
+    /// Whether this node has yet to apply deletions that it missed while it was down. It gives no block to another node meanwhile.
+    fn is_catching_up(&self) -> bool {
+        false
+    }
+
     /// Has the cluster record a deletion that this node's disk has yet to get, and returns whether it did.
     fn defer_deletion<'a>(
         &'a self,

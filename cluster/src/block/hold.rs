@@ -132,9 +132,9 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Vec<PinOutcome>, RequestError> {
         let act = BlockAction::Pin(pin_number(pin));
-        let codes = self
+        let (codes, _) = self
             .inner
-            .act(domain, act, addresses, &[], deadline)
+            .act(domain, act, addresses, Also::NONE, deadline)
             .await?;
         let outcome = |code| match code {
             Code::Done => PinOutcome::Done,
@@ -155,9 +155,13 @@ impl BlockRouter {
         ms: u64,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let sent = self
-            .inner
-            .act(domain, BlockAction::Expect(ms), addresses, &[], deadline);
+        let sent = self.inner.act(
+            domain,
+            BlockAction::Expect(ms),
+            addresses,
+            Also::NONE,
+            deadline,
+        );
         sent.await.map(drop)
     }
 
@@ -171,23 +175,40 @@ impl BlockRouter {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
-        self.remove_also_at(&[], domain, addresses, deadline).await
+        let removed = self.remove_also_at(Also::NONE, domain, addresses, deadline);
+        Ok(removed.await?.0)
     }
 
-    /// As [`BlockRouter::remove`], but also sends the request to `nodes`, whether or not they are known to hold a block.
+    /// As [`BlockRouter::remove`], on further nodes. Also returns those of the optional ones that have not confirmed it.
     pub(crate) async fn remove_also_at(
         &self,
-        nodes: &[NodeId],
+        also: Also<'_>,
         domain: &Domain,
         addresses: &[BlockAddress],
         deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        let codes = self
+    ) -> Result<(usize, Vec<NodeId>), RequestError> {
+        let act = self
             .inner
-            .act(domain, BlockAction::Remove, addresses, nodes, deadline);
-        let codes = codes.await?;
-        Ok(codes.iter().filter(|code| **code == Code::Done).count())
+            .act(domain, BlockAction::Remove, addresses, also, deadline);
+        let (codes, silent) = act.await?;
+        let removed = codes.iter().filter(|code| **code == Code::Done).count();
+        Ok((removed, silent))
     }
+}
+
+/// Nodes that get an action whether or not they are known to hold a block.
+#[derive(Clone, Copy)]
+pub(crate) struct Also<'a> {
+    /// The action fails unless these respond.
+    pub(crate) required: &'a [NodeId],
+    pub(crate) optional: &'a [NodeId],
+}
+
+impl Also<'_> {
+    const NONE: Self = Self {
+        required: &[],
+        optional: &[],
+    };
 }
 
 /// A node's response for some of a request's blocks, given by their indices.
@@ -231,15 +252,16 @@ impl Inner {
     }
 
     /// Applies an action to blocks on all their holders. A named block's targets are included even if the directory does not list
-    /// them, since a recently stored block may not be reported yet.
+    /// them, since a recently stored block may not be reported yet. Returns a code for each block, and the nodes that need not
+    /// respond and did not.
     async fn act(
         &self,
         domain: &Domain,
         act: BlockAction,
         addresses: &[BlockAddress],
-        also: &[NodeId],
+        also: Also<'_>,
         deadline: Deadline,
-    ) -> Result<Vec<Code>, RequestError> {
+    ) -> Result<(Vec<Code>, Vec<NodeId>), RequestError> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         let unlisted = self.unlisted_holders(act, addresses);
         let is_chain = has_runs(addresses) && self.parts.reports.listed.is_sparse();
@@ -258,32 +280,32 @@ impl Inner {
                 let is_down = || self.parts.layout.is_down(*node);
                 *node != self.parts.me && !is_down()
             });
-            nodes.retain(|node| !also.contains(node));
-            for &node in nodes.iter().chain(also) {
+            nodes.retain(|node| !also.required.contains(node));
+            for &node in nodes.iter().chain(also.required) {
                 by_node.entry(node).or_default().push(index);
             }
         }
         // A named block lacks a record only for a moment, so the other members are asked in passing, and need not respond.
-        let others = unlisted.into_iter();
-        let others = others.filter(|node| !is_chain && !self.is_slow(*node));
-        let others = others.map(|node| {
-            let sent = by_node.get(&node).map_or(&[][..], Vec::as_slice);
+        let unlisted = unlisted.iter().filter(|_| !is_chain);
+        let others = unlisted.chain(also.optional).map(|node| {
+            let sent = by_node.get(node).map_or(&[][..], Vec::as_slice);
             let rest = (0..addresses.len()).filter(|index| sent.binary_search(index).is_err());
-            (node, rest.collect())
+            (*node, Vec::from_iter(rest))
         });
+        let mut others = BTreeMap::from_iter(others.filter(|(_, rest)| !rest.is_empty()));
+        let is_out = |node: &NodeId, _: &mut _| {
+            self.is_slow(*node) && !also.optional.contains(node) || !self.parts.layout.serves(*node)
+        };
+        let mut silent = Vec::from_iter(others.extract_if(.., is_out).map(|(node, _)| node));
         let soon = deadline.min(self.parts.clock.deadline(PROBE_TIMEOUT));
-        let others = self.request_each(domain, act, addresses, others.collect(), soon);
-        let here = act_here(
-            &self.parts.cache,
-            &*self.parts.layout,
-            domain,
-            act,
-            addresses,
-            deadline,
-        );
+        let others = self.request_each(domain, act, addresses, others, soon);
+        let here = act_here(&self.writer.local, domain, act, addresses, deadline);
         let there = self.request_each(domain, act, addresses, by_node, deadline);
         let (here, there, mut others) = futures::join!(here, there, others);
-        others.retain(|(.., codes)| codes.as_ref().is_ok_and(|it| !it.contains(&Code::Unsure)));
+        let is_silent = |(.., codes): &mut HolderResponse| {
+            !codes.as_ref().is_ok_and(|it| !it.contains(&Code::Unsure))
+        };
+        silent.extend(others.extract_if(.., is_silent).map(|(node, ..)| node));
         let mut codes = here?;
         for (_, indices, response) in there.into_iter().chain(others) {
             for (index, code) in indices.into_iter().zip(response?) {
@@ -298,7 +320,7 @@ impl Inner {
                 }
             }
         }
-        Ok(codes)
+        Ok((codes, silent))
     }
 
     /// Sends the action to all nodes concurrently, each for its blocks' indices, in frames of bounded length.

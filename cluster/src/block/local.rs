@@ -10,9 +10,12 @@ use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_wire::NodeId;
 
-use super::environment::{DirectorySource, RecordSink};
+use super::deleted::{Arrival, COPY_LIFETIME, CopyGate, CopyTicket};
+use super::environment::{BlockLayout, DirectorySource, RecordSink};
 use super::feed::{BlockReports, HOST_SHARD};
+use super::message::Code;
 use super::router::BlockParts;
+use super::serve::code_of;
 use super::survey::PROBE_TIMEOUT;
 
 /// What a write needs of the directory for its first block. Any block that other nodes list is listed too.
@@ -25,15 +28,44 @@ pub(super) enum Listing {
     Committed,
 }
 
+/// How blocks are written to a node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WriteTerms {
+    pub(super) listing: Listing,
+    /// Set if no client waits for the write, so that a deletion must win against it.
+    pub(super) copy: Option<CopyTicket>,
+    pub(super) deadline: Deadline,
+}
+
+impl WriteTerms {
+    pub(super) const fn for_client(listing: Listing, deadline: Deadline) -> Self {
+        Self {
+            listing,
+            copy: None,
+            deadline,
+        }
+    }
+
+    pub(super) fn for_copy(ticket: CopyTicket, deadline: Deadline) -> Self {
+        Self {
+            listing: Listing::Optional,
+            copy: Some(ticket),
+            deadline: deadline.min(ticket.deadline),
+        }
+    }
+}
+
 /// Writes blocks to this node.
 #[derive(Clone)]
 pub(super) struct LocalWriter {
     me: NodeId,
-    cache: CacheHandle,
-    clock: Clock,
+    pub(super) cache: CacheHandle,
+    pub(super) clock: Clock,
     reports: Arc<BlockReports>,
     directory: DirectorySource,
     sink: Arc<dyn RecordSink>,
+    pub(super) layout: Arc<dyn BlockLayout>,
+    pub(super) copies: Arc<CopyGate>,
 }
 
 impl LocalWriter {
@@ -45,6 +77,16 @@ impl LocalWriter {
             reports: Arc::clone(&parts.reports),
             directory: Arc::clone(&parts.directory),
             sink: Arc::clone(&parts.sink),
+            layout: Arc::clone(&parts.layout),
+            copies: Arc::clone(&parts.copies),
+        }
+    }
+
+    /// Call this before reading the blocks that are to be copied.
+    pub(super) fn begin_copy(&self) -> CopyTicket {
+        CopyTicket {
+            settled: self.layout.deletions_settled(),
+            deadline: self.clock.deadline(COPY_LIFETIME),
         }
     }
 
@@ -52,12 +94,11 @@ impl LocalWriter {
         &self,
         domain: &Domain,
         put: BlockPut,
-        listing: Listing,
-        deadline: Deadline,
-    ) -> Result<Stored, PutError> {
+        terms: WriteTerms,
+    ) -> Result<Code, RequestError> {
         let address = put.address;
-        let store = self.cache.put(domain, put, deadline);
-        self.store(domain, address, store, listing, deadline).await
+        let store = self.cache.put(domain, put, terms.deadline);
+        self.store(domain, address, store, terms).await
     }
 
     /// As [`Self::put`], for a block that `store` writes.
@@ -66,20 +107,35 @@ impl LocalWriter {
         domain: &Domain,
         address: BlockAddress,
         store: impl Future<Output = Result<Stored, PutError>>,
-        listing: Listing,
-        deadline: Deadline,
-    ) -> Result<Stored, PutError> {
+        terms: WriteTerms,
+    ) -> Result<Code, RequestError> {
+        let WriteTerms {
+            listing, deadline, ..
+        } = terms;
+        let admit = |ticket| {
+            self.copies
+                .admit(domain.tag, address.key, ticket, self.clock.now())
+        };
+        let arrival: Option<Arrival<'_>> = match terms.copy.map(admit) {
+            Some(None) => return Ok(Code::Deleted),
+            admitted => admitted.flatten(),
+        };
         let is_listed = self.reports.listed.is_sparse()
             && (listing != Listing::Optional
                 || !(self.directory)()
                     .holders(RecordLocation::of(&address))
                     .is_empty());
         let listed = is_listed.then_some(&address);
-        let stored = self.listing(domain, listed, store, deadline).await?;
-        if listing == Listing::Committed && stored != Stored::NotAdmitted {
+        let stored = self.listing(domain, listed, store, deadline).await;
+        drop(arrival);
+        if let Err(PutError::Request(error)) = stored {
+            return Err(error);
+        }
+        let code = code_of(&stored);
+        if listing == Listing::Committed && code.is_stored() {
             self.committed(&address, deadline).await?;
         }
-        Ok(stored)
+        Ok(code)
     }
 
     /// Awaits `store`, and has the block at `address` listed if this node then holds it.

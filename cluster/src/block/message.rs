@@ -122,6 +122,9 @@ pub(super) struct BlockWriteRequest {
     /// Whether the directory must list the first block. A node of an earlier release ignores this, and lists all.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) listed: bool,
+    /// Marks the blocks as copies, and is [`super::deleted::CopyTicket::settled`]. A node of 0.3.0 ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) settled: Option<u64>,
 }
 
 /// One [`Code`] for each block that the request carried or named.
@@ -211,11 +214,13 @@ pub(super) enum Code {
     Unsure,
     /// The service has used up its quota on that node, and none of its blocks can be evicted.
     Quota,
+    /// The block is a copy, and may have been deleted since it was read.
+    Deleted,
 }
 
 impl Code {
     /// All result codes, in the order of their wire numbers. Add new ones at the end.
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Absent,
         Self::Done,
         Self::Known,
@@ -226,6 +231,7 @@ impl Code {
         Self::Malformed,
         Self::Unsure,
         Self::Quota,
+        Self::Deleted,
     ];
 
     /// Whether the node has the block now.

@@ -40,7 +40,7 @@ use ultrakv_wire::frame::Limits;
 use super::drain::Drain;
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, NodeAvailability};
 use super::feed::BlockReports;
-use super::local::Listing;
+use super::local::WriteTerms;
 use super::message::{Code, NAMES_MAX};
 use super::options::BlockOptions;
 use super::progress::Progress;
@@ -579,7 +579,10 @@ impl Inner {
         let deadline = parts.clock.deadline(STEP_TIMEOUT);
         let addresses: Vec<_> = frame.iter().map(|copy| copy.address).collect();
         let domain = domain_of(tag, arena);
-        let Ok(blocks) = parts.cache.peek(&domain, &addresses, deadline).await else {
+        let terms = WriteTerms::for_copy(parts.writer.local.begin_copy(), deadline);
+        let is_current = !parts.layout.is_catching_up();
+        let blocks = parts.cache.peek(&domain, &addresses, deadline).await;
+        let Some(blocks) = blocks.ok().filter(|_| is_current) else {
             self.fail(to_u64(frame.len()));
             let keys = frame.iter().map(|copy| copy.address.key);
             results.lock().others.extend(keys);
@@ -589,10 +592,7 @@ impl Inner {
         let puts = frame.iter().zip(blocks);
         let puts = puts.filter_map(|(copy, block)| Some(self.put_of(copy, block?)));
         let puts: Vec<BlockPut> = puts.collect();
-        let sent = parts
-            .writer
-            .send(node, &domain, &puts, Listing::Optional, deadline)
-            .await;
+        let sent = parts.writer.send(node, &domain, &puts, terms).await;
         let mut results = results.lock();
         // Declined blocks were still sent, and count against the rate limit.
         if !matches!(&sent, Err(error) if error.is_unsent()) {
@@ -618,7 +618,8 @@ impl Inner {
                     results.known.insert(key);
                 }
                 // The receiver's cache will not accept the block later either, so a retry would only resend it.
-                Code::NotAdmitted | Code::TooLarge => {
+                // A name that is deleted again and again must not hold up a drain.
+                Code::NotAdmitted | Code::TooLarge | Code::Deleted => {
                     results.unwanted.insert(key);
                     continue;
                 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockPut, Domain, PrefetchLocation, PrefetchSink, Stored};
+use ultrakv_actors::{BlockPut, Domain, PrefetchLocation, PrefetchSink};
 use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::prefetch::{BlockLocation, FetchOutcome, LinkId, Wanted};
 use ultrakv_cache::{BlockAddress, Pin};
@@ -16,7 +16,8 @@ use ultrakv_wire::NodeId;
 
 use super::environment::NodeAvailability;
 use super::fetch::{CODECS, WantedBlock};
-use super::local::Listing;
+use super::local::WriteTerms;
+use super::message::Code;
 use super::router::{Inner, Order};
 
 /// A router's prefetch sink. The reference is weak to avoid a cycle: the cache holds the sink, and the router holds the cache.
@@ -105,6 +106,7 @@ impl Inner {
         let is_here = is_here.unwrap_or_else(|_| vec![false; addresses.len()]);
         let missing = addresses.iter().zip(&is_here).filter(|(_, is)| !**is);
         let wants: Vec<WantedBlock> = missing.map(|(address, _)| self.want(address, [])).collect();
+        let terms = WriteTerms::for_copy(self.writer.local.begin_copy(), deadline);
         let mut fetched = self
             .fetcher
             .fetch(&domain, &wants, deadline)
@@ -132,15 +134,10 @@ impl Inner {
                 pin: Pin::None,
                 ttl_ms: block.ttl_ms,
             };
-            let stored = self
-                .writer
-                .local
-                .put(&domain, put, Listing::Optional, deadline)
-                .await;
-            outcomes.push(match stored {
-                Ok(Stored::Copies(_)) => FetchOutcome::Stored { bytes },
-                Ok(Stored::Known) => FetchOutcome::Known,
-                Ok(Stored::NotAdmitted) | Err(_) => FetchOutcome::Failed,
+            outcomes.push(match self.writer.local.put(&domain, put, terms).await {
+                Ok(Code::Done) => FetchOutcome::Stored { bytes },
+                Ok(Code::Known) => FetchOutcome::Known,
+                _ => FetchOutcome::Failed,
             });
         }
         outcomes

@@ -4,10 +4,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use ultrakv_actors::{CacheHandle, Deadline, Domain, RequestError};
+use ultrakv_actors::{Deadline, Domain, RequestError};
 use ultrakv_cache::BlockAddress;
 
-use super::environment::BlockLayout;
+use super::local::LocalWriter;
 use super::serve::find_here;
 
 /// How long a deletion waits for a member's disk before it is logged instead.
@@ -15,12 +15,24 @@ const DISK_WAIT: Duration = Duration::from_secs(2);
 
 /// Removes a domain's blocks from this node, and returns which of them it had.
 pub(super) async fn remove_here(
-    cache: &CacheHandle,
-    layout: &dyn BlockLayout,
+    local: &LocalWriter,
     domain: &Domain,
     addresses: &[BlockAddress],
     deadline: Deadline,
 ) -> Result<Vec<bool>, RequestError> {
+    let LocalWriter {
+        cache,
+        layout,
+        clock,
+        ..
+    } = local;
+    let keys = || Vec::from_iter(addresses.iter().map(|address| address.key));
+    if !layout.is_standalone() {
+        let keys = keys();
+        let closed = local.copies.close_to_keys(domain.tag, &keys, clock.now());
+        let closed = timeout(clock.remaining(deadline), closed).await;
+        closed.map_err(|_| RequestError::Deadline)?;
+    }
     cache.memory_restored(deadline).await?;
     let Some(disk) = cache.disk() else {
         let (found, owned) = find_here(cache, domain, addresses, deadline).await?;
@@ -29,7 +41,6 @@ pub(super) async fn remove_here(
     };
     // A block that is not found may be on a disk that is out of use, or remain from an attempt that failed. Its key is secret, so its
     // domain need not be checked.
-    let keys = || Vec::from_iter(addresses.iter().map(|address| address.key));
     let forget = || async {
         let (found, _) = find_here(cache, domain, addresses, deadline).await?;
         cache.forget_in(Some(domain.tag), keys(), deadline).await?;

@@ -16,6 +16,7 @@ use ultrakv_cluster_protocol::directory::{BlockHolder, RecordLocation};
 use ultrakv_cluster_transport::peer::Callers;
 use ultrakv_wire::NodeId;
 
+use super::deleted::CopyGate;
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::fetch::{CODECS, Fetcher, FetcherParts, TRIES_MAX, WantedBlock};
@@ -57,6 +58,8 @@ pub struct BlockParts {
     pub layout: Arc<dyn BlockLayout>,
     /// The mapping between domains and arenas.
     pub arenas: Arc<dyn BlockArenas>,
+    /// Keeps copies from bringing deleted blocks back.
+    pub copies: Arc<CopyGate>,
     /// The transport that sends requests to other nodes.
     pub callers: Callers,
     /// The rate limit that jobs set on transfers.

@@ -21,9 +21,10 @@ use ultrakv_cluster_transport::peer::{Gathered, Payload, PeerMessage, Refused, d
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 
+use super::deleted::CopyTicket;
 use super::environment::{BlockArenas, BlockLayout};
 use super::feed::BlockReports;
-use super::local::{Listing, LocalWriter};
+use super::local::{Listing, LocalWriter, WriteTerms};
 use super::message::{
     ActionRequest, AncestorsResponse, BlockAction, BlockReadRequest, BlockReadResponse,
     BlockWriteRequest, Code, CodesResponse, Found, MalformedList, Packed, Pieces, ProbeResponse,
@@ -122,7 +123,10 @@ impl BlockService {
         };
         match request.kind {
             Kind::BlockRead => inner.read(&request).await,
-            Kind::BlockWrite => inner.write(&request, payload).await.map(Gathered::from),
+            Kind::BlockWrite => inner
+                .write(peer, &request, payload)
+                .await
+                .map(Gathered::from),
             Kind::BlockAsk => inner.act(&request).await.map(Gathered::from),
             kind => Err(Refused {
                 code: "kind_unexpected".to_owned(),
@@ -176,7 +180,9 @@ impl Inner {
             .min(self.options.frame_bytes_max);
         let mut found = vec![Found::Unsure; addresses.len()];
         let mut pieces = Vec::new();
-        if let Some(arena) = self.arenas.arena(header.domain) {
+        if let Some(arena) = self.arenas.arena(header.domain)
+            && !self.layout.is_catching_up()
+        {
             let deadline = self.deadline(header.within_ms);
             let domain = domain_of(header.domain, arena);
             let wanted = &addresses[..self.frame_length(&addresses, bytes_max)];
@@ -213,6 +219,7 @@ impl Inner {
 
     async fn write(
         &self,
+        peer: NodeId,
         request: &PeerMessage,
         mut payload: Option<Payload<'_>>,
     ) -> Result<PeerMessage, Refused> {
@@ -225,6 +232,13 @@ impl Inner {
         let Some(arena) = self.arenas.arena(header.domain) else {
             return codes_response(&vec![Code::NotAdmitted; blocks.len()]);
         };
+        let copy = header
+            .settled
+            .map(|settled| CopyTicket { settled, deadline });
+        // A member that is down may not know of the deletions that it has missed.
+        if copy.is_some() && self.layout.is_down(peer) {
+            return codes_response(&vec![Code::Deleted; blocks.len()]);
+        }
         let encoding = <[u8; 6]>::try_from(&*header.encoding.0).ok();
         let encoding = encoding.and_then(Encoding::unpack).unwrap_or_default();
         let domain = domain_of(header.domain, arena).for_made(encoding);
@@ -238,19 +252,22 @@ impl Inner {
                 (false, true) => Listing::Required,
                 (false, false) => Listing::Optional,
             };
+            let terms = WriteTerms {
+                listing,
+                copy,
+                deadline,
+            };
             let Some(payload) = &mut payload else {
                 let piece = buffered.next(put.header.payload_bytes);
                 put.payload = piece.map_err(|_| malformed_list())?;
-                let stored = self.local.put(&domain, put, listing, deadline).await;
-                codes.push(code_of(&stored));
+                let stored = self.local.put(&domain, put, terms).await;
+                codes.push(stored.unwrap_or(Code::Unsure));
                 continue;
             };
             let mut block = payload.take(put.header.payload_bytes);
             let store = self.cache.receive(&domain, &put, &mut block, deadline);
-            let stored = self
-                .local
-                .store(&domain, put.address, store, listing, deadline);
-            codes.push(code_of(&stored.await));
+            let stored = self.local.store(&domain, put.address, store, terms);
+            codes.push(stored.await.unwrap_or(Code::Unsure));
             let rest = tokio::time::timeout(self.clock.remaining(deadline), discard(block));
             if !matches!(rest.await, Ok(Ok(()))) {
                 break;
@@ -293,15 +310,7 @@ impl Inner {
             let response = AncestorsResponse { addresses };
             return PeerMessage::response(&response, Bytes::new()).map_err(unreadable);
         }
-        let done = act_here(
-            &self.cache,
-            &*self.layout,
-            &domain,
-            header.act,
-            &addresses,
-            deadline,
-        )
-        .await;
+        let done = act_here(&self.local, &domain, header.act, &addresses, deadline).await;
         let codes = done.unwrap_or_else(|_| vec![Code::Unsure; addresses.len()]);
         codes_response(&codes)
     }
@@ -339,13 +348,13 @@ impl Inner {
 /// Applies an action to a domain's local blocks.
 #[boxed]
 pub(super) async fn act_here(
-    cache: &CacheHandle,
-    layout: &dyn BlockLayout,
+    local: &LocalWriter,
     domain: &Domain,
     act: BlockAction,
     addresses: &[ultrakv_cache::BlockAddress],
     deadline: Deadline,
 ) -> Result<Vec<Code>, RequestError> {
+    let cache = &local.cache;
     let is_done = match act {
         BlockAction::Lease(ms) => cache.lease(domain, addresses, ms, deadline).await?,
         BlockAction::Expect(ms) => {
@@ -365,7 +374,7 @@ pub(super) async fn act_here(
             vec![true; addresses.len()]
         }
         BlockAction::EngineHit => cache.count_engine_hit(domain, addresses, deadline).await?,
-        BlockAction::Remove => remove_here(cache, layout, domain, addresses, deadline).await?,
+        BlockAction::Remove => remove_here(local, domain, addresses, deadline).await?,
         BlockAction::Pin(number) => {
             let (found, owned) = find_here(cache, domain, addresses, deadline).await?;
             let pin = pin_of(number).unwrap_or_default();

@@ -525,6 +525,7 @@ impl Member {
                 me: node(index),
                 net: Arc::clone(net),
             }),
+            copies: Arc::default(),
             throttle: Arc::default(),
             options,
         };

@@ -18,7 +18,7 @@ use ultrakv_wire::frame::{Kind, Limits};
 
 use super::environment::BlockLayout;
 use super::feed::BlockReports;
-use super::local::{Listing, LocalWriter};
+use super::local::{Listing, LocalWriter, WriteTerms};
 use super::message::{
     ActionRequest, BlockAction, BlockWriteRequest, Code, CodesResponse, Packed, pack_addresses,
     pack_puts,
@@ -27,7 +27,6 @@ use super::options::{Ack, BlockOptions};
 use super::peer_limits::PeerLimits;
 use super::recent::RecentWrites;
 use super::router::BlockParts;
-use super::serve::code_of;
 use super::telemetry;
 
 /// The limit on copies that continue in the background.
@@ -103,19 +102,34 @@ impl Writer {
         let kib = put.header.payload_bytes.div_ceil(1 << 10);
         let kib = u32::try_from(kib).unwrap_or(u32::MAX);
         let is_here = targets.contains(&self.me);
+        let listing = match ack {
+            Ack::Committed => Listing::Committed,
+            Ack::One | Ack::All => Listing::Required,
+        };
+        let awaited = WriteTerms::for_client(listing, deadline);
+        // Unless this node is the only target, a write may arrive after the client's response, and after a deletion that followed it.
+        let copy = (targets != [self.me]).then(|| self.local.begin_copy());
         let mut writes: FuturesUnordered<BoxFuture<'static, Written>> = targets
             .into_iter()
-            .map(|node| self.write(node, *domain, put.clone(), ack, deadline))
+            .map(|node| self.write(node, *domain, put.clone(), WriteTerms { copy, ..awaited }))
             .collect();
         let mut summary = WriteSummary::default();
-        while let Some(written) = writes.next().await {
+        let mut was_deleted = false;
+        while let Some(mut written) = writes.next().await {
+            if written.code == Code::Deleted {
+                // The client is still waiting, so it stores the block anew. The other nodes will refuse their copies too.
+                was_deleted = true;
+                written = self
+                    .write(written.node, *domain, put.clone(), awaited)
+                    .await;
+            }
             summary.add(&written);
-            if ack != Ack::All && summary.copies > 0 {
+            if ack != Ack::All && summary.copies > 0 && !was_deleted {
                 break;
             }
         }
         if summary.copies == 0 && !is_here && summary.may_store_locally() {
-            let written = self.write(self.me, *domain, put, ack, deadline).await;
+            let written = self.write(self.me, *domain, put, awaited).await;
             telemetry::count(
                 telemetry::STORED_OFF_TARGET,
                 u64::from(written.code == Code::Done),
@@ -156,15 +170,14 @@ impl Writer {
         node: NodeId,
         domain: &Domain,
         blocks: &[BlockPut],
-        listing: Listing,
-        deadline: Deadline,
+        mut terms: WriteTerms,
     ) -> Result<Vec<Code>, PeerError> {
-        let left = self.clock.remaining(deadline) * 3 / 4;
+        let left = self.clock.remaining(terms.deadline) * 3 / 4;
         let bytes: u64 = blocks.iter().map(|put| put.header.payload_bytes).sum();
         let most =
             Duration::from_millis(self.options.write_ms_max + bytes / SLOW_LINK_BYTES_PER_MS);
-        let soon = self.clock.deadline(left.min(most));
-        let codes = self.send(node, domain, blocks, listing, soon).await?;
+        terms.deadline = self.clock.deadline(left.min(most));
+        let codes = self.send(node, domain, blocks, terms).await?;
         for (put, _) in blocks
             .iter()
             .zip(&codes)
@@ -181,25 +194,17 @@ impl Writer {
         node: NodeId,
         domain: Domain,
         put: BlockPut,
-        ack: Ack,
-        deadline: Deadline,
+        terms: WriteTerms,
     ) -> BoxFuture<'static, Written> {
         let writer = self.clone();
-        let listing = match ack {
-            Ack::Committed => Listing::Committed,
-            Ack::One | Ack::All => Listing::Required,
-        };
         Box::pin(async move {
             let (code, error) = if node == writer.me {
-                match writer.local.put(&domain, put, listing, deadline).await {
-                    Err(PutError::Request(error)) => (Code::Unsure, Some(error)),
-                    stored => (code_of(&stored), None),
+                match writer.local.put(&domain, put, terms).await {
+                    Ok(code) => (code, None),
+                    Err(error) => (Code::Unsure, Some(error)),
                 }
             } else {
-                match writer
-                    .send_with_timeout(node, &domain, &[put], listing, deadline)
-                    .await
-                {
+                match writer.send_with_timeout(node, &domain, &[put], terms).await {
                     Ok(codes) => (codes.first().copied().unwrap_or(Code::Unsure), None),
                     Err(error) => (Code::Unsure, Some(request_error(&error))),
                 }
@@ -214,9 +219,11 @@ impl Writer {
         node: NodeId,
         domain: &Domain,
         blocks: &[BlockPut],
-        listing: Listing,
-        deadline: Deadline,
+        terms: WriteTerms,
     ) -> Result<Vec<Code>, PeerError> {
+        let WriteTerms {
+            listing, deadline, ..
+        } = terms;
         let within = self.clock.remaining(deadline).as_millis();
         let request = BlockWriteRequest {
             domain: domain.tag,
@@ -224,6 +231,7 @@ impl Writer {
             blocks: pack_puts(blocks),
             committed: listing == Listing::Committed,
             listed: listing == Listing::Required,
+            settled: terms.copy.map(|ticket| ticket.settled),
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
         };
         let pieces = blocks.iter().map(|put| put.payload.clone()).collect();

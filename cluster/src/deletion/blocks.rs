@@ -1,7 +1,8 @@
 //! Durable deletion of blocks, so that no disk or memory folder restores them.
 //!
-//! The directory can lag behind a member's stores, so the request goes to every running member that has one. If they all confirm, nothing
-//! is committed. For the others, the deletion is logged. A member whose disk is loading, slow or failing logs it for itself.
+//! The directory can lag behind a member's stores, and any member may be about to store a copy, so the request goes to every running one.
+//! If they all confirm, nothing is committed. For the others, the deletion is logged. A member whose disk is loading, slow or failing
+//! logs it for itself.
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use ultrakv_cluster_protocol::metadata::internal::StoreKind;
 use ultrakv_cluster_protocol::metadata::{MemberState, View};
 use ultrakv_wire::NodeId;
 
+use crate::block::Also;
 use crate::handle::ClusterHandle;
 
 /// How long a deletion waits for a commit that no durable store needs.
@@ -36,13 +38,19 @@ impl ClusterHandle {
         let view = consensus.view();
         let mut others = view.deletion_readers();
         others.retain(|node| *node != self.node_id());
-        let (mut running, absent): (Vec<NodeId>, Vec<NodeId>) =
+        let (running, mut absent): (Vec<NodeId>, Vec<NodeId>) =
             others.iter().partition(|node| is_running(&view, **node));
-        running.retain(|node| view.may_have_files(*node));
+        let (with_files, without): (Vec<NodeId>, Vec<NodeId>) =
+            running.iter().partition(|node| view.may_have_files(**node));
+        let also = Also {
+            required: &with_files,
+            optional: &without,
+        };
         let blocks = &self.inner.blocks;
-        let removed = blocks
-            .remove_also_at(&running, domain, addresses, deadline)
+        let (removed, silent) = blocks
+            .remove_also_at(also, domain, addresses, deadline)
             .await?;
+        absent.extend(without.iter().filter(|node| silent.contains(node)));
         let commands = view.record_deletion(domain.tag, addresses, &absent, StoreKind::Any);
         if absent.iter().any(|node| view.may_have_files(*node)) {
             // Those files would bring the blocks back, so the deletion fails unless it is committed.

@@ -23,6 +23,13 @@ impl ClusterHandle {
         settings
     }
 
+    /// This node's services that do not fit in the cluster's table.
+    #[must_use]
+    pub fn refused_services(&self) -> Vec<String> {
+        let local = &self.inner.local;
+        local.refused_services(&local.consensus.view())
+    }
+
     /// The services whose records did not fit in the log, each with the number of nodes that will drop its blocks.
     #[must_use]
     pub fn overflowed_services(&self) -> BTreeMap<String, usize> {

@@ -17,10 +17,10 @@ use ultrakv_actors::internal::LostStore;
 use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, RequestError};
 use ultrakv_cluster_protocol::metadata::internal::{Backlog, StoreKind};
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, View};
-use ultrakv_wire::NodeId;
 
 use super::STEP_TIMEOUT;
 use super::stores::{Stores, save_cursor};
+use crate::local::LocalNode;
 use crate::membership::worker::worker;
 use crate::prompt::Erased;
 
@@ -49,10 +49,11 @@ impl Replay {
     }
 
     /// Notes that the blocks of this node's records in a view are unreadable.
-    fn advance(&self, view: &View, me: NodeId, position: u64) {
-        let list = view.missed_deletions(me);
+    fn advance(&self, view: &View, local: &LocalNode, position: u64) {
+        let list = view.missed_deletions(local.me);
         let items = list.and_then(MissedDeletions::count).unwrap_or(0);
         self.forgotten_items.store(items, Ordering::SeqCst);
+        local.copies.note_applied(view, local.me, position);
         self.forgotten.send_replace(position);
     }
 }
@@ -144,10 +145,9 @@ impl Stores {
             let Some(me) = me.filter(|me| me.boot == self.local.boot) else {
                 return false;
             };
-            let mut services = self.local.services.keys();
             // Once the node is up, deletions are sent to it and wait for the restore. Before, they are logged.
             let is_too_early = matches!(me.state, MemberState::Joining | MemberState::Down);
-            services.all(|name| view.services().find(name).is_some())
+            self.local.has_registered_services(view)
                 && !(is_too_early && self.local.awaits_memory())
         })
         .await;
@@ -200,12 +200,12 @@ impl Stores {
             .filter(|it| after.is_some() && !it.backlog.is_unknown);
         // Before the restore ends, because a stop may follow at once.
         self.replay
-            .advance(&view, self.local.me, until.max(after.unwrap_or(0)));
+            .advance(&view, &self.local, until.max(after.unwrap_or(0)));
         let Some(records) = records else {
             return self.discard_memory().await;
         };
         self.erased
-            .remember(&records.backlog.erasures, self.local.clock.unix().0);
+            .remember(&records.backlog, self.local.clock.now());
         self.restore_memory(&records.deletions).await;
         self.note_overflow(LostStore::Memory, &view, &records.backlog.overflowed);
         self.local.cache.release_deleted(records.deletions).await;
@@ -287,13 +287,19 @@ impl Stores {
         if backlog.is_unknown {
             self.local.cache.note_missed_deletions();
         }
-        self.erased
-            .remember(&backlog.erasures, self.local.clock.unix().0);
+        self.erased.remember(&backlog, self.local.clock.now());
         for domain in backlog.cleared.union(&backlog.overflowed) {
             let deadline = self.local.clock.deadline(STEP_TIMEOUT);
             self.local.host.drop_cached(*domain, deadline).await?;
         }
         if !deletions.is_empty() {
+            if self.local.is_member() {
+                let now = self.local.clock.now();
+                self.local
+                    .copies
+                    .close_to_logged(&deletions, until, now)
+                    .await;
+            }
             let domains = self.local.domains.load_full();
             let forget = self
                 .local
@@ -302,7 +308,7 @@ impl Stores {
             let found = forget.await?;
             self.erased.count_found(&view, &backlog.erasures, &found);
         }
-        self.replay.advance(&view, self.local.me, until);
+        self.replay.advance(&view, &self.local, until);
         Ok(())
     }
 
@@ -377,11 +383,10 @@ impl Stores {
             return Ok(());
         }
         self.local.cache.scrub_deleted(&records.deletions).await?;
-        // Members have the erased users in Raft.
-        if !self.local.is_member() && !self.save_disk_state(Deadline::NEVER).await {
-            return Err(RequestError::Stopped);
+        match self.save_erasures(records.has_unknown_users()).await {
+            true => Ok(()),
+            false => Err(RequestError::Stopped),
         }
-        Ok(())
     }
 
     /// Removes the erased users' values from the entry log, and returns whether that succeeded.

@@ -15,6 +15,7 @@
 //! A replica is created on first use. This is safe because an in-sync replica holds every acknowledged write: a replica that was
 //! never created has acknowledged no write, so there was none while it was in sync.
 
+mod cut;
 mod extension;
 mod log;
 mod pace;
@@ -34,12 +35,14 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use self::log::EntryLog;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+pub(crate) use cut::{CutId, CutStep};
 pub use extension::count::EntryCounts;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};
 pub(super) use extension::window::Terms;
 use extension::{EntryShard, ExtensionMsg};
 use parking_lot::Mutex;
+pub(super) use replies::Receipt;
 use slot_states::SlotStates;
 pub use slot_states::{LiveMembers, SlotState};
 use tokio::sync::{oneshot, watch};
@@ -372,6 +375,32 @@ impl Shared {
             port.wake();
         }
         self.slot_states.notify();
+    }
+
+    /// Sends replication messages to a peer, in one frame where they fit. Lost messages are resent.
+    fn post(&self, peer: NodeId, messages: &[replication_message::ReplicationMessage]) {
+        let is_compact = self.view.load().version() >= replication_message::COMPACT_SINCE;
+        match replication_message::pack(messages, is_compact) {
+            Ok(frames) => {
+                for frame in frames {
+                    self.links.callers.post(peer, frame);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(code = "replication_failed", %peer, %error, "failed to send replication messages")
+            }
+        }
+    }
+
+    pub(super) fn is_log_lagging(&self) -> bool {
+        self.log.get().is_some_and(|log| log.is_lagging())
+    }
+
+    /// Waits until the entry log's file has the records up to a position, if it works.
+    pub(super) async fn await_log(&self, position: u64) {
+        if let Some(log) = self.log.get() {
+            log.await_write(position).await;
+        }
     }
 
     fn wake_all(&self) {

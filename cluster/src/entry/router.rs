@@ -39,7 +39,7 @@ use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::{Incarnation, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::host::{EntryHost, Shared, SubmitError, Terms};
+use super::host::{EntryHost, Receipt, Shared, SubmitError, Terms};
 
 /// Counter: entry requests that were retried. Labels: `cause`.
 const RETRIES: &str = "ultrakv_entry_retries_total";
@@ -63,6 +63,7 @@ pub struct EntryRouter {
     inner: Arc<Inner>,
     ack: EntryAck,
     ttls_from: Option<Now>,
+    receipt: Option<Arc<Receipt>>,
 }
 
 struct Inner {
@@ -156,6 +157,7 @@ impl EntryRouter {
             }),
             ack: EntryAck::All,
             ttls_from: None,
+            receipt: None,
         }
     }
 
@@ -168,6 +170,12 @@ impl EntryRouter {
         }
     }
 
+    /// As [`Self::with_ack`], unless this router waits for more already.
+    #[must_use]
+    pub fn at_least(&self, ack: EntryAck) -> Self {
+        self.with_ack(ack.max(self.ack))
+    }
+
     /// Returns a router whose TTLs, written and read, count from an earlier time, and not from when the owner gets the request. For this
     /// node's entries, that fixes the expiry time to the millisecond; for others, it is off by the request's time in transit.
     #[must_use]
@@ -176,6 +184,51 @@ impl EntryRouter {
             ttls_from: Some(time),
             ..self.clone()
         }
+    }
+
+    /// Returns a router whose writes do not wait for this node's entry log, so that many share one wait. Call [`Self::confirm`] before
+    /// telling a client of them.
+    #[must_use]
+    pub fn deferred(self) -> Self {
+        Self {
+            receipt: Some(Arc::default()),
+            ..self
+        }
+    }
+
+    /// Waits until the entry log's file has the writes of a [deferred](Self::deferred) router and its clones.
+    pub async fn confirm(&self) {
+        if let Some(receipt) = &self.receipt {
+            let position = receipt.log_position.load(Ordering::SeqCst);
+            self.inner.shared.await_log(position).await;
+        }
+    }
+
+    /// Whether all writes of a [deferred](Self::deferred) router are on the disks of all their copies.
+    #[must_use]
+    pub fn is_on_disk(&self) -> bool {
+        let has_skipped = |it: &Arc<Receipt>| it.has_skipped_disk.load(Ordering::SeqCst);
+        self.ack != EntryAck::All && !self.receipt.as_ref().is_none_or(has_skipped)
+    }
+
+    /// A write that should be on disk before the next must at least be in the file by then.
+    fn log_receipt(&self) -> Option<&Receipt> {
+        self.receipt
+            .as_deref()
+            .filter(|_| self.ack == EntryAck::All)
+    }
+
+    fn note_skipped_disk(&self) {
+        if let Some(receipt) = &self.receipt {
+            receipt.has_skipped_disk.store(true, Ordering::SeqCst);
+        }
+    }
+
+    fn classify(&self, response: SlotResponse) -> Disposition {
+        if let SlotResponse::Replicated { .. } = response {
+            self.note_skipped_disk();
+        }
+        classify(response)
     }
 
     const fn terms(&self, deadline: Deadline) -> Terms {
@@ -330,7 +383,7 @@ impl EntryRouter {
         let response = match self
             .inner
             .shared
-            .submit_one(slot, request, Terms::new(ack, deadline))
+            .submit_one(slot, request, Terms::new(ack, deadline), None)
             .await
         {
             Ok(response) => response,
@@ -395,6 +448,10 @@ impl EntryRouter {
             terms.ack = EntryAck::All;
         }
         for attempt in 0_u32.. {
+            if inner.skips_disk(slot, &key, &op, terms.ack) {
+                terms.ack = EntryAck::All;
+                self.note_skipped_disk();
+            }
             if inner.lacks_disk(slot, &key, &op, terms.ack) {
                 return Err(EntryRefusal::DiskUnavailable.into());
             }
@@ -405,8 +462,9 @@ impl EntryRouter {
                 key: key.clone(),
                 op: op.clone(),
             };
-            let cause = match inner.attempt(slot, target, request, terms).await {
-                Attempt::Responded(response) => match classify(response) {
+            let receipt = self.log_receipt();
+            let cause = match inner.attempt(slot, target, request, terms, receipt).await {
+                Attempt::Responded(response) => match self.classify(response) {
                     Disposition::Final(outcome) => return outcome,
                     Disposition::Moved(ownership) => {
                         inner.shared.learn_ownerships([(slot, ownership)]);
@@ -441,9 +499,25 @@ impl Inner {
         self.clock.deadline(Duration::from_millis(left_ms))
     }
 
+    /// Whether a write that may do without the disks must do so.
+    fn skips_disk(&self, slot: u16, key: &Key, op: &Op, ack: EntryAck) -> bool {
+        // A member publishes that its log lags only if others can take over.
+        let is_own_lagging = || {
+            let view = self.shared.view.load();
+            let mut in_sync = view
+                .slots()
+                .get(slot)
+                .into_iter()
+                .flat_map(|it| &it.ownership.in_sync);
+            self.shared.is_log_lagging() && in_sync.any(|member| member.node == self.me)
+        };
+        matches!(ack, EntryAck::DiskIfWorking | EntryAck::DiskUnlessFailed)
+            && (self.lacks_disk(slot, key, op, ack) || is_own_lagging())
+    }
+
     /// Whether a write would wait for an entry log that is missing or failing.
     fn lacks_disk(&self, slot: u16, key: &Key, op: &Op, ack: EntryAck) -> bool {
-        let is_required = ack == EntryAck::Disk && !op.is_read();
+        let is_required = ack != EntryAck::All && !op.is_read();
         if !is_required && !op.deletes(key) {
             return false;
         }
@@ -453,8 +527,7 @@ impl Inner {
             log.map_or(is_required, |log| log.is_failing)
         };
         // An older owner would ignore `ack=disk`. Once any log is registered, there is none.
-        let mut members = view.members().present();
-        let is_unknown = is_required && members.all(|(node, _)| view.entry_log(node).is_none());
+        let is_unknown = is_required && !view.has_entry_logs();
         let record = view.slots().get(slot);
         is_unknown || record.is_some_and(|record| record.ownership.in_sync.iter().any(lacks))
     }
@@ -474,7 +547,14 @@ impl Inner {
         (state.map(|it| it.ownership.epoch), target)
     }
 
-    async fn attempt(&self, slot: u16, target: Target, request: Request, terms: Terms) -> Attempt {
+    async fn attempt(
+        &self,
+        slot: u16,
+        target: Target,
+        request: Request,
+        terms: Terms,
+        receipt: Option<&Receipt>,
+    ) -> Attempt {
         let node = match target {
             Target::Local => Some(self.me),
             Target::Remote(owner) => Some(owner.node),
@@ -483,7 +563,7 @@ impl Inner {
         let owner = node.map(tracing::field::display);
         tracing::debug!(target: ROUTE, slot, owner, "sending the request to the slot's owner");
         match target {
-            Target::Local => self.attempt_local(slot, request, terms).await,
+            Target::Local => self.attempt_local(slot, request, terms, receipt).await,
             Target::Remote(owner) => {
                 Box::pin(self.attempt_remote(slot, owner, request, terms)).await
             }
@@ -491,11 +571,17 @@ impl Inner {
         }
     }
 
-    async fn attempt_local(&self, slot: u16, request: Request, terms: Terms) -> Attempt {
+    async fn attempt_local(
+        &self,
+        slot: u16,
+        request: Request,
+        terms: Terms,
+        receipt: Option<&Receipt>,
+    ) -> Attempt {
         self.queues
             .pass(&request, &self.clock, terms.deadline)
             .await;
-        match self.shared.submit_one(slot, request, terms).await {
+        match self.shared.submit_one(slot, request, terms, receipt).await {
             Ok(response) => Attempt::Responded(response),
             Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Retry(Cause::Unserved),
             Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),
@@ -575,7 +661,7 @@ enum Disposition {
 fn classify(response: SlotResponse) -> Disposition {
     let error = match response {
         SlotResponse::Found(found) => return Disposition::Final(Ok(Outcome::Found(found))),
-        SlotResponse::Done { version, existed } => {
+        SlotResponse::Done { version, existed } | SlotResponse::Replicated { version, existed } => {
             return Disposition::Final(Ok(Outcome::Done { version, existed }));
         }
         SlotResponse::Moved(ownership) => return Disposition::Moved(ownership),

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -12,7 +13,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::internal::LossReason;
 use ultrakv_actors::{CacheHandle, Deadline, Disk, MainFolder, MemoryFolder};
-use ultrakv_cluster_protocol::metadata::internal::{Cursor, RevokedTokens, UserErasures};
+use ultrakv_cluster_protocol::metadata::internal::{
+    Cursor, ErasureMark, RevokedTokens, UserErasures,
+};
 use ultrakv_cluster_protocol::metadata::{Command, ErasedUsers, KeySource, Secret, Sharing, View};
 use ultrakv_config::TIER_SKIPPED_FILE;
 use ultrakv_wire::{BootId, DomainTag};
@@ -20,6 +23,7 @@ use ultrakv_wire::{BootId, DomainTag};
 use super::FoundMemory;
 use super::changes::EarlierChanges;
 use crate::ClusterPlan;
+use crate::deletion::erasure_file::ErasureFile;
 use crate::deletion::stores::{Stores, saved_cursor};
 
 /// How long a reconciliation pass waits for the domains' secrets to be saved.
@@ -46,9 +50,10 @@ type ShareGroups = BTreeMap<String, String>;
 
 /// What no restore may bring back, from the cluster's log of deletions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Withdrawn {
-    pub(crate) users: UserErasures,
-    pub(crate) tokens: RevokedTokens,
+struct Withdrawn {
+    /// Those of runs without an [`ErasureFile`].
+    users: UserErasures,
+    tokens: RevokedTokens,
 }
 
 /// The state file as found at startup.
@@ -59,6 +64,8 @@ pub(crate) struct FoundDisk {
     saved: DiskState,
     erased: ErasedUsers,
     withdrawn: Withdrawn,
+    /// Only a standalone node with a folder has one.
+    pub(crate) erasures: Option<Arc<ErasureFile>>,
     pub(crate) changes: EarlierChanges,
     pub(crate) cursor: Option<Cursor>,
     /// The id in the data folder that ties it to its disk tier. If it differs from the saved one, the member ran without this disk tier,
@@ -172,7 +179,9 @@ impl FoundDisk {
             let is_saved = Mutex::new(on_disk.is_none().then_some(false));
             let state = on_disk.or_else(|| memory.disk_state()).unwrap_or_default();
             let (erased, withdrawn, changes) = saved_rest(&state).unwrap_or_default();
+            let erasures = folder.as_ref().map(ErasureFile::read).transpose()?;
             return Ok(Self {
+                erasures: erasures.map(Arc::new),
                 folder,
                 saved: rmp_serde::from_slice(&state).unwrap_or_default(),
                 erased,
@@ -227,15 +236,40 @@ impl Stores {
         erased
     }
 
-    /// What no restore may bring back, with that of a standalone node's earlier runs.
-    pub(crate) fn withdrawn(&self) -> Withdrawn {
-        let view = self.local.consensus.view();
-        let mut withdrawn = self.disk.withdrawn.clone();
-        if let Some((users, tokens)) = view.user_erasures().zip(view.revoked_tokens()) {
-            withdrawn.users.append(users);
-            withdrawn.tokens.append(tokens);
+    /// The users that the log of deletions has erased, with those of a standalone node's earlier runs.
+    pub(crate) fn user_erasures(&self, view: &View) -> UserErasures {
+        let current = view.user_erasures().cloned().unwrap_or_default();
+        if self.local.is_member() {
+            return current;
         }
-        withdrawn
+        let in_file = self.disk.erasures.as_ref().map(|it| it.earlier.clone());
+        let in_state = self.disk.withdrawn.users.clone();
+        UserErasures::joined(&[in_state, in_file.unwrap_or_default(), current])
+    }
+
+    /// The last erasures of these services that all running members have applied, so that a backup which begins now lacks their data.
+    pub(crate) fn erasure_marks(
+        &self,
+        view: &View,
+        secrets: impl Iterator<Item = Secret>,
+    ) -> Vec<ErasureMark> {
+        let all = self.user_erasures(view);
+        let pending = view
+            .user_erasures()
+            .map(|it| it.after(view.deletions_settled()));
+        let pending = pending.unwrap_or_default();
+        secrets
+            .flat_map(|it| all.marks(it, pending.count(it)))
+            .collect()
+    }
+
+    /// The revoked tokens, with those of a standalone node's earlier runs.
+    pub(crate) fn revoked_tokens(&self) -> RevokedTokens {
+        let mut tokens = self.disk.withdrawn.tokens.clone();
+        if let Some(current) = self.local.consensus.view().revoked_tokens() {
+            tokens.append(current);
+        }
+        tokens
     }
 
     /// The current contents of the state file.
@@ -269,7 +303,13 @@ impl Stores {
             .filter_map(|(service, group)| Some((service.clone(), group.clone()?)))
             .collect();
         let erased = self.erased_users();
-        let withdrawn = self.withdrawn();
+        let withdrawn = Withdrawn {
+            users: match self.disk.erasures {
+                Some(_) => self.disk.withdrawn.users.clone(),
+                None => self.user_erasures(&self.local.consensus.view()),
+            },
+            tokens: self.revoked_tokens(),
+        };
         // Empty values at the end are left out, so that an earlier release's file needs no write.
         let changes = self.changes();
         let has_withdrawn = !changes.is_empty() || withdrawn != Withdrawn::default();
@@ -306,11 +346,7 @@ impl Stores {
     pub(super) async fn save_secrets(&self, view: &View) -> bool {
         let services = view.services();
         // Saving earlier would drop the secrets of those that are missing.
-        let are_all_set = self
-            .local
-            .services
-            .keys()
-            .all(|it| services.find(it).is_some());
+        let are_all_set = self.local.has_registered_services(view);
         if self.local.transports.is_some() || !are_all_set {
             return true;
         }

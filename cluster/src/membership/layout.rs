@@ -16,7 +16,7 @@ use ultrakv_cluster_protocol::placement::block_targets;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
 
-use crate::block::{BlockArenas, BlockLayout, NodeAvailability};
+use crate::block::{BlockArenas, BlockLayout, CopyGate, NodeAvailability};
 use crate::domains::Domains;
 use crate::network::dispatch::Transports;
 
@@ -29,6 +29,7 @@ pub(crate) struct ClusterView {
     pub(crate) consensus: Consensus,
     pub(crate) domains: Arc<ArcSwap<Domains>>,
     pub(crate) transports: Option<Arc<Transports>>,
+    pub(crate) copies: Arc<CopyGate>,
     pub(crate) revision: watch::Sender<u64>,
     /// The log index up to which this node's replicas have the slot states.
     pub(crate) published_index: watch::Sender<u64>,
@@ -85,6 +86,15 @@ impl BlockLayout for ClusterView {
 
     fn is_sick(&self) -> bool {
         self.consensus.view().is_sick(self.consensus.node())
+    }
+
+    fn deletions_settled(&self) -> u64 {
+        self.consensus.view().deletions_settled()
+    }
+
+    fn is_catching_up(&self) -> bool {
+        self.copies
+            .is_catching_up(&self.consensus.view(), self.consensus.node())
     }
 
     fn defer_deletion_in<'a>(

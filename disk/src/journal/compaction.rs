@@ -15,7 +15,7 @@ use super::{Journal, WRITE_BYTES, write, write_draft};
 use crate::format::{File, unseal};
 use crate::storage::Storage;
 
-pub(super) const DRAFT: &str = "entries.next";
+pub(super) const DRAFT_SUFFIX: &str = "next";
 /// The writer is stopped once at most this many bytes are left to copy, or after `ROUNDS_MAX` rounds of copying.
 const LAST_BYTES_MAX: u64 = 4 << 20;
 const ROUNDS_MAX: usize = 16;
@@ -24,6 +24,8 @@ const ROUNDS_MAX: usize = 16;
 #[derive(Debug)]
 pub struct Compaction {
     storage: Arc<dyn Storage>,
+    file: File,
+    draft: String,
     generation: u64,
     /// The length of the old file that the draft covers.
     covered: u64,
@@ -37,6 +39,8 @@ impl Journal {
     pub fn begin_compaction(&self) -> Option<Compaction> {
         Some(Compaction {
             storage: Arc::clone(&self.storage),
+            file: self.file,
+            draft: self.name_with(DRAFT_SUFFIX),
             generation: self.generation,
             covered: self.length?,
             length: 0,
@@ -65,7 +69,7 @@ impl Compaction {
     ) -> io::Result<()> {
         self.replace(snapshot, journal).inspect_err(|_| {
             // This only frees space; the next attempt removes it too.
-            let _ = self.storage.remove(DRAFT);
+            let _ = self.storage.remove(&self.draft);
         })
     }
 
@@ -74,9 +78,9 @@ impl Compaction {
         snapshot: impl Iterator<Item = Vec<u8>>,
         journal: &Mutex<Journal>,
     ) -> io::Result<()> {
-        self.length = write_draft(&*self.storage, DRAFT, snapshot)?;
+        self.length = write_draft(&*self.storage, &self.draft, snapshot)?;
         for _ in 0..ROUNDS_MAX {
-            self.storage.sync(DRAFT)?;
+            self.storage.sync(&self.draft)?;
             let end = self.end_of(&journal.lock())?;
             if end - self.covered <= LAST_BYTES_MAX {
                 break;
@@ -85,7 +89,7 @@ impl Compaction {
         }
         let mut journal = journal.lock();
         self.copy_up_to(self.end_of(&journal)?)?;
-        journal.install(DRAFT, self.length)
+        journal.install(&self.draft, self.length)
     }
 
     /// The length of the old file, if that is still in use.
@@ -100,6 +104,7 @@ impl Compaction {
     fn copy_up_to(&mut self, end: u64) -> io::Result<()> {
         let part = FilePart {
             storage: &*self.storage,
+            name: self.file.name(),
             range: self.covered..end,
         };
         let mut reader = BufReader::with_capacity(WRITE_BYTES, part);
@@ -110,7 +115,7 @@ impl Compaction {
             self.covered += to_u64(record.len() + FRAME_BYTES);
             Some(record)
         });
-        self.length = write(&*self.storage, DRAFT, self.length, records)?;
+        self.length = write(&*self.storage, &self.draft, self.length, records)?;
         outcome
     }
 }
@@ -129,6 +134,7 @@ fn read_record(reader: &mut impl Read, offset: u64) -> io::Result<Vec<u8>> {
 /// The unread part of a range of the old file.
 struct FilePart<'a> {
     storage: &'a dyn Storage,
+    name: String,
     range: Range<u64>,
 }
 
@@ -137,8 +143,7 @@ impl Read for FilePart<'_> {
         let left = to_usize(self.range.end - self.range.start);
         let length = left.min(buffer.len());
         let buffer = &mut buffer[..length];
-        self.storage
-            .read(&File::Entries.name(), self.range.start, buffer)?;
+        self.storage.read(&self.name, self.range.start, buffer)?;
         self.range.start += to_u64(buffer.len());
         Ok(buffer.len())
     }

@@ -98,9 +98,13 @@ fn next_record(bytes: &[u8], damaged: usize) -> Option<usize> {
 }
 
 /// Passes each record to `accept`. Beyond the synced length, replay ends at the first torn record.
-pub(super) fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> io::Result<Damage> {
+pub(super) fn replay(
+    file: File,
+    bytes: &[u8],
+    mut accept: impl FnMut(&[u8]) -> bool,
+) -> io::Result<Damage> {
     let mut damage = Damage::default();
-    let header = bytes.first_chunk().map(|it| File::Entries.check(it));
+    let header = bytes.first_chunk().map(|it| file.check(it));
     if let Some(Header::Newer(version)) = header {
         let reason = format!("it has the newer format version {version}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));

@@ -15,7 +15,7 @@ const NAME: &str = "entries";
 type Records = Vec<Vec<u8>>;
 
 fn open(storage: &Arc<Simulated>) -> Journal {
-    Journal::new(Arc::<Simulated>::clone(storage))
+    Journal::new(Arc::<Simulated>::clone(storage), File::Entries)
 }
 
 /// The records, unless the file is damaged.
@@ -66,8 +66,29 @@ fn written(records: &[Vec<u8>]) -> Arc<Simulated> {
     let storage = Arc::new(Simulated::default());
     let mut journal = open(&storage);
     journal.rewrite(records.iter().take(1).cloned()).unwrap();
-    journal.append(records.iter().skip(1).cloned()).unwrap();
+    commit(&mut journal, records.iter().skip(1).cloned()).unwrap();
     storage
+}
+
+/// Appends records and syncs them.
+fn commit(journal: &mut Journal, records: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
+    journal.append(records)?;
+    let unused = Journal::new(Arc::clone(&journal.storage), File::Entries);
+    let shared = Mutex::new(std::mem::replace(journal, unused));
+    let outcome = Journal::sync(&shared);
+    *journal = shared.into_inner();
+    outcome
+}
+
+#[test]
+fn records_that_are_not_synced_outlast_the_process() {
+    let storage = Arc::new(Simulated::default());
+    let mut journal = open(&storage);
+    journal.rewrite([vec![1]].into_iter()).unwrap();
+    journal.append([vec![2]].into_iter()).unwrap();
+    assert_eq!(load(&storage).unwrap(), [[1], [2]]);
+    storage.cut_power(|| false);
+    assert_eq!(load(&storage).unwrap(), [[1]]);
 }
 
 fn records() -> impl Strategy<Value = Records> {
@@ -89,7 +110,7 @@ proptest! {
             let outcome = if journal.needs_rewrite() {
                 journal.rewrite(all.iter().cloned())
             } else {
-                journal.append(group.into_iter())
+                commit(&mut journal, group.into_iter())
             };
             storage.fail(0, 0);
             prop_assert_eq!(outcome.is_err(), journal.needs_rewrite());
@@ -191,7 +212,7 @@ fn a_compaction_keeps_what_is_appended_meanwhile_wherever_it_fails() {
     for calls in 0.. {
         let storage = Arc::new(Simulated::default());
         let (mut journal, is_compacted) = compact(&storage, |journal| {
-            journal.append(later.iter().cloned()).unwrap();
+            commit(journal, later.iter().cloned()).unwrap();
             storage.fail(calls, 1);
         });
         storage.fail(0, 0);
@@ -201,7 +222,7 @@ fn a_compaction_keeps_what_is_appended_meanwhile_wherever_it_fails() {
             vec![vec![1], vec![2]]
         };
         expected.extend(later.clone());
-        if journal.append([vec![6]].into_iter()).is_ok() {
+        if commit(&mut journal, [vec![6]].into_iter()).is_ok() {
             expected.push(vec![6]);
         }
         storage.cut_power(|| false);

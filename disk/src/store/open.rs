@@ -113,6 +113,7 @@ impl Store {
                 File::Index(number) => found.entry(number).or_default().index_bytes = length,
                 File::State
                 | File::Entries
+                | File::Erasures
                 | File::Id
                 | File::Folders
                 | File::Retained
@@ -143,7 +144,12 @@ impl Store {
 
     /// The entry log in the same folder. Only one may be in use.
     pub fn journal(&self) -> Journal {
-        Journal::new(Arc::clone(&self.storage.lock()))
+        Journal::new(Arc::clone(&self.storage.lock()), File::Entries)
+    }
+
+    /// The list of erased users in the same folder. Only one may be in use.
+    pub fn erasures(&self) -> Journal {
+        Journal::new(Arc::clone(&self.storage.lock()), File::Erasures)
     }
 
     /// Reads the index of every segment that is not loaded yet; payloads are checked when they are read. Does blocking I/O.

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cluster::{
-    ClusterHandle, EntryCall, EntryError, EntryFound, EntryOptions, EntryReply, EntryRouter, OnlyIf,
+    ClusterHandle, EntryAck, EntryCall, EntryError, EntryFound, EntryOptions, EntryReply,
+    EntryRouter, OnlyIf,
 };
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_services::analysis::{Fingerprint, Wording};
@@ -84,7 +85,7 @@ impl Corpus {
     ) -> Result<Self, Problem> {
         Ok(Self {
             cluster: cluster.clone(),
-            entries: cluster.entries(cluster.strongest_entry_ack()),
+            entries: cluster.entries(EntryAck::DiskIfWorking),
             // No header can carry the first character.
             domain: cluster.domain(service, Some(&format!("\u{0}corpus-1/{service}")))?,
             deadline,

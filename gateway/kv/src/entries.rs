@@ -9,9 +9,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::Response;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::{Deadline, Domain};
+use ultrakv_actors::Domain;
 use ultrakv_cache::EntryClass;
-use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, EntryRefusal, EntryRouter, OnlyIf};
+use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, EntryRouter, OnlyIf};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Body, Params};
 use ultrakv_gateway_core::limits::ResponseDeadline;
@@ -53,7 +53,7 @@ enum Class {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Ack {
-    /// Acknowledges a write when every copy of the entry is in memory.
+    /// Acknowledges a write when every copy of the entry has it. It outlasts a kill, but maybe not a power cut.
     All,
     /// Acknowledges a write when every copy of the entry is synced to disk.
     Disk,
@@ -229,34 +229,32 @@ async fn put_entry(
             Box::pin(class_by_policy(&store, &caller.service, has_ttl)).await?
         }
     };
-    let write = Write {
-        state: &state,
-        service: &caller.service,
-        domain: &domain,
-        key: name.as_bytes(),
-        value: &body.bytes,
-        options: EntryOptions {
-            class,
-            ttl_ms: params.ttl_ms,
-            only_if: condition(&headers)?,
-        },
-        is_in_parts: params.parts,
-        deadline,
+    let options = EntryOptions {
+        class,
+        ttl_ms: params.ttl_ms,
+        only_if: condition(&headers)?,
     };
-    let chosen = match class {
+    let ack = match class {
         EntryClass::Kept => chosen_ack(params.ack, &state, &caller),
         EntryClass::Cached => Some(EntryAck::All),
     };
-    let mut written = write
-        .run(chosen.unwrap_or_else(|| state.cluster.strongest_entry_ack()))
-        .await;
-    // A log can fail between the choice and the write.
-    let lacks_disk = |problem: &Problem| problem.code() == EntryRefusal::DiskUnavailable.code();
-    if chosen.is_none() && written.as_ref().is_err_and(lacks_disk) {
-        written = Box::pin(write.run(EntryAck::All)).await;
-    }
-    let written = written?;
-    let version = written.version;
+    let entries = state
+        .cluster
+        .entries(ack.unwrap_or(EntryAck::DiskIfWorking))
+        .deferred();
+    let store = Store::new(&state, &entries, &caller.service, deadline);
+    let key = name.as_bytes();
+    let version = match params.parts {
+        true => Box::pin(put_in_parts(&store, &domain, key, &body.bytes, options)).await?,
+        false => put_whole(&store, &domain, key, &body.bytes, options).await?,
+    };
+    entries.confirm().await;
+    let ack = if entries.is_on_disk() {
+        Ack::Disk
+    } else {
+        Ack::All
+    };
+    let written = EntryPutResponse { version, ack };
     let body = serde_json::to_vec(&written).unwrap_or_default();
     let mut response = response_with(body);
     let json = HeaderValue::from_static("application/json");
@@ -269,56 +267,49 @@ async fn put_entry(
     Ok(response)
 }
 
-/// A write of one entry.
-struct Write<'a> {
-    state: &'a KvState,
-    service: &'a str,
-    domain: &'a Domain,
-    key: &'a [u8],
-    value: &'a Bytes,
+/// Writes a value that may be larger than an entry. It has no version, so this returns 0.
+async fn put_in_parts(
+    store: &Store<'_>,
+    domain: &Domain,
+    key: &[u8],
+    value: &Bytes,
     options: EntryOptions,
-    is_in_parts: bool,
-    deadline: Deadline,
+) -> Result<u64, Problem> {
+    let expires_in = |ms| store.now_ms().saturating_add_unsigned(ms);
+    let content = Content {
+        bytes: value.clone(),
+        class: options.class,
+        expires: options.ttl_ms.map(expires_in),
+    };
+    store
+        .put_large(domain, key, options.only_if, content)
+        .await?;
+    Ok(0)
 }
 
-impl Write<'_> {
-    async fn run(&self, ack: EntryAck) -> Result<EntryPutResponse, Problem> {
-        let Self {
-            domain,
-            key,
-            options,
-            deadline,
-            ..
-        } = *self;
-        let entries = self.state.cluster.entries(ack);
-        let store = Store::new(self.state, &entries, self.service, deadline);
-        let version = if self.is_in_parts {
-            let expires_in = |ms| store.now_ms().saturating_add_unsigned(ms);
-            let content = Content {
-                bytes: self.value.clone(),
-                class: options.class,
-                expires: options.ttl_ms.map(expires_in),
-            };
-            Box::pin(store.put_large(domain, key, options.only_if, content)).await?;
-            0
-        } else if is_guarded(self.value) {
-            let message = "the value begins with 16 bytes that the node reserves for itself";
-            return Err(Problem::bad_request("value_reserved", message)
-                .hint("encode the value, or give it a prefix"));
-        } else {
-            let put = |entries: EntryRouter, only_if| {
-                let value = self.value.clone();
-                let options = EntryOptions { only_if, ..options };
-                async move { entries.put(domain, key, value, options, deadline).await }
-            };
-            store.write_one(domain, key, options.only_if, put).await?
-        };
-        let ack = match ack {
-            EntryAck::Disk => Ack::Disk,
-            _ => Ack::All,
-        };
-        Ok(EntryPutResponse { version, ack })
+/// Writes one entry, and returns its version.
+async fn put_whole(
+    store: &Store<'_>,
+    domain: &Domain,
+    key: &[u8],
+    value: &Bytes,
+    options: EntryOptions,
+) -> Result<u64, Problem> {
+    if is_guarded(value) {
+        let message = "the value begins with 16 bytes that the node reserves for itself";
+        return Err(Problem::bad_request("value_reserved", message)
+            .hint("encode the value, or give it a prefix"));
     }
+    let put = |entries: EntryRouter, only_if| {
+        let value = value.clone();
+        let options = EntryOptions { only_if, ..options };
+        async move {
+            entries
+                .put(domain, key, value, options, store.deadline)
+                .await
+        }
+    };
+    store.write_one(domain, key, options.only_if, put).await
 }
 
 /// Deletes an entry.

@@ -130,7 +130,7 @@ impl KvState {
     /// Returns the acknowledgement level for writes that a power cut must not reorder: the disks, wherever there are any.
     fn durable_ack(&self, service: &str) -> EntryAck {
         match self.default_ack(service) {
-            EntryAck::All => self.cluster.strongest_entry_ack(),
+            EntryAck::All if self.cluster.has_any_entry_log() => EntryAck::DiskUnlessFailed,
             ack => ack,
         }
     }

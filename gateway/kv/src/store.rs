@@ -155,16 +155,12 @@ impl<'a> Store<'a> {
     }
 
     fn is_durable(&self) -> bool {
-        self.state.durable_ack(self.service) == EntryAck::Disk
+        self.state.durable_ack(self.service) != EntryAck::All
     }
 
     /// Returns the router for the steps of a transaction. Each node has its own log, so a step must be on disk before the next.
     fn durable_entries(&self) -> EntryRouter {
-        match self.is_durable() {
-            true => self.entries.with_ack(EntryAck::Disk),
-            // The request itself may have asked for the disks.
-            false => self.entries.clone(),
-        }
+        self.entries.at_least(self.state.durable_ack(self.service))
     }
 
     /// Returns the router for calls whose TTLs stand for expiry times.

@@ -117,6 +117,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         if not any(scope):
             return cache
         options = scope._asdict()
+        options["began"] = scope.began_wall_time()
         return cache.for_user(options.pop("cache_salt")).for_request(**options)
 
     def shutdown(self) -> None:

@@ -110,7 +110,7 @@ class Marks:
         self._health.late.trip(cause, self._probe)
 
     def _probe(self) -> bool:
-        cache = self._open(PING, Scope(began=time.time()))
+        cache = self._open(PING, Scope(began=time.monotonic()))
         try:
             cache.hold([b"ping"], 0, timeout=self._timeout)
         except UltraKVError:

@@ -8,7 +8,9 @@ that stores it. The ranges of the ranks on one machine are the *parts* of one ch
 from __future__ import annotations
 
 import functools
-from typing import NamedTuple
+import socket
+import time
+from typing import Any, NamedTuple
 
 from .._checkpoint import digest_of
 from ..layout import Layout
@@ -22,11 +24,27 @@ class Scope(NamedTuple):
     traceparent: str | None = None
     ticket: str | None = None
     will_keep: bool = False
+    # By `time.monotonic()`, because the wall clock may be set while a request runs.
     began: float | None = None
     is_too_slow: bool = False
     local_blocks: int = 0
     tail_tokens: int = 0
     is_late: bool = False
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """A worker may be on another machine, with another clock."""
+        return _receive_scope, (tuple(self), socket.gethostname(), time.monotonic())
+
+    def began_wall_time(self) -> float | None:
+        """`began` as `for_request` takes it."""
+        return self.began and time.time() - (time.monotonic() - self.began)
+
+
+def _receive_scope(fields: tuple[Any, ...], host: str, sent_at: float) -> Scope:
+    scope = Scope(*fields)
+    if scope.began is None or host == socket.gethostname():
+        return scope
+    return scope._replace(began=time.monotonic() - (sent_at - scope.began))
 
 
 class Division(NamedTuple):

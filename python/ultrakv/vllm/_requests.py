@@ -63,7 +63,7 @@ def scope_of(request: Request) -> Scope:
         traceparent,
         ticket,
         parameters.get("ultrakv_keep") is not None,
-        time.time() if salt else None,
+        time.monotonic() if salt else None,
     )
 
 
@@ -156,7 +156,7 @@ class RequestState:
     is_prefill: bool
     scope: Scope
 
-    began: float = field(default_factory=time.time)
+    began: float = field(default_factory=time.monotonic)
     # The outcomes of reserving quota for its prompt, and of keeping that once it is computed.
     reservation: Future[Retention] | None = None
     retention: Future[Retention] | None = None

@@ -22,7 +22,7 @@ pub(super) use blocks::BlockDeletion;
 pub use blocks::{KeyPrefix, key_prefix};
 pub use commands::ErasureCommands;
 pub(super) use erasures::ErasedUser;
-pub use erasures::{IN_MEMORY_SUFFIX, UserErasures, user_of};
+pub use erasures::{ErasureMark, IN_MEMORY_SUFFIX, Since, UserErasures, user_of};
 pub use readers::{ABSENCE_MAX_DAYS, Cursor, DiskState, MemberStores};
 pub use revoked::RevokedTokens;
 use serde::{Deserialize, Serialize};

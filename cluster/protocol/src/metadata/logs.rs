@@ -117,6 +117,12 @@ impl View {
         self.core.disks.logs.get(&node).map(|log| log.state)
     }
 
+    /// Whether any member has reported an entry log.
+    #[must_use]
+    pub fn has_entry_logs(&self) -> bool {
+        !self.core.disks.logs.is_empty()
+    }
+
     /// The members that give up their entries because their logs fail, as if they were about to stop.
     #[must_use]
     pub fn sick_members(&self) -> BTreeSet<NodeId> {

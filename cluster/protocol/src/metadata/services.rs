@@ -260,6 +260,12 @@ impl Services {
         })
     }
 
+    /// The number of further services that the table can take.
+    #[must_use]
+    pub fn room(&self) -> usize {
+        SERVICES_MAX.saturating_sub(self.services.len())
+    }
+
     pub(super) fn is_valid(&self) -> bool {
         self.services.len() <= SERVICES_MAX
             && self

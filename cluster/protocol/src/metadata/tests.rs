@@ -99,6 +99,10 @@ struct Rig {
 impl Rig {
     /// A cluster of `nodes` nodes in their first incarnations, all up, with the service `a`.
     fn of(nodes: u128) -> Self {
+        Self::of_versions(nodes, VERSIONS)
+    }
+
+    fn of_versions(nodes: u128, versions: VersionRange) -> Self {
         let mut rig = Self {
             state: State::new(),
             index: 0,
@@ -106,7 +110,9 @@ impl Rig {
         rig.assert_applied(&found());
         rig.assert_applied(&service("a", 1));
         for node in 1..=nodes {
-            rig.assert_applied(&Command::MemberJoin(join_request(node, 1)));
+            let mut request = join_request(node, 1);
+            request.versions = versions;
+            rig.assert_applied(&Command::MemberJoin(request));
             rig.assert_applied(&transition(
                 incarnation(node, 1),
                 MemberState::Joining,

@@ -104,7 +104,8 @@ impl Change {
 
 impl Record {
     /// Decodes the record's changes if it is a multi-key commit. A malformed one has no changes.
-    pub(super) fn parts(&self) -> Option<Vec<Part>> {
+    #[must_use]
+    pub fn parts(&self) -> Option<Vec<(Key, Change)>> {
         match &self.change {
             Change::Put { value, .. } if self.key.is_group() => {
                 Some(decode(value).unwrap_or_default())

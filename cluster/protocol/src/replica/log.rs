@@ -1,7 +1,7 @@
 //! The records of a node's entry log, and the copies of slots that they add up to.
 //!
-//! The log has the committed `kept` entries of each slot. A joining replica writes to a *staged* copy, which replaces the previous
-//! one only when it is complete. Any prefix of the log therefore has only complete copies.
+//! The log has the `kept` entries of each slot, and on a follower also its prepared writes. A joining replica writes to a *staged*
+//! copy, which replaces the previous one only when it is complete. Any prefix of the log therefore has only complete copies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,11 @@ use crate::Epoch;
 
 /// A node's entry log, as its replicas use it. No method waits for the disk.
 pub trait Log {
-    /// Appends a record, and returns the position that must be synced for it and all before it to be on disk.
-    fn append(&mut self, record: LogRecord) -> u64;
+    /// Appends a record, and returns the log's position after it; `None` if it changes nothing.
+    fn append(&mut self, record: LogRecord) -> Option<u64>;
+
+    /// The position after the last record.
+    fn position(&self) -> u64;
 
     /// The position up to which the entry log is synced to disk.
     fn synced(&self) -> u64;
@@ -27,11 +30,31 @@ pub trait Log {
     /// Returns a slot's logged entries; `None` if there is no copy from after its founding. See [`LogImage::copy`].
     fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>>;
 
-    /// Whether a request specifies `ack=disk`.
-    fn is_required(&self, ticket: u64) -> bool;
+    /// How the event's requests have asked to wait for the disks, if they have.
+    fn disk_wait(&self) -> Option<DiskWait>;
 
     /// Whether a replica's node has an entry log.
     fn has_log(&self, member: Incarnation) -> bool;
+
+    /// Whether a replica's disk is known to be too slow for a [`DiskWait::Preferred`].
+    fn is_slow(&self, member: Incarnation) -> bool;
+
+    /// Notes that a write has waited in vain for a replica's disk.
+    fn note_slow(&mut self, member: Incarnation);
+}
+
+/// How the response to a write waits for the disks of the in-sync replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskWait {
+    /// Each replica must have a log, and sync it.
+    Required,
+    /// Each replica that has a log must sync it.
+    WhereLogged,
+    /// As `Required`, but a write that is not on every disk in time gets [`super::SlotResponse::Replicated`].
+    Preferred {
+        /// The longest wait that the caller's deadline allows, in milliseconds.
+        ms_max: u64,
+    },
 }
 
 /// One record of the entry log. Files hold its MessagePack encoding, which must never change.
@@ -41,7 +64,7 @@ pub enum LogRecord {
     Start(BootId, Option<NodeId>),
     /// The node may use epochs up to this one.
     Reserve(Epoch),
-    /// An entry log record of a committed write.
+    /// A write that is committed, or that a follower has prepared.
     Write {
         /// The slot that the logged write belongs to.
         slot: u16,

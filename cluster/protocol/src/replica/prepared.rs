@@ -9,7 +9,7 @@ use ultrakv_cache::Now;
 use super::append::Append;
 use super::environment::{Full, Store};
 use super::group::Part;
-use super::types::{Change, Key, RECORD_OVERHEAD_BYTES, Record, Seq, Stored};
+use super::types::{Change, Key, RECORD_OVERHEAD_BYTES, Record, Seq, Stored, Version};
 
 /// Maximum writes in flight per slot.
 pub const PREPARED_MAX: usize = 256;
@@ -92,6 +92,10 @@ impl Prepared {
 
     pub(super) const fn seq(&self) -> Seq {
         self.record.version.seq()
+    }
+
+    pub(super) const fn version(&self) -> Version {
+        self.record.version
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {

@@ -148,6 +148,13 @@ pub enum SlotResponse {
     Retry(Delay),
     /// The write may have been done, or may be done yet. It must not be sent again blindly.
     Unknown,
+    /// As `Done`, for a write that preferred the disks and is not known to be on all of them.
+    Replicated {
+        /// As in `Done`.
+        version: Version,
+        /// As in `Done`.
+        existed: bool,
+    },
 }
 
 /// Why a write was refused.

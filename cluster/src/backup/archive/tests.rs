@@ -8,7 +8,7 @@ use ultrakv_cluster_protocol::metadata::Secret;
 
 use super::*;
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/backup/archive/v1.ukvb");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/backup/archive/v2.ukvb");
 const KEY: [u8; 32] = [1; 32];
 const ENTRY: EntryRecord = EntryRecord {
     domain: 0,
@@ -55,11 +55,13 @@ fn manifest() -> Box<Manifest> {
         expires_unix_ms: None,
         written_index: 8,
     };
+    let mark = rmp_serde::to_vec(&([11_u8; 16], 12, 900)).unwrap();
     Box::new(Manifest {
         created_unix_ms: 1_000,
         cluster: ClusterId(9),
         domains: vec![domain],
         tokens: vec![(TokenDigest([10; 32]), token)],
+        erasures: Some(vec![rmp_serde::from_slice(&mark).unwrap()]),
     })
 }
 
@@ -114,14 +116,25 @@ fn reseal(bytes: &mut [u8]) {
 
 /// Users' backups contain this format, so it must stay readable.
 #[test]
-fn version_1_is_written_and_read_as_its_golden_file() {
+fn version_2_is_written_and_read_as_its_golden_file() {
     let golden = std::fs::read(GOLDEN).unwrap();
     assert_eq!(encode(records(b"block")), golden);
+    check_contents(&golden, manifest());
+}
+
+#[test]
+fn version_1_is_read() {
+    let mut manifest = manifest();
+    manifest.erasures = None;
+    check_contents(include_bytes!("v1.ukvb"), manifest);
+}
+
+fn check_contents(archive: &[u8], manifest: Box<Manifest>) {
     let mut verifier = Verifier::default();
-    verifier.push(&golden);
+    verifier.push(archive);
     let items: Vec<Item> = std::iter::from_fn(|| verifier.next_item().unwrap()).collect();
     let expected = [
-        Item::Manifest(manifest()),
+        Item::Manifest(manifest),
         Item::Entry(ENTRY, "name".into(), "value".into()),
         Item::Block(Box::new(BLOCK), header(b"block"), "block".into()),
         Item::End,
@@ -139,9 +152,9 @@ fn a_block_may_span_chunks() {
 #[test]
 fn a_newer_format_is_refused_as_such() {
     let mut bytes = encode(records(b"block"));
-    bytes[MAGIC.len()] = 2;
+    bytes[MAGIC.len()] = 3;
     reseal(&mut bytes);
-    assert_eq!(verify(&bytes, 1), Err(BackupError::Newer(2)));
+    assert_eq!(verify(&bytes, 1), Err(BackupError::Newer(3)));
 }
 
 #[test]

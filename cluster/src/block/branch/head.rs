@@ -11,7 +11,7 @@ use ultrakv_wire::NodeId;
 
 use super::Branch;
 use crate::block::fetch::WantedBlock;
-use crate::block::local::Listing;
+use crate::block::local::WriteTerms;
 use crate::block::message::Code;
 use crate::block::survey::{Probe, Survey};
 use crate::block::telemetry;
@@ -57,6 +57,10 @@ impl Branch {
         let options = &router.parts.options;
         let mut depth = held.map_or(self.span.start, |depth| depth + 1);
         let mut run = Vec::<BlockPut>::new();
+        let terms = WriteTerms::for_copy(router.writer.local.begin_copy(), deadline);
+        if router.parts.layout.is_catching_up() {
+            return false;
+        }
         // Each run is read while the previous one is written.
         while depth < first || !run.is_empty() {
             let largest = run.iter().map(|put| put.header.payload_bytes).max();
@@ -66,7 +70,7 @@ impl Branch {
             let write = async {
                 let codes = match run.is_empty() {
                     true => Vec::new(),
-                    false => self.write(node, &run, Listing::Optional, deadline).await,
+                    false => self.write(node, &run, terms).await,
                 };
                 codes.iter().all(Code::is_stored).then_some(()).ok_or(())
             };

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockPut, Domain, LeasedBlock, RequestError, Stored};
+use ultrakv_actors::{BlockPut, Domain, LeasedBlock, RequestError};
 use ultrakv_cache::{BlockAddress, Pin};
 use ultrakv_wire::NodeId;
 
 use super::{ReadBlock, WindowResult};
+use crate::block::deleted::CopyTicket;
 use crate::block::fetch::WantedBlock;
-use crate::block::local::Listing;
+use crate::block::local::WriteTerms;
+use crate::block::message::Code;
 use crate::block::router::{Inner, Order};
 use crate::block::telemetry;
 
@@ -173,6 +175,7 @@ impl Inner {
         for want in &mut wants {
             want.is_counted = window.counted_by == CountedBy::Transfer;
         }
+        let ticket = self.writer.local.begin_copy();
         let fetched = self
             .fetcher
             .fetch(window.domain, &wants, window.deadline)
@@ -201,11 +204,11 @@ impl Inner {
                 is_fetched: true,
             });
         }
-        self.store_copies(*window.domain, copies);
+        self.store_copies(*window.domain, copies, ticket);
     }
 
     /// Stores copies locally in the background, in chain order. Copies for which there is no capacity are skipped.
-    fn store_copies(&self, domain: Domain, copies: Vec<BlockPut>) {
+    fn store_copies(&self, domain: Domain, copies: Vec<BlockPut>, ticket: CopyTicket) {
         if copies.is_empty() {
             return;
         }
@@ -213,12 +216,11 @@ impl Inner {
             return;
         };
         let local = self.writer.local.clone();
-        let deadline = self.parts.clock.deadline(COPY_TIMEOUT);
+        let terms = WriteTerms::for_copy(ticket, self.parts.clock.deadline(COPY_TIMEOUT));
         // Bounded by the number of permits and by its deadline.
         tokio::spawn(async move {
             for put in copies {
-                let stored = local.put(&domain, put, Listing::Optional, deadline).await;
-                let is_new = matches!(stored, Ok(Stored::Copies(_)));
+                let is_new = local.put(&domain, put, terms).await == Ok(Code::Done);
                 telemetry::count(telemetry::COPIED, u64::from(is_new));
             }
             drop(permit);

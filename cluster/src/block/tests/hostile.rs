@@ -79,6 +79,7 @@ async fn more_names_than_a_frame_may_have_and_payloads_that_do_not_fit_are_refus
         committed: false,
         within_ms: 1_000,
         listed: false,
+        settled: None,
     };
     let message = PeerMessage::new(Kind::BlockWrite, &request, Bytes::from_static(b"x")).unwrap();
     let refused = service.serve(node(A), message).await.unwrap_err();
@@ -140,6 +141,7 @@ async fn an_arriving_write_skips_known_blocks_and_stores_no_damaged_or_cut_one()
         committed: false,
         within_ms: 10_000,
         listed: false,
+        settled: None,
     };
     let message = PeerMessage::new(Kind::BlockWrite, &request, Bytes::new()).unwrap();
     let mut sent: Vec<_> = puts[..4].iter().map(|put| put.payload.to_vec()).collect();

@@ -34,9 +34,11 @@ use ultrakv_wire::Incarnation;
 
 use self::moves::Moves;
 use super::Shared;
+use super::cut::Cuts;
+use super::log::Patience;
 use super::pace::Pace;
 use super::replicas::Replicas;
-use super::replication_message::{self, ReplicationMessage};
+use super::replication_message::ReplicationMessage;
 use super::replies::{Caller, PendingReplies};
 use super::round_robin::next_slots;
 use super::slot_states::LiveMembers;
@@ -71,7 +73,7 @@ pub(super) enum ExtensionMsg {
     Count(Vec<Key>, oneshot::Sender<count::EntryCounts>),
     /// Replication messages from a peer.
     Replication(Vec<ReplicationMessage>),
-    /// A backup's request to read entries.
+    /// A backup's request.
     Export(export::Export),
     /// A domain was purged, so its entries are to be dropped.
     Retire {
@@ -118,6 +120,7 @@ pub(super) struct EntryShard {
     cleaned_at: Now,
     meters: ReplicaMetrics,
     logging: disk::Logging,
+    cuts: Cuts,
 }
 
 impl EntryShard {
@@ -152,6 +155,7 @@ impl EntryShard {
             cleaned_at: Now::default(),
             meters: ReplicaMetrics::new(shard),
             logging: disk::Logging::default(),
+            cuts: Cuts::default(),
             shared,
         }
     }
@@ -230,6 +234,7 @@ impl EntryShard {
             at: EntryBox(slot),
             retired: &self.live_members.retired,
             reserved_bytes: self.reserved_bytes,
+            cuts: &mut self.cuts,
         };
         let event_epoch = match &event {
             Event::Ownership(ownership) => ownership.epoch,
@@ -283,12 +288,22 @@ impl EntryShard {
                 if let SlotResponse::Found(found) = &response {
                     world.entries.count_lookup(found.is_some());
                 }
-                self.pending_replies.respond(ticket, response, world.now);
+                let is_written = matches!(
+                    response,
+                    SlotResponse::Done { .. } | SlotResponse::Replicated { .. }
+                );
+                let log_position = if is_written { self.logging.position } else { 0 };
+                self.pending_replies
+                    .respond(ticket, response, log_position, world.now);
             }
             Effect::Send { to, message } => {
                 if let Message::Chunk { entries, .. } = &message {
                     let throttle = &self.shared.links.throttle;
                     throttle.sent(bytes_of(entries), world.now);
+                }
+                if let Message::Ack { .. } = &message {
+                    self.logging.acknowledged =
+                        self.logging.acknowledged.max(self.logging.position);
                 }
                 let outgoing = ReplicationMessage {
                     slot,
@@ -402,23 +417,21 @@ impl EntryShard {
         self.send();
     }
 
-    /// Sends the step's outgoing messages, in one frame per peer where they fit.
+    /// Sends the step's outgoing messages. Acknowledgements leave once the entry log's file has what they acknowledge.
     fn send(&mut self) {
-        while let Some((to, messages)) = self.outbox.pop_first() {
-            let is_compact =
-                self.shared.view.load().version() >= replication_message::COMPACT_SINCE;
-            let peer = to.node;
-            match replication_message::pack(&messages, is_compact) {
-                Ok(frames) => {
-                    for frame in frames {
-                        // Lost messages are resent.
-                        self.shared.links.callers.post(peer, frame);
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(code = "replication_failed", %peer, %error, "failed to send replication messages")
-                }
+        let position = std::mem::take(&mut self.logging.acknowledged);
+        let log = self.shared.log.get().filter(|log| log.holds_up(position));
+        while let Some((to, mut messages)) = self.outbox.pop_first() {
+            if let Some(log) = log {
+                let later = Vec::from_iter(messages.extract_if(.., |it| it.is_progress()));
+                let shared = Arc::clone(&self.shared);
+                log.after_write(
+                    position,
+                    Patience::Follower,
+                    Box::new(move || shared.post(to.node, &later)),
+                );
             }
+            self.shared.post(to.node, &messages);
         }
     }
 
@@ -465,13 +478,13 @@ impl ShardExtension for EntryShard {
                 ExtensionMsg::Replication(batch) => {
                     self.inbox.push_back((batch.into_iter(), permit))
                 }
-                ExtensionMsg::Export(export) => self.export(export, world),
+                ExtensionMsg::Export(export) => export(self, world),
                 ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),
                 ExtensionMsg::DropCached(tag, reply) => {
                     self.sweeps.push(Sweep::of_cached(tag, reply))
                 }
                 ExtensionMsg::Close(reply) => {
-                    self.close(world);
+                    self.logging.is_closed = true;
                     let _ = reply.send(());
                 }
             }
@@ -490,6 +503,7 @@ impl ShardExtension for EntryShard {
         if world.now.since_ms(self.cleaned_at) >= CLEANUP_MS {
             self.cleaned_at = world.now;
             self.pending_replies.drop_closed();
+            self.cuts.expire(world.now);
             self.meters
                 .publish(self.replicas.count(), self.moves.joining.len());
         }

@@ -1,5 +1,5 @@
-//! The node's entry log at run time. Shards append to its image and its queue under a short lock, and one writer syncs them in
-//! groups.
+//! The node's entry log at run time. Shards append to its image and its queue under a short lock. The queue is written to the
+//! file when a reply waits for that, and synced when one waits for the disk or half a second has passed.
 //!
 //! The image is always current. So a full queue and an I/O error have one remedy: the file is rewritten from it. Compaction
 //! writes a copy of the image too, but beside the writer.
@@ -8,6 +8,7 @@ mod namespaces;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod waiters;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +27,8 @@ use ultrakv_cluster_protocol::replica::{LogImage, LogRecord, Record};
 use ultrakv_wire::NodeId;
 
 use self::namespaces::{Filter, Namespace, Namespaces};
+pub(super) use self::waiters::Patience;
+use self::waiters::Waiters;
 use super::EntryHost;
 use crate::storage::Marker;
 
@@ -41,11 +44,16 @@ const QUEUE_BYTES: usize = 64 << 20;
 pub(crate) struct EntryLog {
     id: BootId,
     state: Mutex<State>,
-    /// The entry log's file. Its lock is held during I/O, and never by a shard.
+    /// The entry log's file. Its lock is held during writes, and never by a shard.
     journal: Mutex<Journal>,
+    /// Held during a flush.
+    flushing: Mutex<()>,
     /// Held during a compaction.
     compacting: Mutex<()>,
+    /// The position up to which the records are in the file, and that up to which they are on disk.
+    written: AtomicU64,
     synced: AtomicU64,
+    waiters: Waiters,
     is_failing: AtomicBool,
     /// Whether the disk hangs, or is too slow for writes to wait for it.
     is_lagging: AtomicBool,
@@ -53,7 +61,7 @@ pub(crate) struct EntryLog {
     pub(crate) first_flush: Duration,
     /// Whether some slot could not be restored, because its entries exceed `cache.entry_bytes_max`.
     pub(crate) is_over_budget: AtomicBool,
-    appended: Notify,
+    sync_requested: Notify,
 }
 
 #[derive(Default)]
@@ -69,7 +77,7 @@ struct State {
     is_oversized: bool,
     /// Whether a compaction was requested that has not begun, or has failed.
     is_compaction_requested: bool,
-    /// Whether the next write must sync the file, even without records.
+    /// Whether the next flush must sync the file, even without records.
     is_probe_requested: bool,
     /// The entry log's position: the number of records appended so far.
     position: u64,
@@ -80,6 +88,30 @@ struct State {
     compact_at: Option<Deadline>,
     /// The marker file, which is still to be written once the log has held an entry; `None` after that.
     marker: Option<Marker>,
+}
+
+impl State {
+    /// Queues a record if it changes the log's in-memory state, and returns whether it did.
+    fn push(&mut self, record: LogRecord) -> bool {
+        let namespaces = &mut self.namespaces;
+        if !self.image.apply_with(&record, |key| namespaces.insert(key)) {
+            return false;
+        }
+        let bytes = match &record {
+            LogRecord::Write { record, .. } => record.bytes(),
+            _ => size_of::<LogRecord>(),
+        };
+        self.has_held_entries |= matches!(record, LogRecord::Write { .. });
+        self.position += 1;
+        self.queued_bytes = self.queued_bytes.saturating_add(bytes);
+        if self.queued_bytes > QUEUE_BYTES.max(self.file_bytes / 2) {
+            self.queue = None;
+        }
+        if let Some(queue) = &mut self.queue {
+            queue.push(record);
+        }
+        true
+    }
 }
 
 impl EntryLog {
@@ -107,13 +139,16 @@ impl EntryLog {
                 ..State::default()
             }),
             journal: Mutex::new(journal),
+            flushing: Mutex::default(),
             compacting: Mutex::default(),
+            written: AtomicU64::new(0),
+            waiters: Waiters::default(),
             synced: AtomicU64::new(0),
             is_lagging: AtomicBool::new(false),
             first_flush: Duration::ZERO,
             is_failing: AtomicBool::new(false),
             is_over_budget: AtomicBool::new(false),
-            appended: Notify::new(),
+            sync_requested: Notify::new(),
         };
         // The first flush rewrites the file.
         if log.flush() {
@@ -151,7 +186,7 @@ impl EntryLog {
         ) {
             (false, true) => tracing::error!(
                 code = "entry_log_slow",
-                "the disk of persistence.path hangs, or is too slow for the entry log"
+                "the disk of the entry log hangs, or is too slow"
             ),
             (true, false) => tracing::info!("the entry log keeps up again"),
             _ => return,
@@ -173,16 +208,26 @@ impl EntryLog {
     /// its next run, so that it reuses no version.
     pub(super) fn reserve(&self, epoch: Epoch) -> bool {
         let mut state = self.state.lock();
-        if self.push(&mut state, LogRecord::Reserve(epoch)) {
+        if state.push(LogRecord::Reserve(epoch)) {
             state.reserved_at = state.position;
+            self.request_sync();
         }
         state.reserved_at <= self.synced() || self.status().is_failing
     }
 
-    pub(super) fn append(&self, record: LogRecord) -> u64 {
+    /// Returns the log's position after the record; `None` if that changes nothing.
+    pub(super) fn append(&self, record: LogRecord) -> Option<u64> {
         let mut state = self.state.lock();
-        self.push(&mut state, record);
-        state.position
+        state.push(record).then_some(state.position)
+    }
+
+    pub(super) fn position(&self) -> u64 {
+        self.state.lock().position
+    }
+
+    /// Starts a sync now, or after the running one.
+    pub(super) fn request_sync(&self) {
+        self.sync_requested.notify_one();
     }
 
     pub(super) fn synced(&self) -> u64 {
@@ -193,44 +238,48 @@ impl EntryLog {
         self.state.lock().image.copy(slot, founded)
     }
 
-    /// Queues a record if it changes the log's in-memory state, and returns whether it did.
-    fn push(&self, state: &mut State, record: LogRecord) -> bool {
-        let namespaces = &mut state.namespaces;
-        if !state
-            .image
-            .apply_with(&record, |key| namespaces.insert(key))
-        {
-            return false;
-        }
-        let bytes = match &record {
-            LogRecord::Write { record, .. } => record.bytes(),
-            _ => size_of::<LogRecord>(),
-        };
-        state.has_held_entries |= matches!(record, LogRecord::Write { .. });
-        state.position += 1;
-        state.queued_bytes = state.queued_bytes.saturating_add(bytes);
-        if state.queued_bytes > QUEUE_BYTES.max(state.file_bytes / 2) {
-            state.queue = None;
-        }
-        if let Some(queue) = &mut state.queue {
-            queue.push(record);
-        }
-        self.appended.notify_one();
-        true
-    }
-
     /// Syncs all entry log records so far, and returns whether it succeeded. Does blocking I/O.
     fn flush(&self) -> bool {
-        let mut journal = self.journal.lock();
-        let was_failing = self.status().is_failing;
+        let _alone = self.flushing.lock();
         // The first error only retires the file.
         let is_synced =
-            self.write(&mut journal, |_| ()) || (!was_failing && self.write(&mut journal, |_| ()));
+            self.write_and_sync() || (!self.status().is_failing && self.write_and_sync());
         self.is_failing.store(!is_synced, Ordering::SeqCst);
-        let kibibytes = u32::try_from(journal.bytes() >> 10).unwrap_or(u32::MAX);
+        let kibibytes = u32::try_from(self.state.lock().file_bytes >> 10).unwrap_or(u32::MAX);
         gauge!(KIBIBYTES).set(f64::from(kibibytes));
         self.publish_readiness();
         is_synced
+    }
+
+    fn write_and_sync(&self) -> bool {
+        if !self.write(&mut self.journal.lock(), |_| ()) {
+            return false;
+        }
+        let written = self.written.load(Ordering::SeqCst);
+        let mut state = self.state.lock();
+        // Only a sync shows whether a lagging disk is fast again, and whether the disk is what holds up a compaction.
+        let needs_probe = std::mem::take(&mut state.is_probe_requested)
+            || self.is_lagging()
+            || state.is_compaction_requested
+            || self.compacting.is_locked();
+        let marker = state.marker.clone().filter(|_| state.has_held_entries);
+        drop(state);
+        let needs_sync = needs_probe || written > self.synced();
+        if needs_sync && let Err(error) = Journal::sync(&self.journal) {
+            report_failure(&error);
+            return false;
+        }
+        if let Some(marker) = marker {
+            self.state.lock().marker = None;
+            if let Err(error) = marker.write(self.id) {
+                tracing::warn!(
+                    code = "data_folder_unwritable", %error,
+                    "cannot write to node.data; a start without the entry log will not be noticed"
+                );
+            }
+        }
+        self.synced.store(written, Ordering::SeqCst);
+        true
     }
 
     /// Requests a compaction if the file may have a record in one of these namespaces, and returns whether it did. They are checked
@@ -305,44 +354,20 @@ impl EntryLog {
         let queue = queue.filter(|_| journal.can_append());
         let image = queue.is_none().then(|| state.image.clone());
         let position = state.position;
-        let marker = state.marker.clone().filter(|_| state.has_held_entries);
-        // Only a sync shows whether a lagging disk is fast again, and whether the disk is what holds up a compaction.
-        let is_probe_requested = std::mem::take(&mut state.is_probe_requested);
-        let needs_probe = is_probe_requested
-            || self.is_lagging()
-            || state.is_compaction_requested
-            || self.compacting.is_locked();
         state.queued_bytes = 0;
         drop(state);
-        let written = match (image, queue.unwrap_or_default()) {
-            (Some(image), _) => journal.rewrite(image.records().map(Self::encode)),
-            (None, queue) if queue.is_empty() && !needs_probe => Ok(()),
-            (None, queue) => journal.append(queue.into_iter().map(Self::encode)),
+        let written = match image {
+            Some(image) => journal.rewrite(image.records().map(Self::encode)),
+            None => journal.append(queue.into_iter().flatten().map(Self::encode)),
         };
-        if written.is_ok()
-            && let Some(marker) = marker
-        {
-            self.state.lock().marker = None;
-            if let Err(error) = marker.write(self.id) {
-                tracing::warn!(
-                    code = "data_folder_unwritable", %error,
-                    "cannot write to node.data; a start without the entry log will not be noticed"
-                );
-            }
+        if written.inspect_err(report_failure).is_err() {
+            return false;
         }
-        match &written {
-            Ok(()) => {
-                self.synced.store(position, Ordering::SeqCst);
-                let mut state = self.state.lock();
-                state.file_bytes = to_usize(journal.bytes());
-                state.is_oversized = journal.needs_rewrite();
-            }
-            Err(error) => {
-                counter!(ERRORS).increment(1);
-                tracing::error!(code = "entry_log_failed", %error, "failed to write the entry log");
-            }
-        }
-        written.is_ok()
+        self.written.store(position, Ordering::SeqCst);
+        let mut state = self.state.lock();
+        state.file_bytes = to_usize(journal.bytes());
+        state.is_oversized = journal.needs_rewrite();
+        true
     }
 
     /// Discards the copies that no slot can need any more, and the entries of these purged domains.
@@ -351,12 +376,12 @@ impl EntryLog {
             let mut state = self.state.lock();
             let completed = state.image.completed(slot);
             if completed.is_some_and(|epoch| !view.needs_copy(slot, me, epoch)) {
-                self.push(&mut state, LogRecord::Discard(slot));
+                state.push(LogRecord::Discard(slot));
             }
             for tag in purged {
                 let deletions = state.image.purge(slot, *tag);
                 for deletion in deletions {
-                    self.push(&mut state, deletion);
+                    state.push(deletion);
                 }
             }
         }
@@ -364,6 +389,11 @@ impl EntryLog {
             self.state.lock().namespaces.insert_all();
         }
     }
+}
+
+fn report_failure(error: &std::io::Error) {
+    counter!(ERRORS).increment(1);
+    tracing::error!(code = "entry_log_failed", %error, "failed to write the entry log");
 }
 
 impl EntryHost {

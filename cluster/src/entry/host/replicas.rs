@@ -41,8 +41,4 @@ impl Replicas {
             self.count += usize::from(cell.replace(Box::new(replica)).is_none());
         }
     }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u16, &Replica)> {
-        (0..SLOT_COUNT).filter_map(|slot| Some((slot, self.get(slot)?)))
-    }
 }

@@ -43,6 +43,14 @@ pub(super) struct ReplicationMessage {
 }
 
 impl ReplicationMessage {
+    /// Whether the message only reports progress. Unlike writes, such messages may overtake each other without causing a resend.
+    pub(super) const fn is_progress(&self) -> bool {
+        match &self.message {
+            Message::Append { records, .. } => records.is_empty(),
+            message => matches!(message, Message::Ack { .. }),
+        }
+    }
+
     pub(super) const fn is_append_or_ack(&self) -> bool {
         matches!(self.message, Message::Append { .. } | Message::Ack { .. })
     }

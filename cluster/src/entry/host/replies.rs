@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -12,8 +13,22 @@ use ultrakv_cluster_protocol::replica::SlotResponse;
 
 use crate::entry::ttl::Elapsed;
 
-/// The responses to a window's requests, in their order; `None` while one is outstanding.
-pub(super) type Responses = Vec<Option<SlotResponse>>;
+/// The responses to a window's requests.
+#[derive(Debug, Default)]
+pub(super) struct Responses {
+    /// In the order of the requests; `None` while one is outstanding.
+    pub(super) each: Vec<Option<SlotResponse>>,
+    /// The entry log's position after the writes among them.
+    pub(super) log_position: u64,
+}
+
+/// What a caller that waits for the entry log itself has written so far.
+#[derive(Debug, Default)]
+pub(in crate::entry) struct Receipt {
+    pub(in crate::entry) log_position: AtomicU64,
+    /// Whether a write that preferred the disks is only replicated.
+    pub(in crate::entry) has_skipped_disk: AtomicBool,
+}
 
 /// A caller that waits for the responses to its window.
 #[derive(Debug)]
@@ -59,9 +74,16 @@ struct Progress {
 }
 
 impl Progress {
-    fn record(&mut self, all: &mut Responses, ticket: u64, response: SlotResponse, now: Now) {
+    fn record(
+        &mut self,
+        all: &mut Responses,
+        ticket: u64,
+        (response, log_position): (SlotResponse, u64),
+        now: Now,
+    ) {
+        all.log_position = all.log_position.max(log_position);
         let index = to_usize(ticket - self.first_ticket);
-        if let Some(cell @ None) = all.get_mut(index) {
+        if let Some(cell @ None) = all.each.get_mut(index) {
             *cell = Some(Elapsed::between(self.ttls_from, now).add_to(response));
             self.outstanding -= 1;
         }
@@ -107,7 +129,7 @@ impl PendingReplies {
             outstanding: count,
             ttls_from,
         };
-        self.responses = (0..count).map(|_| None).collect();
+        self.responses.each = (0..count).map(|_| None).collect();
         first_ticket
     }
 
@@ -132,8 +154,15 @@ impl PendingReplies {
     }
 
     /// Records the response for a ticket, if its caller is still waiting, and wakes the caller once all its responses are in.
-    pub(super) fn respond(&mut self, ticket: u64, response: SlotResponse, now: Now) {
-        if !self.responses.is_empty() && ticket >= self.current.first_ticket {
+    pub(super) fn respond(
+        &mut self,
+        ticket: u64,
+        response: SlotResponse,
+        log_position: u64,
+        now: Now,
+    ) {
+        let response = (response, log_position);
+        if !self.responses.each.is_empty() && ticket >= self.current.first_ticket {
             return self
                 .current
                 .record(&mut self.responses, ticket, response, now);

@@ -13,6 +13,13 @@ use ultrakv_cluster_protocol::replica::{
 /// The length in bytes of the domain prefix that precedes an entry's name in its key.
 const DOMAIN_BYTES: usize = 32;
 
+use super::cut::Cuts;
+
+/// A cut may keep half of the entry budget, or this much if that is more.
+const CUT_BYTES_MIN: u64 = 64 << 20;
+/// The bytes of entries that are read at once when a slot of a cut is cleared.
+const CLEAR_PAGE_BYTES: usize = 1 << 20;
+
 /// A table key of up to this many bytes needs no allocation.
 const SHORT_KEY_BYTES: usize = 160;
 
@@ -28,6 +35,7 @@ pub(super) struct BoxStore<'a, 'b> {
     pub(super) retired: &'a BTreeSet<DomainTag>,
     /// Bytes reserved for the prepared writes of the shard's other slots.
     pub(super) reserved_bytes: u64,
+    pub(super) cuts: &'a mut Cuts,
 }
 
 /// Returns a key's bytes in the entry table, which sort in the same order as keys.
@@ -65,6 +73,15 @@ fn stored(entry: Entry) -> Stored {
 }
 
 impl BoxStore<'_, '_> {
+    /// Keeps a key's entry for the cuts that have this slot.
+    fn preserve(&mut self, key: &Key, version: Version) {
+        let bytes_max = CUT_BYTES_MIN.max(self.entries.entry_bytes_max() / 2);
+        let read =
+            || with_table_key(key, |table_key| self.entries.get(self.at, table_key)).map(stored);
+        self.cuts
+            .preserve(self.at.0, (key, version), bytes_max, read);
+    }
+
     fn append(
         &mut self,
         key: &[u8],
@@ -112,6 +129,9 @@ impl Store for BoxStore<'_, '_> {
         version: Version,
         now: Now,
     ) -> Result<(), Full> {
+        if !self.cuts.is_empty() {
+            self.preserve(key, version);
+        }
         match change {
             // Purged entries are invalid on every replica, whenever each learns of the purge.
             Change::Put { .. } if self.retired.contains(&key.tag()) => {}
@@ -212,6 +232,17 @@ impl Store for BoxStore<'_, '_> {
     }
 
     fn clear(&mut self) {
+        let mut after = None;
+        while self.cuts.include(self.at.0) {
+            let page = self.page(after.as_ref(), CLEAR_PAGE_BYTES, Now::default());
+            for entry in page.entries {
+                self.preserve(&entry.key, entry.version);
+                after = Some(entry.key);
+            }
+            if page.is_last {
+                break;
+            }
+        }
         self.entries.clear(self.at);
     }
 }

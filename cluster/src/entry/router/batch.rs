@@ -19,7 +19,7 @@ use super::remote::undecodable;
 use super::wire::{self, Group};
 use super::{
     Attempt, Disposition, EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome,
-    classify, malformed, unencodable,
+    malformed, unencodable,
 };
 use crate::entry::host::{SubmitError, Terms};
 use crate::entry::ttl::Elapsed;
@@ -94,19 +94,24 @@ type Requests = Vec<(u16, Request)>;
 /// The results of a batch's calls; `None` for a call that was not applied, and must be sent by itself.
 type Results = Vec<Option<Result<Outcome, EntryError>>>;
 
-/// Records what became of a request.
-fn record(results: &mut Results, ticket: u64, result: Result<SlotResponse, SubmitError>) {
-    let index = to_usize(ticket);
-    if let Some(cell) = results.get_mut(index) {
-        *cell = match result.map(classify) {
-            Ok(Disposition::Final(outcome)) => Some(outcome),
-            Err(SubmitError::InDoubt(error)) => Some(Err(EntryError::OutcomeUnknown(error))),
-            _ => None,
-        };
-    }
-}
-
 impl EntryRouter {
+    /// Records what became of a request.
+    fn record(
+        &self,
+        results: &mut Results,
+        ticket: u64,
+        result: Result<SlotResponse, SubmitError>,
+    ) {
+        let index = to_usize(ticket);
+        if let Some(cell) = results.get_mut(index) {
+            *cell = match result.map(|response| self.classify(response)) {
+                Ok(Disposition::Final(outcome)) => Some(outcome),
+                Err(SubmitError::InDoubt(error)) => Some(Err(EntryError::OutcomeUnknown(error))),
+                _ => None,
+            };
+        }
+    }
+
     /// Runs calls about distinct names of any slots, in no particular order. Returns one result for each call, in the calls' order.
     pub async fn batch(
         &self,
@@ -209,7 +214,9 @@ impl EntryRouter {
         for ((ticket, slot), call) in (0..).zip(slots).zip(calls) {
             let key = key_of(call);
             let op = op_of(call);
-            if inner.lacks_disk(slot, &key, &op, self.ack) {
+            if inner.skips_disk(slot, &key, &op, self.ack)
+                || inner.lacks_disk(slot, &key, &op, self.ack)
+            {
                 continue;
             }
             let request = |epoch| {
@@ -233,8 +240,11 @@ impl EntryRouter {
             }
         }
         let mut results = Results::from_iter(calls.iter().map(|_| None));
-        let finish = |ticket, result| record(&mut results, ticket, result);
-        let submitted = inner.shared.submit(local, self.terms(deadline), finish);
+        let finish = |ticket, result| self.record(&mut results, ticket, result);
+        let receipt = self.log_receipt();
+        let submitted = inner
+            .shared
+            .submit(local, self.terms(deadline), receipt, finish);
         if remote.is_empty() {
             submitted.await;
         } else {
@@ -243,7 +253,7 @@ impl EntryRouter {
                 .map(|it| self.send_batch(it.0, it.1, deadline));
             let ((), sent) = Box::pin(join(submitted, join_all(Vec::from_iter(sent)))).await;
             for (ticket, result) in sent.into_iter().flatten() {
-                record(&mut results, ticket, result);
+                self.record(&mut results, ticket, result);
             }
         }
         let mut singles = Vec::new();
@@ -353,7 +363,7 @@ impl EntryRouter {
         };
         self.inner
             .shared
-            .submit(requests, Terms::new(ack, deadline), finish)
+            .submit(requests, Terms::new(ack, deadline), None, finish)
             .await;
         wire::pack_list(&responses).map_err(unencodable)
     }

@@ -5,13 +5,18 @@ use ultrakv_actors::RequestError;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster_protocol::replica::{Found, OnlyIf};
 
-/// When a write of a `kept` entry is acknowledged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// When a write of a `kept` entry is acknowledged, from the weakest promise to the strongest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum EntryAck {
-    /// The write is acknowledged once every in-sync replica has it in memory. A deletion also waits for their disks, if they have any.
+    /// The write is acknowledged once every in-sync replica has it in memory, and in its log's file if that works. A deletion also waits
+    /// for their disks, if they have any.
     #[default]
     All,
+    /// As `Disk`, but as `All` while a replica's log is missing, failing or too slow.
+    DiskIfWorking,
+    /// As `Disk`, but as `All` while a replica's log is known to be missing or failing. A disk that is merely slow is waited for.
+    DiskUnlessFailed,
     /// The write is acknowledged once every in-sync replica has synced it to disk.
     Disk,
 }

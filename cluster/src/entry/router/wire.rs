@@ -1,10 +1,10 @@
 //! The wire format of an entry request to a slot's owner, and of its response.
 //!
 //! # Shape
-//! Kind `Entry`; header `{slot, wait_ms, disk}`; payload: the [`Request`] as MessagePack. The response has kind `Answer`; header
+//! Kind `Entry`; header `{slot, wait_ms, disk, or_all}`; payload: the [`Request`] as MessagePack. The response has kind `Answer`; header
 //! `{slot}`; payload: the [`SlotResponse`] as MessagePack.
 //!
-//! A group has the header `{group, wait_ms, disk}` in both directions. The payload of a group of requests is a list of `(slot, request)`,
+//! A group has the header `{group, wait_ms, disk, or_all}` in both directions. The payload of a group of requests is a list of `(slot, request)`,
 //! and that of its response a list of responses, as MessagePack with fields by position.
 
 use bytes::Bytes;
@@ -29,6 +29,9 @@ struct RequestHead {
     /// Whether the write must be on disk before it is acknowledged (`ack=disk`). Sent only once every member understands it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     disk: bool,
+    /// Whether replication is enough while a disk does not work. An owner of 0.3.0 ignores it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    or_all: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -48,15 +51,21 @@ pub(super) struct GroupHead {
     pub(super) group: Group,
     pub(super) wait_ms: u64,
     disk: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    or_all: bool,
 }
 
 impl GroupHead {
     pub(super) const fn ack(&self) -> EntryAck {
-        if self.disk {
-            EntryAck::Disk
-        } else {
-            EntryAck::All
-        }
+        ack_of(self.disk, self.or_all)
+    }
+}
+
+const fn ack_of(disk: bool, or_all: bool) -> EntryAck {
+    match (disk, or_all) {
+        (false, _) => EntryAck::All,
+        (true, false) => EntryAck::Disk,
+        (true, true) => EntryAck::DiskIfWorking,
     }
 }
 
@@ -66,13 +75,13 @@ pub(super) fn encode_group(
     ack: EntryAck,
     payload: Bytes,
 ) -> Result<PeerMessage, WireError> {
-    let disk = ack == EntryAck::Disk;
     PeerMessage::new(
         Kind::Entry,
         &GroupHead {
             group,
             wait_ms,
-            disk,
+            disk: ack != EntryAck::All,
+            or_all: ack == EntryAck::DiskIfWorking,
         },
         payload,
     )
@@ -111,13 +120,13 @@ pub(super) fn encode_request(
     request: &Request,
     ack: EntryAck,
 ) -> Result<PeerMessage, WireError> {
-    let disk = ack == EntryAck::Disk;
     PeerMessage::new(
         Kind::Entry,
         &RequestHead {
             slot,
             wait_ms,
-            disk,
+            disk: ack != EntryAck::All,
+            or_all: ack == EntryAck::DiskIfWorking,
         },
         packed(request)?,
     )
@@ -131,11 +140,12 @@ pub(super) fn decode_request(
         slot,
         wait_ms,
         disk,
+        or_all,
     } = message.header()?;
     let request: Request = rmp_serde::from_slice(&message.payload)
         .map_err(|error| malformed(Kind::Entry, error.to_string()))?;
     check_slot(slot, &request)?;
-    let ack = if disk { EntryAck::Disk } else { EntryAck::All };
+    let ack = ack_of(disk, or_all);
     Ok((slot, wait_ms.min(WAIT_MS_MAX), (request, ack)))
 }
 

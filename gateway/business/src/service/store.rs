@@ -103,7 +103,7 @@ impl<'a> ServiceStore<'a> {
         let value = Bytes::from(value.to_string());
         let key = key(name);
         let entries = self.cluster.entries(match put_options.class {
-            EntryClass::Kept => self.cluster.strongest_entry_ack(),
+            EntryClass::Kept => EntryAck::DiskIfWorking,
             EntryClass::Cached => EntryAck::All,
         });
         let put = entries.put(&self.domain, &key, value, options, self.deadline);

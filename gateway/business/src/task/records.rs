@@ -146,8 +146,7 @@ impl Records {
             }
             None => None,
         };
-        let ack = self.cluster.strongest_entry_ack();
-        let entries = self.cluster.entries(ack);
+        let entries = self.cluster.entries(EntryAck::DiskIfWorking);
         let mut is_in_doubt = false;
         for conflict in 0..CONFLICTS_MAX {
             let domain = self.domain(record.service)?;
@@ -161,10 +160,7 @@ impl Records {
                 Decision::Write(after, result) => (after, result),
                 Decision::Leave(result) => {
                     // The value found may be our write of unknown outcome, which may not be on disk yet.
-                    if is_in_doubt
-                        && ack == EntryAck::Disk
-                        && let Some(found) = found
-                    {
+                    if is_in_doubt && let Some(found) = found {
                         let touch = entries.touch(&domain, name, found.ttl_ms, only_if, deadline);
                         match touch.await {
                             Err(EntryError::Conflict { .. }) => continue,
@@ -237,7 +233,7 @@ impl Records {
             count: u32::try_from(pieces.len()).unwrap_or(u32::MAX),
             bytes: to_u64(bytes.len()),
         };
-        let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
+        let entries = self.cluster.entries(EntryAck::DiskIfWorking);
         for (name, piece) in payload.piece_names().iter().zip(&pieces) {
             let options = EntryOptions::kept(task.retention_ms());
             loop {
@@ -309,7 +305,7 @@ impl Records {
     ) -> Result<(), TaskError> {
         let domain = self.domain(record.service)?;
         let name = record.name.as_bytes();
-        let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
+        let entries = self.cluster.entries(EntryAck::DiskIfWorking);
         let touch = entries.touch(&domain, name, record.ttl_ms, OnlyIf::Always, deadline);
         match touch.await {
             Ok(_) | Err(EntryError::Conflict { .. }) => Ok(()),

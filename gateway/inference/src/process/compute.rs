@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::Domain;
-use ultrakv_actors::clock::{Deadline, Stopwatch};
+use ultrakv_actors::clock::{Deadline, Now, Stopwatch};
 use ultrakv_base::to_u64;
 use ultrakv_cache::prefetch::{SessionHint, SessionName};
 use ultrakv_cache::{BlockAddress, KeySpace};
@@ -453,14 +453,11 @@ impl Inner {
             .cluster()
             .zip(salt)
             .is_some_and(|(cluster, salt)| {
-                let began_ms = self
-                    .clock
-                    .unix()
-                    .0
-                    .saturating_sub(elapsed_us(began) / 1_000);
+                let age_ms = elapsed_us(began).div_ceil(1_000);
+                let began = Now(self.clock.now().0.saturating_sub(age_ms));
                 cluster
                     .prompts()
-                    .is_erased_since(domain.tag, salt, began_ms)
+                    .is_erased_since(domain.tag, salt, Some(began))
             })
     }
 

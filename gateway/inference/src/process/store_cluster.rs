@@ -12,7 +12,7 @@ use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::prefetch::{SessionHint, SessionName};
 use ultrakv_cache::{BlockAddress, Pin};
 use ultrakv_cluster::prompt::{PromptStore, hash_parts};
-use ultrakv_cluster::{ClientKey, ClusterHandle, EntryError, EntryOptions, OnlyIf};
+use ultrakv_cluster::{ClientKey, ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf};
 use ultrakv_config::Rate;
 
 use crate::process::error::ProcessError;
@@ -237,7 +237,7 @@ impl Store for ClusterHandle {
                 only_if: replaces.map_or(OnlyIf::Absent, OnlyIf::Version),
                 ..EntryOptions::kept(Some(to_millis(entry.ttl)))
             };
-            let entries = cluster.entries(cluster.strongest_entry_ack());
+            let entries = cluster.entries(EntryAck::DiskIfWorking);
             let put = entries.put(&domain, &entry.key, entry.value, options, deadline);
             put.await.map(|_version| ())
         }

@@ -33,9 +33,9 @@ impl Session {
         request: &Request,
         options: HoldOptions,
     ) -> Result<Vec<u8>, Problem> {
-        if options.blocks > request.blocks() || request.prompt.began_unix_ms.is_none() {
+        if options.blocks > request.blocks() || !request.prompt.has_began() {
             return Err(invalid(
-                "hold needs began_unix_ms, and at most as many blocks as the chain has",
+                "hold needs began, and at most as many blocks as the chain has",
             ));
         }
         let cluster = self.shared.state.cluster.clone();
@@ -146,12 +146,9 @@ impl Request {
         cluster: &ClusterHandle,
         addresses: &[BlockAddress],
     ) -> usize {
-        let began = self.prompt.began_unix_ms.unwrap_or(0);
-        let is_user_in_doubt =
-            self.user.is_some() && !cluster.prompts().knows_erasures_since(began);
-        if is_user_in_doubt || self.is_erased(cluster) {
+        let Some(began) = self.prompt.began_at.filter(|_| !self.is_erased(cluster)) else {
             return 0;
-        }
+        };
         let cache = cluster.cache();
         cache.count_undeleted(&self.domain, addresses, began)
     }

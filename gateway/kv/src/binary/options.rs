@@ -149,9 +149,7 @@ impl Options {
 
     /// Whether SGLang sends this without a user, and does not say when the request began, which a backend does if it knows the request.
     pub(super) fn may_hide_user(&self) -> bool {
-        self.model.starts_with("sglang/")
-            && self.user.is_none()
-            && self.prompt.began_unix_ms.is_none()
+        self.model.starts_with("sglang/") && self.user.is_none() && !self.prompt.has_began()
     }
 
     /// Whether the blocks are outputs of vLLM's multimodal encoder.

@@ -3,8 +3,9 @@
 use std::fmt::Display;
 
 use serde::Deserialize;
+use ultrakv_actors::Clock;
 use ultrakv_base::to_u64;
-use ultrakv_cache::TTL_ADMITTED;
+use ultrakv_cache::{Now, TTL_ADMITTED};
 use ultrakv_cluster::prompt::{EngineLookup, PromptLookup, PromptStore, Ticket};
 use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
@@ -16,8 +17,18 @@ use super::locate::Placement;
 use super::namespace::Request;
 use super::store::Outcome;
 
-/// Version 2 adds `engine`, `prefix` and `reserve`, version 3 `hold` and `late`, and version 4 `spans` and `tails`.
-pub(super) const OPTIONS_VERSION: u32 = 4;
+/// Version 2 adds `engine`, `prefix` and `reserve`, version 3 `hold` and `late`, version 4 `spans` and `tails`, and version 5 `began`.
+pub(super) const OPTIONS_VERSION: u32 = 5;
+
+/// When a request began, as two durations that the client has measured on one clock.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Began {
+    /// From the response to the connection's `HELLO`. No delay on the network makes this too late, but the clocks may drift apart.
+    after_hello_ms: i64,
+    /// Until this frame was sent. No drift makes this too late, but a delay may.
+    ago_ms: u64,
+}
 
 /// The option `prompt`.
 #[derive(Default, Deserialize)]
@@ -30,7 +41,12 @@ pub(super) struct PromptOptions {
     /// `STORE`: the policy may not decline the blocks.
     pub(super) admit: bool,
     /// `STORE`: when the request began for which the blocks were computed.
-    pub(super) began_unix_ms: Option<u64>,
+    began: Option<Began>,
+    /// The same from a client of 0.3.0, by its wall clock.
+    began_unix_ms: Option<u64>,
+    /// That time on this node's monotonic clock; `None` if it was before the node started, or is not given.
+    #[serde(skip)]
+    pub(super) began_at: Option<Now>,
     /// `EXPECT`: how long to retain the chain; 0 releases it.
     pub(super) keep_ms: Option<u64>,
     /// `EXPECT`: more chains of the prompt follow.
@@ -49,6 +65,28 @@ pub(super) struct PromptOptions {
     pub(super) spans: Vec<usize>,
     /// `LOCATE`: the positions inside blocks at which a turn could resume.
     pub(super) tails: Option<Tails>,
+}
+
+impl PromptOptions {
+    pub(super) const fn has_began(&self) -> bool {
+        self.began.is_some() || self.began_unix_ms.is_some()
+    }
+
+    /// Sets `began_at` to the earliest time that the options allow, on a connection whose `HELLO` was served at `hello_at`.
+    pub(super) fn locate_began(&mut self, hello_at: Now, clock: &Clock) {
+        let began_ms = match (self.began, self.began_unix_ms) {
+            (Some(began), _) => {
+                let by_hello = hello_at.0.checked_add_signed(began.after_hello_ms);
+                by_hello.min(clock.now().0.checked_sub(began.ago_ms))
+            }
+            (None, Some(began_unix_ms)) => {
+                let (now, unix) = clock.now_and_unix();
+                now.0.saturating_add(began_unix_ms).checked_sub(unix.0)
+            }
+            (None, None) => None,
+        };
+        self.began_at = began_ms.map(Now);
+    }
 }
 
 impl Request {
@@ -73,8 +111,13 @@ impl Request {
         if self.tenant.as_ref().is_some_and(|tenant| tenant.is_cleared) {
             return true;
         }
-        let began = self.user.as_ref().zip(self.prompt.began_unix_ms);
-        began.is_some_and(|(user, at)| cluster.prompts().is_erased_since(self.domain.tag, user, at))
+        let user = self.user.as_ref().filter(|_| self.prompt.has_began());
+        let began = self.prompt.began_at;
+        user.is_some_and(|user| {
+            cluster
+                .prompts()
+                .is_erased_since(self.domain.tag, user, began)
+        })
     }
 
     /// The request's span in the caller's trace.

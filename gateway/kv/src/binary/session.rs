@@ -47,6 +47,7 @@ pub(super) struct Session {
     pub(super) holder: Option<Holder>,
     /// When the size of that engine's cache was last passed on.
     pub(super) size_reported: Option<Now>,
+    hello_at: Now,
     gpu_region: Option<Arc<GpuRegion>>,
     gpu_registration: Registration,
     client: Client,
@@ -71,6 +72,7 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         version: VERSION,
         holder: None,
         size_reported: None,
+        hello_at: Now::default(),
         gpu_region: None,
         gpu_registration: Registration::new(local_socket),
         client,
@@ -149,6 +151,9 @@ impl Session {
         if request.prompt.late {
             request.domain = request.domain.for_late_save();
         }
+        request
+            .prompt
+            .locate_began(self.hello_at, &shared.state.clock);
         request.transport = self.transport_name();
         request.note_missing_user(&shared.state.cluster, self.client.address);
         let mut span = request.span(kind);
@@ -288,6 +293,7 @@ impl Session {
             .unwrap_or(0)
             .clamp(hello.version, VERSION_MAX);
         let state = &self.shared.state;
+        self.hello_at = state.clock.now();
         if let Some(reason) = hello.fallback {
             state
                 .fallbacks

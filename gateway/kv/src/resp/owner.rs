@@ -76,7 +76,9 @@ pub(super) fn serve(
             transaction.undeclared = request.undeclared;
             visit(&scope, &transaction, Some(message), &mut scope.budget()).await
         };
-        forwarded::pack_response(outcome.await)
+        let outcome = outcome.await;
+        request.scope.service.entries.confirm().await;
+        forwarded::pack_response(outcome)
     });
     Some(Box::pin(async {
         task.await

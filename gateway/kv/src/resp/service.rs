@@ -73,6 +73,7 @@ pub(super) struct Service {
     /// The service's number on this node.
     pub(super) index: usize,
     pub(super) has_blocks: bool,
+    /// Its writes must be confirmed before their replies leave the node.
     pub(super) entries: EntryRouter,
     /// Limits the scripts that this node's clients have in progress, so that slow ones leave admissions to other services.
     script_calls: Semaphore,
@@ -102,7 +103,7 @@ impl Service {
         Self {
             name: name.to_owned(),
             has_blocks: values == Some("blocks"),
-            entries: state.cluster.entries(state.default_ack(name)),
+            entries: state.cluster.entries(state.default_ack(name)).deferred(),
             index,
             script_calls: Semaphore::new(requests_max.div_ceil(4)),
             window_permits: Semaphore::new((3 * requests_max).div_ceil(8)),

@@ -83,6 +83,8 @@ pub(super) struct Session<'a> {
     database: u8,
     slots: EntrySlots,
     admission: Option<WindowAdmission<'a>>,
+    /// The service whose entries were written since the last replies left.
+    written_to: Option<&'a Service>,
     batch: Batch,
     reply_budget: Budget,
     queue: Option<Queue>,
@@ -118,6 +120,7 @@ pub(super) async fn serve(
         database: 0,
         slots,
         admission: None,
+        written_to: None,
         batch: Batch::default(),
         reply_budget: Budget::new(&shared.state.redis.buffer_bytes),
         queue: None,
@@ -154,6 +157,7 @@ impl<'a> Session<'a> {
             // Other connections' commands run first, so that the replies leave together. Waking a client's thread for each one costs more
             // than a command.
             tokio::task::yield_now().await;
+            self.confirm_writes().await;
             let is_counted = self.reply_budget.is_counted() || self.has_large_queue();
             let input_bytes = self.connection.input.len();
             if !self.connection.flush(is_counted).await {
@@ -169,6 +173,13 @@ impl<'a> Session<'a> {
             }
         }
         true
+    }
+
+    /// Waits until the entry log's file has what this client has written.
+    async fn confirm_writes(&mut self) {
+        if let Some(service) = self.written_to.take() {
+            service.entries.confirm().await;
+        }
     }
 
     fn has_large_queue(&self) -> bool {
@@ -540,6 +551,9 @@ impl<'a> Session<'a> {
         let Some(admission) = self.admission.take() else {
             return;
         };
+        if admission.may_write {
+            self.written_to = Some(admission.scope.service);
+        }
         let bytes = admission
             .bytes
             .saturating_add(self.reply_budget.bytes() - admission.earlier_reply_bytes);
@@ -561,6 +575,7 @@ impl<'a> Session<'a> {
             return Err(wrong());
         }
         self.settle().await;
+        self.confirm_writes().await;
         let user = String::from_utf8_lossy(user).into_owned();
         let credential = Credential {
             token: Some(String::from_utf8_lossy(token).into_owned()),

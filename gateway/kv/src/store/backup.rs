@@ -1,20 +1,19 @@
-//! Reads guarded values for a backup. A large value is read together with its parts, which a later write of its key would delete.
+//! Reads guarded values for a backup. A lock stands for the value that its transaction's record decides, and a large value needs its parts.
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
-use ultrakv_actors::Deadline;
-use ultrakv_cluster::backup::{BackupError, GuardedValues};
-use ultrakv_cluster::entry::Key;
-use ultrakv_cluster::{EntryAck, EntryFound};
-use ultrakv_gateway_core::problem::Problem;
+use ultrakv_cluster::backup::{BackupError, Cut, GuardedValues};
+use ultrakv_cluster::entry::{CopyEntry, Key};
+use ultrakv_cluster::{Deadline, EntryAck};
 
-use super::{DATABASES, Name, OPTIONS, PARTS, Parts, RECORDS, Store};
+use super::format::{Lock, Record, State};
+use super::{PARTS, Parts, RECORDS, Store, ttl_ms};
 use crate::KvState;
 
 impl GuardedValues for KvState {
     fn internal_domains(&self, service: &str) -> Vec<[u8; 32]> {
         let entries = self.cluster.entries(EntryAck::All);
-        let deadline = self.clock.deadline(self.settings.limits.request_timeout);
-        let store = Store::new(self, &entries, service, deadline);
+        let store = Store::new(self, &entries, service, Deadline::NEVER);
         let domains = [RECORDS, PARTS]
             .into_iter()
             .flat_map(|space| store.domain(space));
@@ -24,47 +23,69 @@ impl GuardedValues for KvState {
     fn read<'a>(
         &'a self,
         service: &'a str,
-        key: &'a Key,
-        deadline: Deadline,
-    ) -> BoxFuture<'a, Result<Vec<(Key, EntryFound)>, BackupError>> {
+        entry: CopyEntry,
+        cut: &'a Cut,
+    ) -> BoxFuture<'a, Result<Vec<CopyEntry>, BackupError>> {
         Box::pin(async move {
-            let entries = self.cluster.entries(self.default_ack(service));
-            let read = Store::new(self, &entries, service, deadline)
-                .entries_of(key)
-                .await;
-            read.map_err(|problem| BackupError::Unavailable(problem.body(None).detail.to_string()))
+            let entries = self.cluster.entries(EntryAck::All);
+            let store = Store::new(self, &entries, service, Deadline::NEVER);
+            match store.unlocked(entry, cut).await? {
+                Some(head) => store.with_parts(head, cut).await,
+                None => Ok(Vec::new()),
+            }
         })
     }
 }
 
+fn value_of(entry: &CopyEntry) -> Bytes {
+    Bytes::from_owner(std::sync::Arc::clone(&entry.value))
+}
+
 impl Store<'_> {
-    /// Returns the parts of a key's value, and then its own entry. A value that has lost a part is left out.
-    async fn entries_of(&self, key: &Key) -> Result<Vec<(Key, EntryFound)>, Problem> {
-        let is_domain = |space: &u8| {
-            self.domain(*space)
-                .is_ok_and(|it| Key::of(&it, &[]).domain == key.domain)
+    async fn in_cut(
+        &self,
+        space: u8,
+        name: &[u8],
+        cut: &Cut,
+    ) -> Result<Option<CopyEntry>, BackupError> {
+        let domain = self.domain(space);
+        let domain = domain.map_err(|error| BackupError::Unavailable(error.to_string()))?;
+        cut.get(Key::of(&domain, name)).await
+    }
+
+    /// Replaces a lock with the new content if its transaction had committed at the cut, and otherwise with the old.
+    async fn unlocked(
+        &self,
+        entry: CopyEntry,
+        cut: &Cut,
+    ) -> Result<Option<CopyEntry>, BackupError> {
+        let Some(lock) = Lock::of(&value_of(&entry)) else {
+            return Ok(Some(entry));
         };
-        let Some(space) = (0..DATABASES).chain([OPTIONS]).find(is_domain) else {
-            return Ok(Vec::new());
-        };
-        let name: Name = (space, key.name.to_vec().into());
-        let domain = self.domain(PARTS)?;
-        let mut incomplete = None;
-        while let Some(head) = self
-            .read_one(&name)
-            .await?
-            .filter(|it| Some(it.version) != incomplete)
+        let record = self.in_cut(RECORDS, &lock.id, cut).await?;
+        let record = record.and_then(|it| Record::decode(&value_of(&it)));
+        let content = lock.into_content(record.map_or(State::Aborted, |it| it.state));
+        Ok(content.map(|content| CopyEntry {
+            value: (*content.bytes).into(),
+            class: content.class,
+            ttl_ms: ttl_ms(content.expires, self.now_ms()),
+            ..entry
+        }))
+    }
+
+    /// Returns the parts of an entry's value, and then the entry. A value that has lost a part is left out.
+    async fn with_parts(&self, head: CopyEntry, cut: &Cut) -> Result<Vec<CopyEntry>, BackupError> {
+        let mut entries = Vec::new();
+        for (space, name) in Parts::of(&value_of(&head))
+            .into_iter()
+            .flat_map(Parts::names)
         {
-            let names = Vec::from_iter(Parts::of(&head.value).into_iter().flat_map(Parts::names));
-            if let Some(parts) = Option::<Vec<_>>::from_iter(self.peek(&names).await?) {
-                let keys = names.iter().map(|name| Key::of(&domain, &name.1));
-                return Ok(keys.zip(parts).chain([(key.clone(), head)]).collect());
-            }
-            if self.is_late() {
-                return Err(Problem::deadline());
-            }
-            incomplete = Some(head.version);
+            let Some(part) = self.in_cut(space, &name, cut).await? else {
+                return Ok(Vec::new());
+            };
+            entries.push(part);
         }
-        Ok(Vec::new())
+        entries.push(head);
+        Ok(entries)
     }
 }

@@ -29,7 +29,7 @@ const SWEEP_RECORDS_MAX: usize = 256;
 type Release = (Name, u64, Option<Content>);
 
 impl Lock {
-    fn into_content(self, state: State) -> Option<Content> {
+    pub(super) fn into_content(self, state: State) -> Option<Content> {
         match state {
             State::Committed => self.new,
             _ => self.old,
@@ -83,7 +83,7 @@ impl Store<'_> {
         if !self.is_durable() {
             return Ok(());
         }
-        let entries = self.entries.with_ack(EntryAck::Disk);
+        let entries = self.durable_entries();
         let domain = self.domain(RECORDS)?;
         match entries
             .touch(&domain, id, None, OnlyIf::Version(version), self.deadline)

@@ -17,6 +17,20 @@ pub(super) fn findings(cluster: &ClusterHandle) -> Vec<Finding> {
             advice,
         ));
     }
+    let refused = cluster.refused_services();
+    if !refused.is_empty() {
+        let detail = format!(
+            "the cluster's table of services is full, so these are refused: {}",
+            refused.join(", ")
+        );
+        let advice = "clear all data of former services, take them out of every member's settings, and have all members up";
+        found.push(Finding::problem(
+            "quorum",
+            "service_table_full",
+            detail,
+            advice,
+        ));
+    }
     for (service, nodes) in cluster.overflowed_services() {
         let detail = format!(
             "the service {service} has deleted more than the cluster can log; absent members that will drop its blocks: {nodes}"

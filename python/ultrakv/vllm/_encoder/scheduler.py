@@ -4,6 +4,7 @@ that have arrived, and chooses what to save.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -97,8 +98,9 @@ class Scheduler:
 
     def _add(self, request: Request) -> _State:
         scope = scope_of(request)
+        began = time.monotonic() - max(0.0, time.time() - request.arrival_time)
         # The request's ticket is for the lookup of its prompt.
-        scope = Scope(scope.cache_salt, scope.traceparent, began=request.arrival_time)
+        scope = Scope(scope.cache_salt, scope.traceparent, began=began)
         state = _State(request, request.lora_request if self._adapts_encoder else None, scope)
         self._states[request.request_id] = state
         return state

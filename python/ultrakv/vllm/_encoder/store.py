@@ -127,7 +127,8 @@ class Store:
         model = MODEL_PREFIX + key.encoder
         cache = self._client.namespace(model, salt=self._options.salt, tokens=PIECE_ROWS)
         cache = cache.for_user(scope.cache_salt)
-        return StoredItem(cache.for_request(traceparent=scope.traceparent, began=scope.began), key)
+        cache = cache.for_request(traceparent=scope.traceparent, began=scope.began_wall_time())
+        return StoredItem(cache, key)
 
     def ping(self) -> bool:
         """A breaker's probe. Raises `UnavailableError`."""

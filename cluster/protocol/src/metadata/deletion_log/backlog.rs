@@ -139,6 +139,13 @@ impl View {
         Some(log.readers.applied_by(alive).checked_add(1)?..=log.end)
     }
 
+    /// The position up to which all members that are not down have applied the log.
+    #[must_use]
+    pub fn deletions_settled(&self) -> u64 {
+        let pending = self.pending_positions();
+        pending.map_or(self.deletions_end(), |it| it.start() - 1)
+    }
+
     /// The erasures at these positions, each with its position.
     #[must_use]
     pub fn erasures_at(&self, positions: &RangeInclusive<u64>) -> Vec<(Erasure, u64)> {

@@ -3,7 +3,7 @@
 //! A user's blocks and entries have other names after each purge, and a backup may be of any generation. So a record has the salt from
 //! which all those names derive, encrypted with the secret of its service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -26,6 +26,8 @@ const BYTES_MAX: usize = 32 << 20;
 const RECORD_BYTES: usize = 72;
 /// Each record copies the last chunk of its service.
 const CHUNK_USERS_MAX: usize = 256;
+/// The last records of a service that a backup notes. One is enough, but a user's next erasure replaces the record.
+const MARKS_MAX: usize = 16;
 const CONTEXT_SEAL: &str = "UltraKV 2027-01 erased salt v1";
 
 /// The user whose blocks are stored under a `cache_salt`.
@@ -102,6 +104,10 @@ struct Record {
 impl Record {
     const fn bytes(&self) -> usize {
         RECORD_BYTES + self.salt.len()
+    }
+
+    const fn mark(&self) -> ErasureMark {
+        ErasureMark(self.nonce, self.position, self.at_unix_ms)
     }
 
     fn open(&self, cipher: &Cipher) -> Option<String> {
@@ -209,15 +215,63 @@ impl UserErasures {
         })
     }
 
-    /// Appends the records of a later run of a standalone node. The result's positions mean nothing.
-    pub fn append(&mut self, later: &Self) {
-        for (owner, added) in &later.0 {
-            let users = Arc::make_mut(self.0.entry(*owner).or_default());
-            users.chunks.extend(added.chunks.iter().cloned());
-            users.bytes += added.bytes;
-            users.dropped_unix_ms = users.dropped_unix_ms.max(added.dropped_unix_ms);
+    /// Joins the records of a standalone node's runs, the earliest first. The result's positions mean nothing.
+    #[must_use]
+    pub fn joined(parts: &[Self]) -> Self {
+        let mut all = Self::default();
+        for owner in BTreeSet::from_iter(parts.iter().flat_map(|part| part.0.keys())) {
+            let parts = parts.iter().filter_map(|part| part.0.get(owner));
+            let mut users = Users {
+                dropped_unix_ms: parts.clone().filter_map(|it| it.dropped_unix_ms).max(),
+                ..Users::default()
+            };
+            let mut seen = BTreeSet::new();
+            let newest_first = parts.flat_map(|it| it.records()).rev();
+            let latest = Vec::from_iter(newest_first.filter(|record| seen.insert(record.nonce)));
+            for record in latest.into_iter().rev() {
+                users.push(record.clone());
+            }
+            all.0.insert(*owner, Arc::new(users));
         }
-        while self.make_room().is_some() {}
+        while all.make_room().is_some() {}
+        all
+    }
+
+    /// The records after a position.
+    #[must_use]
+    pub fn after(&self, position: u64) -> Self {
+        let mut later = Self::default();
+        for (owner, users) in &self.0 {
+            let newest_first = users.records().rev();
+            let records = Vec::from_iter(newest_first.take_while(|it| it.position > position));
+            for record in records.into_iter().rev() {
+                Arc::make_mut(later.0.entry(*owner).or_default()).push(record.clone());
+            }
+        }
+        later
+    }
+
+    /// The number of a service's users.
+    #[must_use]
+    pub fn count(&self, secret: Secret) -> usize {
+        let chunks = self
+            .0
+            .get(&owner(secret))
+            .into_iter()
+            .flat_map(|it| &it.chunks);
+        chunks.map(|chunk| chunk.len()).sum()
+    }
+
+    /// What a backup must note about a service's erasures, if it follows all but the `pending` last ones.
+    #[must_use]
+    pub fn marks(&self, secret: Secret, pending: usize) -> Vec<ErasureMark> {
+        let users = self.0.get(&owner(secret)).into_iter();
+        let newest_first = users.flat_map(|users| users.records().rev());
+        newest_first
+            .skip(pending)
+            .take(MARKS_MAX)
+            .map(Record::mark)
+            .collect()
     }
 
     /// Whether a record after this position is of a service that is gone, so that nobody can open it.
@@ -250,24 +304,49 @@ impl UserErasures {
         salts.collect()
     }
 
-    /// The names that an archive with these keys has for the users of a service who were erased at this time or later.
+    /// The names that an archive with these keys has for a service's users who may have been erased after it was begun, and whether
+    /// those are all.
     #[must_use]
-    pub fn names_since(&self, secret: Secret, keys: KeySource, unix_ms: u64) -> Vec<ErasedName> {
+    pub fn names_since(
+        &self,
+        secret: Secret,
+        keys: KeySource,
+        since: Since<'_>,
+    ) -> (Vec<ErasedName>, bool) {
         let Some(users) = self.0.get(&owner(secret)) else {
-            return Vec::new();
+            return (Vec::new(), true);
         };
+        let mut later = Vec::new();
+        let mut is_complete = users.dropped_unix_ms.is_none();
+        match since {
+            Since::Marks(marks) => {
+                let newest_first = users.records().rev();
+                later.extend(newest_first.take_while(|it| !marks.contains(&it.mark())));
+                is_complete |= later.len() < users.records().count();
+            }
+            Since::UnixMs(unix_ms) => {
+                later.extend(users.records().filter(|it| it.at_unix_ms >= unix_ms));
+                is_complete |= users.dropped_unix_ms < Some(unix_ms);
+            }
+        }
         let cipher = Cipher::new(secret);
-        let records = users.records().filter(|it| it.at_unix_ms >= unix_ms);
-        let salts = records.filter_map(|record| record.open(&cipher));
-        salts.flat_map(|salt| names(keys, &salt)).collect()
+        let salts = later.into_iter().filter_map(|record| record.open(&cipher));
+        let names = salts.flat_map(|salt| names(keys, &salt));
+        (names.collect(), is_complete)
     }
+}
 
-    /// Whether [`Self::names_since`] has all of them.
-    #[must_use]
-    pub fn is_complete_since(&self, secret: Secret, unix_ms: u64) -> bool {
-        let users = self.0.get(&owner(secret));
-        users.is_none_or(|users| users.dropped_unix_ms < Some(unix_ms))
-    }
+/// Identifies one record of an erasure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasureMark([u8; 16], u64, u64);
+
+/// How an archive tells the erasures that followed it from earlier ones.
+#[derive(Clone, Copy, Debug)]
+pub enum Since<'a> {
+    /// By the last records before it. Every erasure counts as later, unless one of those follows it.
+    Marks(&'a [ErasureMark]),
+    /// By its time, which is all that an archive of version 1 has.
+    UnixMs(u64),
 }
 
 /// What identifies a user's data in an archive with these keys.

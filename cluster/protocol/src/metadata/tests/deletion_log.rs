@@ -1,5 +1,6 @@
 //! Tests of the log of deletions. The simulator checks what stores replay; these check its limits and its bytes.
 
+use crate::metadata::internal::Since;
 use std::collections::BTreeMap;
 
 use ultrakv_cache::{BlockAddress, BlockKey};
@@ -33,7 +34,11 @@ fn with_folder() -> MemberStores {
 impl Rig {
     /// With the services `a` and `b`, whose salts name them.
     fn with_log(members: u128) -> Self {
-        let mut rig = Self::of(members);
+        let versions = VersionRange {
+            min: 1,
+            max: LOG_SINCE,
+        };
+        let mut rig = Self::of_versions(members, versions);
         rig.assert_applied(&Command::ServiceRemove {
             service: "a".to_owned(),
         });
@@ -200,10 +205,44 @@ fn an_erasure_is_one_record_that_finds_its_user_in_a_backup_of_any_generation() 
     let users = view.user_erasures().unwrap();
     assert_eq!(users.len(), 1);
     let entries = ErasedName::Entries(first.effective(b"ann-secret").entry_name());
-    assert!(users.names_since(first.secret, first, 9).contains(&entries));
-    assert!(users.names_since(first.secret, first, 10).is_empty());
+    let names_since = |unix_ms| {
+        users
+            .names_since(first.secret, first, Since::UnixMs(unix_ms))
+            .0
+    };
+    assert!(names_since(9).contains(&entries));
+    assert!(names_since(10).is_empty());
     let snapshot = chunks(&rig.state).concat();
     assert!(!snapshot.windows(10).any(|bytes| bytes == b"ann-secret"));
+}
+
+#[test]
+fn a_backups_marks_order_erasures_whatever_their_times() {
+    let mut rig = Rig::with_log(1);
+    let keys = rig.keyring("a").key_source();
+    rig.commit(rig.erasure("a", "before", 9_000));
+    rig.commit(rig.erasure("a", "both", 9_000));
+    let marks = rig
+        .state
+        .view()
+        .user_erasures()
+        .unwrap()
+        .marks(keys.secret, 0);
+    rig.commit(rig.erasure("a", "both", 1));
+    rig.commit(rig.erasure("a", "after", 1));
+    let view = rig.state.view();
+    let users = view.user_erasures().unwrap();
+    let (names, is_complete) = users.names_since(keys.secret, keys, Since::Marks(&marks));
+    let is_excluded = |salt: &str| {
+        names.contains(&ErasedName::Entries(
+            keys.effective(salt.as_bytes()).entry_name(),
+        ))
+    };
+    assert_eq!(
+        ["before", "both", "after"].map(is_excluded),
+        [false, true, true]
+    );
+    assert!(is_complete);
 }
 
 #[test]
@@ -223,10 +262,9 @@ fn too_many_erasures_cost_only_their_service() {
     );
     assert!(view.overflowed_domains(node(1)).is_empty());
     let is_complete = |service, since| {
-        let secret = rig.keyring(service).secret();
-        view.user_erasures()
-            .unwrap()
-            .is_complete_since(secret, since)
+        let keys = rig.keyring(service).key_source();
+        let users = view.user_erasures().unwrap();
+        users.names_since(keys.secret, keys, Since::UnixMs(since)).1
     };
     assert!(is_complete("b", 0) && !is_complete("a", 256) && is_complete("a", 257));
 }

@@ -1,25 +1,34 @@
 //! The shard extension's use of the entry log, and its claims of slots without an owner, which a log may have to restore.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use ultrakv_actors::{DomainTag, ExtensionContext};
+use ultrakv_cache::Now;
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    Change, Effect, Event, Log, LogRecord, Ownership, Record, Replica, World,
+    Change, DiskWait, Effect, Event, Log, LogRecord, Ownership, Record, Replica, World,
 };
-use ultrakv_wire::Incarnation;
+use ultrakv_wire::{Incarnation, NodeId};
 
 use super::super::Shared;
 use super::super::log::EntryLog;
 use super::super::slot_states::SlotState;
 use super::{EntryShard, mark};
 
+/// For this long after a disk has kept a write waiting in vain, the writes that only prefer the disks do not wait for it.
+const SLOW_DISK_MS: u64 = 5_000;
+
 /// A shard's state that concerns the entry log.
 #[derive(Debug, Default)]
 pub(super) struct Logging {
-    /// The tickets of this step's requests with `ack=disk`.
-    pub(super) required: BTreeSet<u64>,
+    /// How the window that is being served waits for the disks.
+    pub(super) disk_wait: Option<DiskWait>,
+    /// When each node's disk last kept a write waiting in vain.
+    slow_disks: BTreeMap<NodeId, Now>,
+    /// The log position of the replica that handled the last event, and the highest of those whose acknowledgements are yet to be sent.
+    pub(super) position: u64,
+    pub(super) acknowledged: u64,
     /// The slots that wait for a sync, and the log's synced position when they were last notified.
     syncing: BTreeSet<u16>,
     synced: u64,
@@ -30,18 +39,23 @@ pub(super) struct Logging {
 struct ShardLog<'a> {
     log: &'a EntryLog,
     shared: &'a Shared,
-    required: &'a BTreeSet<u64>,
+    logging: &'a mut Logging,
+    now: Now,
     retired: &'a BTreeSet<DomainTag>,
 }
 
 impl Log for ShardLog<'_> {
-    fn append(&mut self, mut appended: LogRecord) -> u64 {
+    fn append(&mut self, mut appended: LogRecord) -> Option<u64> {
         if let LogRecord::Write { record, .. } = &mut appended
             && self.retired.contains(&record.key.tag())
         {
             record.change = Change::Delete;
         }
         self.log.append(appended)
+    }
+
+    fn position(&self) -> u64 {
+        self.log.position()
     }
 
     fn synced(&self) -> u64 {
@@ -56,8 +70,20 @@ impl Log for ShardLog<'_> {
         self.log.copy(slot, founded)
     }
 
-    fn is_required(&self, ticket: u64) -> bool {
-        self.required.contains(&ticket)
+    fn disk_wait(&self) -> Option<DiskWait> {
+        self.logging.disk_wait
+    }
+
+    fn is_slow(&self, member: Incarnation) -> bool {
+        let noted_at = self.logging.slow_disks.get(&member.node);
+        noted_at.is_some_and(|at| self.now.since_ms(*at) < SLOW_DISK_MS)
+            || member.node == self.shared.plan.me && self.log.is_lagging()
+    }
+
+    fn note_slow(&mut self, member: Incarnation) {
+        let slow_disks = &mut self.logging.slow_disks;
+        slow_disks.retain(|_, at| self.now.since_ms(*at) < SLOW_DISK_MS);
+        slow_disks.insert(member.node, self.now);
     }
 
     fn has_log(&self, member: Incarnation) -> bool {
@@ -93,11 +119,17 @@ impl Logging {
         let mut shard_log = ShardLog {
             log,
             shared,
-            required: &self.required,
+            logging: self,
+            now: world.now,
             retired,
         };
         replica.handle_logged((slot, event), &mut shard_log, world, effects);
-        mark(&mut self.syncing, slot, replica.awaits_sync());
+        self.position = replica.log_position();
+        let awaits_sync = replica.awaits_sync();
+        mark(&mut self.syncing, slot, awaits_sync);
+        if awaits_sync {
+            log.request_sync();
+        }
         let is_alone = |it: &Ownership| matches!(*it.in_sync, [one] if one.node == shared.plan.me);
         // A failed replica needs ticks, unlike one that is merely not in sync.
         let has_failed = !replica.is_member() && !replica.is_joining() && replica.is_restless();
@@ -160,23 +192,6 @@ impl EntryShard {
             for slot in std::mem::take(&mut self.logging.syncing) {
                 self.feed(slot, Event::Tick, world);
             }
-        }
-    }
-
-    /// Logs the replicas' prepared but uncommitted writes, and stops the replicas.
-    pub(super) fn close(&mut self, world: &ExtensionContext<'_>) {
-        self.logging.is_closed = true;
-        let Some(log) = self.shared.log.get() else {
-            return;
-        };
-        let mut log = ShardLog {
-            log,
-            shared: &self.shared,
-            required: &self.logging.required,
-            retired: &self.live_members.retired,
-        };
-        for (slot, replica) in self.replicas.iter() {
-            replica.log_prepared(slot, &mut log, world.now);
         }
     }
 }

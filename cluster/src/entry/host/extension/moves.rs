@@ -203,6 +203,7 @@ impl EntryShard {
             at: EntryBox(slot),
             retired: &self.live_members.retired,
             reserved_bytes: self.reserved_bytes,
+            cuts: &mut self.cuts,
         };
         let mut effects = Vec::new();
         let replica = self.replicas.get_mut(slot);

@@ -167,7 +167,7 @@ impl Fixture {
         let Ok(Sent::Served(mut responses)) = self.step_for(window) else {
             panic!("the request was not served at once");
         };
-        responses.remove(0).unwrap()
+        responses.each.remove(0).unwrap()
     }
 
     fn run(&mut self, slot: u16, op: Op) -> SlotResponse {
@@ -263,7 +263,7 @@ async fn window_has_each_response_at_once_and_completes_with_the_last() {
         mut completion,
     } = fixture.submit(vec![(3, Op::Get), (5, put(None)), (4, Op::Get)]);
     assert!(completion.try_recv().is_err(), "the follower is silent");
-    assert_matches!(responses.lock()[..], [Some(_), None, Some(_)]);
+    assert_matches!(responses.lock().each[..], [Some(_), None, Some(_)]);
 
     // A later window does not wait for it.
     let written = fixture.run(3, put(None));
@@ -274,7 +274,7 @@ async fn window_has_each_response_at_once_and_completes_with_the_last() {
     fixture.step(Vec::new());
     completion.try_recv().unwrap();
     assert_matches!(
-        responses.lock()[..],
+        responses.lock().each[..],
         [
             Some(SlotResponse::Found(None)),
             Some(SlotResponse::Unknown),

@@ -3,18 +3,20 @@
 //! A caller's requests for one shard form a *window*. An idle shard serves it on the caller's thread, and a busy one gets it as one
 //! message. Each request then reaches its replica as [`Event::Requests`], as in the simulator, so no rule about serving it is here.
 
+use std::sync::atomic::Ordering;
+
 use tokio::time::timeout;
 use ultrakv_actors::{Deadline, ExtensionContext, ExtensionPort, RequestError};
-use ultrakv_base::to_u64;
+use ultrakv_base::{to_millis, to_u64};
 use ultrakv_cache::{EntryBox, EntryTable, Now, near};
 use ultrakv_cluster_protocol::replica::{
-    Delay, Event, Op, Refusal, Replica, Request, SlotResponse,
+    Delay, DiskWait, Event, Op, Refusal, Replica, Request, SlotResponse,
 };
 use ultrakv_cluster_transport::trace;
 
 use super::{EntryShard, ExtensionMsg};
 use crate::entry::EntryAck;
-use crate::entry::host::replies::{Caller, Receiver, Responses};
+use crate::entry::host::replies::{Caller, Receipt, Receiver, Responses};
 use crate::entry::host::store::with_table_key;
 use crate::entry::host::{Shared, SubmitError};
 use crate::entry::ttl::Elapsed;
@@ -37,6 +39,17 @@ impl Terms {
             ack,
             deadline,
             ttls_from: None,
+        }
+    }
+
+    fn disk_wait(&self, now: Now) -> Option<DiskWait> {
+        match self.ack {
+            EntryAck::All => None,
+            EntryAck::Disk | EntryAck::DiskUnlessFailed => Some(DiskWait::Required),
+            // The other half is left for the caller's further requests.
+            EntryAck::DiskIfWorking => Some(DiskWait::Preferred {
+                ms_max: to_millis(self.deadline.remaining(now)) / 2,
+            }),
         }
     }
 }
@@ -64,11 +77,12 @@ pub(super) enum Sent {
 
 impl Shared {
     /// Submits requests to this node's replicas of their slots. Passes each result to `finish` with the request's ticket, which the
-    /// caller chooses.
+    /// caller chooses. Waits for the entry log's file to have the writes, unless the caller takes a receipt for that.
     pub(in crate::entry) async fn submit(
         &self,
         mut requests: Vec<(u16, Request)>,
         terms: Terms,
+        receipt: Option<&Receipt>,
         mut finish: impl FnMut(u64, Result<SlotResponse, SubmitError>),
     ) {
         let mut windows = Vec::new();
@@ -81,7 +95,7 @@ impl Shared {
         }
         for (tickets, sent) in windows {
             let (responses, missing) = self.receive(sent, terms.deadline).await;
-            let mut responses = responses.into_iter();
+            let mut responses = self.confirm(responses, receipt).await.into_iter();
             for ticket in tickets {
                 finish(ticket, responses.next().flatten().ok_or(missing));
             }
@@ -94,10 +108,26 @@ impl Shared {
         slot: u16,
         request: Request,
         terms: Terms,
+        receipt: Option<&Receipt>,
     ) -> Result<SlotResponse, SubmitError> {
         let sent = self.send_window(self.shard_of(slot), vec![(slot, request)], terms);
-        let (mut responses, missing) = self.receive(sent, terms.deadline).await;
+        let (responses, missing) = self.receive(sent, terms.deadline).await;
+        let mut responses = self.confirm(responses, receipt).await;
         responses.pop().flatten().ok_or(missing)
+    }
+
+    async fn confirm(
+        &self,
+        responses: Responses,
+        receipt: Option<&Receipt>,
+    ) -> Vec<Option<SlotResponse>> {
+        let position = responses.log_position;
+        match receipt {
+            _ if position == 0 => {}
+            Some(receipt) => _ = receipt.log_position.fetch_max(position, Ordering::SeqCst),
+            None => self.await_log(position).await,
+        }
+        responses.each
     }
 
     fn send_window(
@@ -107,7 +137,7 @@ impl Shared {
         terms: Terms,
     ) -> Result<Sent, RequestError> {
         // The sender's metadata is behind then. It retries, and then refuses the write itself.
-        let lacks_log = terms.ack == EntryAck::Disk && self.log.get().is_none();
+        let lacks_log = terms.ack != EntryAck::All && self.log.get().is_none();
         let port = shard.and_then(|shard| self.ports.get(shard));
         let port = port.filter(|_| !lacks_log).ok_or(RequestError::Stopped)?;
         let mut unserved = Some(Window {
@@ -116,7 +146,7 @@ impl Shared {
             is_for_a_client: trace::is_for_a_client(),
         });
         // This stays if the step panics, and leaves every request in doubt.
-        let mut sent = Ok(Sent::Served(Responses::new()));
+        let mut sent = Ok(Sent::Served(Responses::default()));
         port.try_step(|shard: &mut EntryShard, world| {
             if let Some(window) = unserved.take() {
                 sent = shard.step_for(window, port, world);
@@ -157,7 +187,7 @@ impl Shared {
                     SubmitError::InDoubt(cause),
                 )
             }
-            Err(error) => (Responses::new(), SubmitError::Unsent(error)),
+            Err(error) => (Responses::default(), SubmitError::Unsent(error)),
         }
     }
 }
@@ -201,20 +231,20 @@ impl EntryShard {
         }
         self.prefetch(&window.requests, &world.entries);
         let is_late = terms.deadline.passed(now);
+        let is_held = self.cuts.hold_writes(now);
         let first = self.pending_replies.begin(count, terms.ttls_from);
+        self.logging.disk_wait = terms.disk_wait(now);
         let mut requests = (first..).zip(window.requests).peekable();
         let mut run = Vec::new();
         while let Some((ticket, (slot, mut request))) = requests.next() {
             let is_purged = self.live_members.retired.contains(&request.key.tag());
-            let mut respond = |response| self.pending_replies.respond(ticket, response, now);
+            let mut respond = |response| self.pending_replies.respond(ticket, response, 0, now);
             match &request.op {
                 _ if is_late => respond(SlotResponse::Retry(Delay::Busy)),
+                op if is_held && !op.is_read() => respond(SlotResponse::Retry(Delay::Busy)),
                 Op::Get if is_purged => respond(SlotResponse::Found(None)),
                 _ if is_purged => respond(SlotResponse::Refused(Refusal::Purged)),
-                op => {
-                    if terms.ack == EntryAck::Disk && !op.is_read() {
-                        self.logging.required.insert(ticket);
-                    }
+                _ => {
                     request.ticket = ticket;
                     Elapsed::between(terms.ttls_from, now).deduct_from(&mut request);
                     run.reserve_exact(usize::from(run.is_empty()));
@@ -224,9 +254,6 @@ impl EntryShard {
             if !run.is_empty() && requests.peek().is_none_or(|(_, next)| next.0 != slot) {
                 self.feed(slot, Event::Requests(std::mem::take(&mut run)), world);
             }
-        }
-        if terms.ack == EntryAck::Disk {
-            self.logging.required.clear();
         }
     }
 

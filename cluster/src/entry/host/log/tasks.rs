@@ -15,6 +15,8 @@ use crate::membership::worker::Failed;
 
 /// The interval between searches for slot copies and entries that are no longer needed, and between checks for a due compaction.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest pause between syncs. With the sync itself, a write is on disk within a second.
+const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between attempts to write to a failing disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failed compaction, each of which may fill the disk.
@@ -113,6 +115,7 @@ impl EntryHost {
         tokio::select! {
             error = self.sync_appended(&log) => format!("the entry log's writer failed: {error}"),
             never = self.compact_when_due(&log) => match never {},
+            never = log.watch_writes() => match never {},
         }
     }
 
@@ -137,7 +140,7 @@ impl EntryHost {
             cured_at: Deadline::NEVER,
         };
         loop {
-            let _idle = timeout(CLEANUP_INTERVAL, log.appended.notified()).await;
+            let _idle = timeout(SYNC_INTERVAL, log.sync_requested.notified()).await;
             let mut cleanup = None;
             if cleanup_at.passed(clock.now()) {
                 cleanup_at = clock.deadline(CLEANUP_INTERVAL);
@@ -175,7 +178,7 @@ impl EntryHost {
         }
     }
 
-    /// Stops the replicas, and syncs everything that they hold. The node must not reach its peers any more.
+    /// Stops the replicas, and syncs what they have logged. The node must not reach its peers any more.
     pub(crate) async fn close_log(&self) {
         let Some(log) = self.log().map(Arc::clone) else {
             return;

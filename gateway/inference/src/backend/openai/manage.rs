@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Domain, RequestError};
-use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions, OnlyIf, RouterHandler};
+use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf, RouterHandler};
 use ultrakv_gateway_core::problem::Problem;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -205,7 +205,7 @@ impl Servers {
         deadline: Deadline,
     ) -> Result<(), Problem> {
         let domain = domain(cluster)?;
-        let entries = cluster.entries(cluster.strongest_entry_ack());
+        let entries = cluster.entries(EntryAck::DiskIfWorking);
         // Ends with the deadline at the latest.
         loop {
             let (only_if, mut overrides) = read(cluster, deadline).await?;

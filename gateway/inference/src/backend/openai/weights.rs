@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 use serde_json::Value;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions};
+use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions};
 use uuid::Uuid;
 
 use super::Servers;
@@ -58,7 +58,7 @@ impl Epoch {
             .and_then(|it| decode(&it.value))
             .filter(|_| !before.1);
         if stored.is_none() {
-            let entries = cluster.entries(cluster.strongest_entry_ack());
+            let entries = cluster.entries(EntryAck::DiskIfWorking);
             let value = encode(before.0);
             entries
                 .put(
