@@ -102,6 +102,11 @@ def _served(path: str) -> Callable[[Doors, str], bool | None]:
     return has
 
 
+def _take_reference(doors: Doors, name: str) -> bool | None:
+    """Deletes it, because a service can have only a few."""
+    return {200: True, 404: False}.get(doors.services.send(f"{BUL}/references/{name}", None, "DELETE").status)
+
+
 CORPUS = f"{DETECTOR}/corpus/documents"
 KINDS = {
     "entry": Kind(_put, _has_entry),
@@ -113,7 +118,7 @@ KINDS = {
     "token": Kind(_grant, _has_token),
 }
 WORK = {
-    "reference": Kind(_stored("PUT", f"{BUL}/references/{{}}", lambda name: {"content": name}), _served(f"{BUL}/references/{{}}")),
+    "reference": Kind(_stored("PUT", f"{BUL}/references/{{}}", lambda name: {"content": name}), _take_reference),
     "corpus": Kind(_stored("POST", CORPUS, lambda name: {"documents": [{"id": name, "content": name}]}), _served(f"{CORPUS}/{{}}")),
 }
 

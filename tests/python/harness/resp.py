@@ -41,7 +41,7 @@ def reference(*options):
     executable, [number] = program("server"), nodes.free_ports(1)
     if not executable:
         raise SystemExit("put valkey-server or redis-server on the PATH")
-    with tempfile.TemporaryDirectory(prefix="ultrakv-show-") as folder:
+    with tempfile.TemporaryDirectory(prefix="ultrakv-show-", ignore_cleanup_errors=True) as folder:
         server = pathlib.Path(folder, "redis-server")
         server.symlink_to(executable)
         command = [server, "--bind", "127.0.0.1", "--port", str(number), "--save", "", *map(str, options)]
