@@ -265,4 +265,16 @@ fn check_issuer(loaded: &Loaded, problems: &mut Vec<Problem>) {
             problems.push(problem(loaded, key, "config.contradiction", reason, hint));
         }
     }
+    let url = auth.jwt_keys.as_deref().filter(|it| it.contains("://"));
+    if url.is_some_and(|url| crate::ShownUrl(url).has_password()) {
+        let reason = "contains a password".to_owned();
+        let hint = "use the issuer's public URL, or a file with the keys";
+        problems.push(problem(
+            loaded,
+            "auth.jwt_keys",
+            "config.wrong_type",
+            reason,
+            hint,
+        ));
+    }
 }

@@ -26,6 +26,7 @@ mod schema;
 mod settings;
 mod settle;
 mod show;
+mod shown_url;
 mod source;
 mod suggest;
 pub mod text;
@@ -51,6 +52,7 @@ pub use settings::{
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};
+pub use shown_url::ShownUrl;
 pub use source::{FlagValue, Sources};
 pub use suggest::closest;
 pub use value::{Rate, RateError};

@@ -276,6 +276,8 @@ pub enum Devices {
 pub struct ModelSettings {
     /// Where the weights come from.
     pub source: ModelSource,
+    /// Whether the built-in model was asked for, and is not only the default.
+    pub names_built_in: bool,
     /// The model name that clients see; defaults to the model's own.
     pub name: Option<String>,
     /// How keys and values are stored.
@@ -288,6 +290,17 @@ pub struct ModelSettings {
     pub servers: Vec<String>,
     /// Whether requests to external model servers carry a cache salt for the calling service.
     pub server_salt: bool,
+}
+
+impl ModelSettings {
+    /// The value of `model.folder` that names the built-in model.
+    pub const BUILT_IN: &str = "built-in";
+
+    /// Whether the settings choose a model.
+    #[must_use]
+    pub fn is_named(&self) -> bool {
+        self.names_built_in || self.source != ModelSource::BuiltIn || !self.servers.is_empty()
+    }
 }
 
 /// Where the weights come from.
@@ -478,6 +491,7 @@ impl Default for ModelSettings {
     fn default() -> Self {
         Self {
             source: ModelSource::BuiltIn,
+            names_built_in: false,
             name: None,
             kv_dtype: KvDtype::F32,
             context_tokens_max: None,

@@ -32,7 +32,8 @@ impl Loaded {
 
     /// Whether the node loads a model's folder.
     pub(crate) fn has_weights(&self) -> bool {
-        self.is_set("model.folder") || self.is_set("model.embedding_folder")
+        let has_folder = self.is_set("model.folder") && !self.settings.model.names_built_in;
+        has_folder || self.is_set("model.embedding_folder")
     }
 }
 

@@ -246,9 +246,10 @@ impl Collector {
     }
 }
 
-/// Escapes a value for display and truncates it to 80 characters.
+/// Escapes a value for display, hides a URL's password, and truncates it to 80 characters.
 pub(crate) fn shown(text: &str) -> String {
     const CHARS_MAX: usize = 80;
+    let text = crate::ShownUrl(text).to_string();
     let mut cut: String = text
         .chars()
         .take(CHARS_MAX)

@@ -40,7 +40,7 @@ log:
   # The last directive logs what each response took from the cache.
   level: warn,openraft=off,ultrakv=info,ultrakv_gateway::process=debug
 
-# The built-in model is a toy. Name a real one: a folder, or org/name on the Hugging Face hub.
+# The services write nothing until a model is named: a folder, or org/name on the Hugging Face hub.
 # model:
 #   folder: HuggingFaceTB/SmolLM2-360M-Instruct
 #   embedding_folder: sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2

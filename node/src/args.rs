@@ -180,8 +180,8 @@ pub(crate) struct SettingsArguments {
     /// Also serve the business services, on ports 8000 to 8005 [setting service_doors.open].
     #[arg(long)]
     pub(crate) services: bool,
-    /// A Hugging Face model directory, org/name or org/name@revision on the hub [setting model.folder], or the URL of an
-    /// OpenAI-compatible server.
+    /// A Hugging Face model directory, org/name or org/name@revision on the hub, `built-in` for a toy [setting model.folder], or the
+    /// URL of an OpenAI-compatible server.
     #[arg(long, value_name = "MODEL")]
     pub(crate) model: Option<String>,
     /// A sentence model for comparing meanings: a directory, or org/name on the hub [setting model.embedding_folder].

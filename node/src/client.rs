@@ -38,6 +38,16 @@ pub(crate) struct NodeResponse {
     pub(crate) body: Value,
 }
 
+/// Refuses a node's address with a password, which no listener takes and every error would repeat.
+pub(crate) fn refuse_password(address: &str) -> Result<(), Failure> {
+    let address = ultrakv_config::ShownUrl(address);
+    if !address.has_password() {
+        return Ok(());
+    }
+    let failure = Failure::new(Status::Usage, format!("{address}: contains a password"));
+    Err(failure.hint("pass a token with --token-file FILE"))
+}
+
 impl NodeClient {
     /// Creates a client for the listener at `base`, an address and port or a URL, which the operator sets with `flag`.
     pub(crate) fn new(
@@ -47,6 +57,7 @@ impl NodeClient {
         timeout: Duration,
         trust: &TrustArguments,
     ) -> Result<Self, Failure> {
+        refuse_password(base)?;
         let mut base = base.trim_end_matches('/').to_owned();
         if !base.contains("://") {
             base.insert_str(0, "http://");

@@ -171,6 +171,8 @@ pub(super) fn arguments(
     }
     if let Some(model) = &options.model {
         own.push(format!("model.folder={}", model.display()));
+    } else if options.serves_business() {
+        own.push("model.folder=built-in".to_owned());
     }
     let (all, address) = (
         own.iter().chain(&options.settings),

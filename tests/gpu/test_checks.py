@@ -1,13 +1,14 @@
 """What a load into a GPU notices of damage to the node's memory, and what is found afterwards."""
 
 import contextlib
+import glob
 import json
 from time import time
 
 import damage
 import gpulib
 import pytest
-from harness import persistence, restarts, testbed
+from harness import common, persistence, restarts, testbed
 from harness.testbed import MIB, chain, wait_until
 
 
@@ -40,8 +41,9 @@ def stored(binary, memory, **settings):
 
 
 @pytest.mark.parametrize("fault", [damage.swap_block, damage.zero_page, damage.reuse_page])
-def test_a_wrong_page_ends_the_load_and_the_next_save_replaces_its_block(binary, memory, fault):
-    with stored(binary, memory) as prompt:
+@pytest.mark.parametrize("ecc", [False, True])
+def test_a_wrong_page_ends_the_load_and_the_next_save_replaces_its_block(binary, memory, fault, ecc):
+    with stored(binary, memory, ecc=ecc) as prompt:
         prompt.plant(fault)
         assert prompt.load() == 2
         # The background verifier has the damaged block too, and may remove its successor once.
@@ -50,16 +52,16 @@ def test_a_wrong_page_ends_the_load_and_the_next_save_replaces_its_block(binary,
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("in_full", [False, True])
-def test_a_page_that_is_reused_during_the_load_ends_it(binary, memory, in_full):
-    with stored(binary, memory, verify_in_full=in_full) as prompt:
+@pytest.mark.parametrize("ecc", [False, True])
+def test_a_page_that_is_reused_during_the_load_ends_it(binary, memory, ecc):
+    with stored(binary, memory, ecc=ecc) as prompt:
         assert damage.during(prompt.node, prompt.load, lambda: prompt.plant(damage.reuse_page)) == 2
 
 
-@pytest.mark.parametrize(("fault", "settings"), [(damage.flip_bit, {}), (damage.zero_page, {"verify_in_background": True})])
-def test_what_the_load_does_not_check_is_found_in_the_background(binary, memory, fault, settings):
-    with stored(binary, memory, **settings) as prompt:
-        prompt.plant(fault)
+def test_what_a_sample_does_not_check_is_found_in_the_background(binary, memory):
+    with stored(binary, memory, ecc=True) as prompt:
+        assert "gpu_loads_sampled" in common.output(binary, "doctor", "--json", "--admin", prompt.node.admin)
+        prompt.plant(damage.flip_bit)
         assert prompt.load() == 4 and memory.read(6) != prompt.blocks[2]
         wait_until(lambda: prompt.cache.lookup(prompt.keys) == 2, "the block's removal")
         # The engine has the damaged copy, even for its later requests.
@@ -68,11 +70,15 @@ def test_what_the_load_does_not_check_is_found_in_the_background(binary, memory,
         assert testbed.metric(prompt.node, "ultrakv_blocks_corrupt_total") == 1
 
 
-def test_the_full_hash_finds_a_bit_at_once_if_it_is_set_and_on_other_paths(binary, memory):
-    with stored(binary, memory, verify_in_full=True) as prompt:
+def test_the_full_hash_finds_a_bit_at_once_without_ecc_and_on_other_paths(binary, memory):
+    # Where the kernel shows no memory controller, the default is under test.
+    settings = {"ecc": False} if glob.glob("/sys/devices/system/edac/mc/mc*") else {}
+    with stored(binary, memory, **settings) as prompt:
+        assert prompt.load() == 4
         prompt.plant(damage.flip_bit)
         assert prompt.load() == 2
-    with stored(binary, memory) as prompt:
+        assert "gpu_loads_hashed" in common.output(binary, "doctor", "--json", "--admin", prompt.node.admin)
+    with stored(binary, memory, ecc=True) as prompt:
         prompt.plant(damage.flip_bit)
         assert prompt.cache.load(prompt.keys, [bytearray(len(block)) for block in prompt.blocks]) == 2
 
@@ -80,6 +86,7 @@ def test_the_full_hash_finds_a_bit_at_once_if_it_is_set_and_on_other_paths(binar
 def test_a_restored_block_is_hashed_in_full_at_its_first_load(binary, memory, tmp_path):
     with restarts.memory_folder() as folder:
         settings = restarts.settings(folder) | {"node": {"data": str(tmp_path)}}
+        settings["cache"]["ecc"] = True
         with gpulib.Node(binary, json.dumps(settings), gpus=1) as node:
             with node.client() as client, memory.export(client) as gpu:
                 prompt = Prompt(node, memory, client, gpu)

@@ -48,6 +48,8 @@ fn settings(servers: &[&Process]) -> String {
 async fn send(url: String, token: Option<&str>, text: &str) -> (StatusCode, Value) {
     let body = json!({"text": text, "max_length": 8, "temperature": 0});
     let mut request = reqwest::Client::new().post(url).json(&body);
+    // A node does not list a digest of its weights.
+    request = request.header("cache-control", "max-stale");
     if let Some(token) = token {
         request = request.bearer_auth(token);
     }

@@ -171,7 +171,8 @@ def test_a_busy_key_delays_no_other_key_or_service(binary, command):
 
 def test_the_node_s_own_entries_are_no_keys(served):
     def respond():
-        return served.post("/api/v1/kv-cache/process", {"text": "Once upon", "max_length": 2})[1]["metadata"]["cache"] == "response"
+        body = {"text": "Once upon", "max_length": 2, "seed": 1}
+        return served.post("/api/v1/kv-cache/process", body)[1]["metadata"]["cache"] == "response"
 
     wait_until(respond, "a cached response")
     with connect(served) as client:

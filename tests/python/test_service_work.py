@@ -89,10 +89,12 @@ def test_clearing_keeps_the_work_or_reports_it(binary, model, computed):
     with testbed.start_node(binary, settings, arguments=["--model", model.url]) as node:
         services = Services.of(node)
         work = store_work(services, model)
+        order = functools.partial(services.document, {"query": "Plan a shop"}, cache_control="max-stale")
+        order()
         for path in (CLEAR, f"{DETECTOR}/cache/clear"):
-            assert services.document({"query": "Plan a shop"})["result"]["cache_hit"]
+            assert order()["result"]["cache_hit"]
             services.json(path + computed, {})
-            assert not services.document({"query": "Plan a shop"})["result"]["cache_hit"]
+            assert not order()["result"]["cache_hit"]
         assert read_work(services, work) == work
 
         deleted = services.json(f"{CLEAR}/all", {})["deleted_work"]

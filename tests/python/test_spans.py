@@ -27,7 +27,7 @@ def server(serve):
 
 @pytest.fixture
 def traced(binary, server, collector):
-    config = settings(a=server) | SETTINGS | {"log": {"trace_target": "otel"}}
+    config = settings(a=server) | SETTINGS | {"model": settings(a=server)["model"], "log": {"trace_target": "otel"}}
     config["outbound"]["targets"]["otel"] = {"url": collector.url}
     with testbed.start_node(binary, config) as node:
         yield node

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -194,7 +195,11 @@ fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, Cons
         Storage::Folder(folder) => {
             // Before the log is opened, which flushes the folder that both are in.
             let snapshots = folder.join("snapshots");
-            std::fs::create_dir_all(&snapshots).map_err(ConsensusError::Snapshot)?;
+            let mut private = std::fs::DirBuilder::new();
+            private.recursive(true).mode(0o700);
+            private
+                .create(&snapshots)
+                .map_err(ConsensusError::Snapshot)?;
             let log = LogStore::open(&log_folder(folder), &plan.entropy, plan.clock.clone())?;
             log.probe_within(&plan.clock, plan.timing.append_timeout())?;
             (log, snapshots)

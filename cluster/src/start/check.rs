@@ -3,10 +3,10 @@
 //! Startup first loads a model, which can take minutes, so these errors are reported before that. The checks hold on to nothing,
 //! and the real start repeats them.
 
-use std::fs::{DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use rustix::fs::{Access, FlockOperation};
@@ -34,7 +34,7 @@ impl ClusterPlan {
 }
 
 impl Folders {
-    /// Creates the data folder if necessary, and checks that the node could use it.
+    /// Creates the data folder if necessary, makes it private, and checks that the node could use it.
     ///
     /// # Errors
     /// If it cannot be written, or a member uses it.
@@ -62,6 +62,8 @@ fn ports(member: &MemberPlan) -> Result<(), TransportError> {
 fn folder(data: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(data)?;
     rustix::fs::access(data, Access::WRITE_OK | Access::EXEC_OK)?;
+    make_private(data)?;
+    make_private(&super::consensus_folder(data))?;
     // The library that keeps the log locks this file while a node runs.
     match File::open(log_folder(data).join("db")) {
         Ok(file) => Ok(rustix::fs::flock(
@@ -71,4 +73,20 @@ fn folder(data: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
     }
+}
+
+/// Closes a folder to other accounts, unless it is missing, is another's, as a mounted volume may be, or is shared on purpose.
+fn make_private(folder: &Path) -> io::Result<()> {
+    const OTHERS: u32 = 0o077;
+    const STICKY: u32 = 0o1000;
+    let metadata = match fs::metadata(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        metadata => metadata?,
+    };
+    let mode = metadata.mode();
+    let is_ours = metadata.uid() == rustix::process::geteuid().as_raw() && mode & STICKY == 0;
+    if !is_ours || mode & OTHERS == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(folder, Permissions::from_mode(mode & !OTHERS))
 }

@@ -219,23 +219,10 @@ const SWITCHES: &[Switch] = &[
         hint: "set cache.enabled=true, or remove this setting",
     },
     Switch {
-        keys: &[
-            "cache.gpu_bytes_max",
-            "cache.pin_memory",
-            "cache.verify_in_background",
-            "cache.verify_in_full",
-        ],
+        keys: &["cache.gpu_bytes_max", "cache.pin_memory", "cache.ecc"],
         is_on: |it| it.settings.cache.may_use_gpus(),
         message: "has no effect: the GPUs are off",
         hint: "check cache.enabled, cache.device, cache.use_cuda and cache.devices",
-    },
-    Switch {
-        keys: &["cache.verify_in_full"],
-        is_on: |it| {
-            !(it.settings.hardware().verify_in_full && it.settings.hardware().verify_in_background)
-        },
-        message: "has no effect: loads into GPUs are verified only in the background",
-        hint: "set cache.verify_in_background=false, or remove this setting",
     },
     Switch {
         keys: &["cache.device"],

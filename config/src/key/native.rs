@@ -4,7 +4,7 @@
 
 use super::{Key, Meaning, PRESETS};
 use crate::plain::{ByteCount, Plain};
-use crate::settings::{LogFormat, ModelSource};
+use crate::settings::{LogFormat, ModelSettings, ModelSource};
 use crate::value::{Kind, Value};
 
 /// Twelve hours, the upper bound of any timeout.
@@ -252,17 +252,13 @@ pub(super) const KEYS: &[Key] = &[
         "Pin all of bytes_max once a GPU is open, so that GPUs copy to and from it directly."
     ),
     setting!(
-        "cache.verify_in_background",
+        "cache.ecc",
         Kind::Flag,
-        extension.hardware.verify_in_background,
-        "Verify the blocks that a GPU loads from this node's memory after the load, at a limited rate, and not during it."
+        extension.hardware.ecc,
+        "Whether the memory corrects errors; by default, as the kernel shows. If not, each block is hashed in full before a GPU uses it."
     ),
-    setting!(
-        "cache.verify_in_full",
-        Kind::Flag,
-        extension.hardware.verify_in_full,
-        "Hash those blocks in full during each load. Otherwise a load checks a sample, and the full hash follows in the background."
-    ),
+    replaced_by_ecc("cache.verify_in_background"),
+    replaced_by_ecc("cache.verify_in_full"),
     bytes!(
         "cache.page_bytes",
         1 << 10,
@@ -372,15 +368,23 @@ pub(super) const KEYS: &[Key] = &[
     Key {
         path: "model.folder",
         kind: Kind::Path,
-        doc: "Hugging Face model directory, or org/name[@revision] on the hub. Default: the built-in model.",
+        doc: "Hugging Face model directory, org/name[@revision] on the hub, or `built-in` for a toy. Without it the toy runs, but the services write nothing.",
         meaning: Meaning::Setting {
             get: |settings| match &settings.model.source {
+                ModelSource::BuiltIn if settings.model.names_built_in => {
+                    Value::Path(ModelSettings::BUILT_IN.into())
+                }
                 ModelSource::BuiltIn | ModelSource::Reference { .. } => Value::Absent,
                 ModelSource::Folder(folder) => Value::Path(folder.clone()),
             },
             set: |settings, value| {
-                if let Some(folder) = Option::from_value(value)? {
-                    settings.model.source = ModelSource::Folder(folder);
+                let model = &mut settings.model;
+                match Option::<std::path::PathBuf>::from_value(value)? {
+                    Some(name) if name.as_os_str() == ModelSettings::BUILT_IN => {
+                        model.names_built_in = true;
+                    }
+                    Some(folder) => model.source = ModelSource::Folder(folder),
+                    None => {}
                 }
                 Some(())
             },
@@ -648,3 +652,16 @@ pub(super) const KEYS: &[Key] = &[
         "An outbound target that receives the spans of sampled traces, by OTLP over HTTP."
     ),
 ];
+
+const fn replaced_by_ecc(path: &'static str) -> Key {
+    Key {
+        path,
+        kind: Kind::Flag,
+        doc: "Ignored: see cache.ecc.",
+        meaning: Meaning::Always {
+            only: None,
+            because: "cache.ecc decides how the blocks that a GPU loads are verified",
+        },
+        secret: false,
+    }
+}

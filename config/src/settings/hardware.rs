@@ -1,6 +1,12 @@
 //! The settings of a GPU server's hardware: RDMA between nodes, NUMA placement, and loads into GPUs.
 
+use std::fs;
+use std::path::{Path, PathBuf};
+
 use super::Settings;
+
+/// Where the kernel's EDAC drivers list the memory controllers, each with a folder for each module or rank.
+const CONTROLLERS: &str = "/sys/devices/system/edac/mc";
 
 /// The use of RDMA devices, NUMA nodes and GPUs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,10 +26,8 @@ pub struct HardwareSettings {
     pub numa: bool,
     /// Whether the node has the memory of its container or machine to itself.
     pub dedicated: bool,
-    /// Whether blocks that a GPU loads from this node's memory are verified after the load, and not during it.
-    pub verify_in_background: bool,
-    /// Whether such blocks are hashed in full during the load. Otherwise a sample of each is checked.
-    pub verify_in_full: bool,
+    /// Whether the memory corrects errors, if the operator says so.
+    pub ecc: Option<bool>,
 }
 
 impl Default for HardwareSettings {
@@ -36,10 +40,31 @@ impl Default for HardwareSettings {
             rdma_bytes_per_second: None,
             numa: true,
             dedicated: false,
-            verify_in_background: false,
-            verify_in_full: false,
+            ecc: None,
         }
     }
+}
+
+impl HardwareSettings {
+    /// Whether the memory corrects a flipped bit, as the operator or else the kernel says.
+    #[must_use]
+    pub fn has_ecc(&self) -> bool {
+        self.ecc
+            .unwrap_or_else(|| shows_ecc(Path::new(CONTROLLERS)))
+    }
+}
+
+/// The modes that correct errors are `SECDED`, `S4ECD4ED` and the like. `PARITY` and `EC` only detect them.
+fn shows_ecc(controllers: &Path) -> bool {
+    let modules = children(controllers).flat_map(|it| children(&it));
+    let modes = modules.filter_map(|it| fs::read_to_string(it.join("dimm_edac_mode")).ok());
+    let mut modes = modes.peekable();
+    modes.peek().is_some() && modes.all(|mode| mode.starts_with('S'))
+}
+
+fn children(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(folder).into_iter().flatten();
+    entries.flatten().map(|entry| entry.path())
 }
 
 impl Settings {
@@ -47,5 +72,28 @@ impl Settings {
     #[must_use]
     pub const fn hardware(&self) -> &HardwareSettings {
         &self.extension().hardware
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_module_must_correct_errors() {
+        for (modes, expected) in [
+            (&[][..], false),
+            (&["SECDED", "S4ECD4ED"], true),
+            (&["SECDED", "None"], false),
+            (&["Unknown"], false),
+        ] {
+            let controllers = tempfile::tempdir().unwrap();
+            for (number, mode) in modes.iter().enumerate() {
+                let module = controllers.path().join(format!("mc{number}/dimm0"));
+                fs::create_dir_all(&module).unwrap();
+                fs::write(module.join("dimm_edac_mode"), format!("{mode}\n")).unwrap();
+            }
+            assert_eq!(shows_ecc(controllers.path()), expected, "{modes:?}");
+        }
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct Drafter {
     pub(crate) clock: Clock,
     /// Whether the model follows no instructions. Its text ends only at the limit, which is then no fault.
     pub(crate) is_placeholder: bool,
+    /// Whether the operator has chosen the model. Otherwise it is the toy, which must not stand in for a real one.
+    pub(crate) is_named: bool,
     /// Whether requests wait for a generation slot until their deadline.
     pub(crate) is_background: bool,
 }
@@ -114,6 +116,9 @@ impl Drafter {
         prompt: String,
         sampling: Sampling,
     ) -> Result<ProcessRequest, ProcessError> {
+        if !self.is_named {
+            return Err(ProcessError::ModelUnnamed);
+        }
         let messages = [(ChatRole::System, system), (ChatRole::User, Some(prompt))];
         let messages = messages.into_iter().filter_map(|(role, content)| {
             Some(ChatMessage {
@@ -191,8 +196,7 @@ impl Drafting {
             };
             let text = clean(self.cleaner.output());
             if text.trim().is_empty() && !self.may_be_empty {
-                if outcome.cache != CacheUse::Response || self.request.cache != CacheControl::Normal
-                {
+                if outcome.cache != CacheUse::Response || !self.request.cache.reads() {
                     return Err(DraftError::Empty);
                 }
                 // Otherwise the cached output would fail every retry.

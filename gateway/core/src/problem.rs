@@ -145,6 +145,19 @@ impl Shape {
     }
 }
 
+/// A detail or a parameter's name may repeat what the client sent, so the middle of a longer one is left out.
+const DETAIL_BYTES_MAX: usize = 1_000;
+const PARAM_BYTES_MAX: usize = 200;
+
+fn shortened(mut text: String, bytes_max: usize) -> String {
+    if text.len() > bytes_max {
+        let start = text.floor_char_boundary(bytes_max / 2);
+        let end = text.ceil_char_boundary(text.len() - bytes_max / 2);
+        text.replace_range(start..end, "…");
+    }
+    text
+}
+
 impl Problem {
     /// Creates a problem with a status, a stable code, and a description of this occurrence.
     #[must_use]
@@ -152,7 +165,7 @@ impl Problem {
         Self(Box::new(ProblemFields {
             status,
             code,
-            detail: detail.into(),
+            detail: shortened(detail.into(), DETAIL_BYTES_MAX),
             hint: Cow::Borrowed(""),
             documented_code: documented::code(code, status),
             param: None,
@@ -221,7 +234,7 @@ impl Problem {
     /// Sets the name of the invalid request field.
     #[must_use]
     pub fn param(mut self, param: impl Into<String>) -> Self {
-        self.0.param = Some(param.into());
+        self.0.param = Some(shortened(param.into(), PARAM_BYTES_MAX));
         self
     }
 

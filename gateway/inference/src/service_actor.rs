@@ -116,7 +116,6 @@ struct ServiceLimits {
     free: Arc<Semaphore>,
     permits_max: usize,
     response_ttl: Duration,
-    has_own_ttl: bool,
     /// How long callers may wait for a generation slot; `None` if only their deadline limits it.
     wait_max: Option<Duration>,
 }
@@ -136,7 +135,6 @@ impl Services {
                 response_ttl: service
                     .response_ttl
                     .unwrap_or(settings.process.response_ttl),
-                has_own_ttl: service.response_ttl.is_some(),
                 wait_max: service
                     .wait_max
                     .or_else(|| service.profile.as_ref().map(|_| WAIT_MAX_DEFAULT)),
@@ -152,13 +150,6 @@ impl Services {
     /// Returns the TTL of a service's cached responses, if the service is configured.
     pub fn response_ttl(&self, service: &str) -> Option<Duration> {
         self.limits.get(service).map(|limits| limits.response_ttl)
-    }
-
-    /// Whether the settings say for how long this service's responses may be cached.
-    pub(crate) fn has_own_ttl(&self, service: &str) -> bool {
-        self.limits
-            .get(service)
-            .is_some_and(|limits| limits.has_own_ttl)
     }
 
     /// How long callers of a service may wait for a generation slot, where that is bounded.

@@ -3,6 +3,7 @@
 mod binary;
 mod blocks;
 mod entries;
+mod load_hashes;
 pub mod name;
 mod resp;
 mod store;
@@ -19,6 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use crate::binary::{BinaryProtocol, FallbackReason, Fallbacks};
 use crate::blocks::{HeldLeases, OpenChains};
+use crate::load_hashes::LoadHashes;
 use crate::resp::{Executor, RefusedCommands};
 pub use crate::resp::{RespProtocol, redis_entry};
 pub use crate::store::database_salt;
@@ -44,6 +46,7 @@ pub struct KvParts {
     pools: Pools,
     /// None if each load into a GPU hashes its blocks in full.
     background_verifier: Option<BackgroundVerifier>,
+    load_hashes: LoadHashes,
     open_chains: Mutex<OpenChains>,
     local_socket: Option<Arc<str>>,
     fallbacks: Arc<Fallbacks>,
@@ -77,6 +80,7 @@ impl KvState {
             redis: Executor::new(&settings),
             leases: HeldLeases::new(clock.clone()),
             pools: Pools::new(cluster.cache().bytes_max()),
+            load_hashes: LoadHashes::new(clock.clone()),
             open_chains: Mutex::default(),
             fallbacks: Arc::default(),
             refused_commands: Arc::new(RefusedCommands::new(clock.clone())),

@@ -26,28 +26,20 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct BackgroundVerifier(mpsc::Sender<()>);
 
 impl BackgroundVerifier {
-    /// Starts a thread, so that no request waits behind the checks. Returns `None` if each load is to be hashed in full instead.
+    /// Starts a thread, so that no request waits behind the checks. Returns `None` without ECC memory: each load is then hashed in full.
     pub(crate) fn start(
         cache: CacheHandle,
         clock: Clock,
         settings: &HardwareSettings,
     ) -> Option<Self> {
-        if cache.usable_gpus().is_empty()
-            || settings.verify_in_full && !settings.verify_in_background
-        {
+        if cache.usable_gpus().is_empty() || !settings.has_ecc() {
             return None;
         }
-        // Without a check during the load, this is the only one.
-        let rate_min = if settings.verify_in_background {
-            BYTES_PER_SECOND_MAX
-        } else {
-            BYTES_PER_SECOND_MIN
-        };
         let (waker, mut wakes) = mpsc::channel(1);
         let work = async move {
             while wakes.recv().await.is_some() {
                 while !wakes.is_closed()
-                    && let Some(pause) = hash_batch(&cache, &clock, rate_min).await
+                    && let Some(pause) = hash_batch(&cache, &clock).await
                 {
                     tokio::time::sleep(pause).await;
                 }
@@ -73,7 +65,7 @@ impl BackgroundVerifier {
 }
 
 /// Hashes some blocks, and returns the pause that keeps to the rate; `None` if none was queued.
-async fn hash_batch(cache: &CacheHandle, clock: &Clock, rate_min: u64) -> Option<Duration> {
+async fn hash_batch(cache: &CacheHandle, clock: &Clock) -> Option<Duration> {
     let blocks_max = to_usize(BATCH_BYTES / BLOCK_BYTES_MIN);
     let Ok(lengths) = cache
         .hash_loaded(BATCH_BYTES, blocks_max, clock.deadline(CACHE_TIMEOUT))
@@ -85,6 +77,7 @@ async fn hash_batch(cache: &CacheHandle, clock: &Clock, rate_min: u64) -> Option
         .iter()
         .map(|length| BLOCK_BYTES_MIN.max(*length))
         .sum();
-    let rate = (cache.bytes_max() / WHOLE_CACHE_SECONDS).clamp(rate_min, BYTES_PER_SECOND_MAX);
+    let rate =
+        (cache.bytes_max() / WHOLE_CACHE_SECONDS).clamp(BYTES_PER_SECOND_MIN, BYTES_PER_SECOND_MAX);
     (bytes > 0).then(|| Duration::from_micros(bytes * 1_000_000 / rate))
 }

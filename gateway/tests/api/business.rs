@@ -171,7 +171,7 @@ async fn gamma_generates_caches_and_exports() {
         ],
     );
     assert_eq!(first["cache_hit"], false);
-    let again = retry_until_cached(|| post(&fixture, service, generate, wanted.clone())).await;
+    let again = retry_until_cached(|| fixture.post_stale(service, generate, &wanted)).await;
     assert_ne!(again["content_id"], first["content_id"]);
     // The prefix that all prompts share is not computed again.
     let other = |attempt: usize| {

@@ -72,6 +72,7 @@ pub(crate) fn settings_with_services(profiles: Option<&Path>) -> Settings {
     };
     let loaded = ultrakv_config::load(&sources).unwrap_or_else(|error| panic!("{error}"));
     let mut settings = settings();
+    settings.model.names_built_in = true;
     settings.service_doors = loaded.settings.service_doors;
     for (name, mut service) in loaded.settings.services {
         service.port = service.port.map(|_| 0);
@@ -105,6 +106,12 @@ impl Fixture {
             ..ReferenceConfig::standard(7)
         };
         Self::build(settings, warnings, &model).await
+    }
+
+    /// Sends a request to a service, for which the text of an earlier, equal one will do.
+    pub(crate) async fn post_stale(&self, service: &str, path: &str, body: &Value) -> (u16, Value) {
+        let request = self.service(service, Method::POST, path).json(body);
+        json(request.header("cache-control", "max-stale")).await
     }
 
     /// A node with this model.

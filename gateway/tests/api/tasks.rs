@@ -300,7 +300,7 @@ async fn agents_respond_and_report_required_inputs() {
         (200, "completed"),
         "{done}"
     );
-    retry_until_cached(|| post(&fixture, "business_agents", path, &inputs)).await;
+    retry_until_cached(|| fixture.post_stale("business_agents", path, &inputs)).await;
     let (status, refused) = post(&fixture, "business_agents", path, &json!({"inputs": {}})).await;
     assert_eq!(
         (status, text(&refused, "code")),

@@ -126,6 +126,7 @@ fn block_bytes(arguments: &BenchArguments, blocks: u32) -> Result<u32, Failure> 
 
 /// The host and port of a URL without TLS.
 fn address(url: &str) -> Result<String, Failure> {
+    crate::client::refuse_password(url)?;
     let rest = url.trim_prefix("http://");
     let parsed = reqwest::Url::parse(&format!("http://{rest}"))
         .ok()

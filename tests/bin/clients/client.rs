@@ -285,6 +285,7 @@ impl Client {
             Some(body) => self.plan.http.post(url).json(body),
             None => self.plan.http.get(url),
         };
+        let request = request.header("cache-control", "max-stale");
         let response = request.bearer_auth(&self.token).send().await;
         let response = response.map_err(|error| {
             let why = if error.is_connect() {

@@ -39,6 +39,7 @@ async fn check_logs() {
     // Two of the six: more nodes than that starve each other on a small machine.
     let mut setup = Command::new(root().join("docker/setup"));
     project.set_env(&mut setup);
+    setup.env("ULTRAKV_MODEL__FOLDER", "built-in");
     let output = out(setup.args(["--no-build", CONTAINERS[0], "bul"]));
     assert!(output.ends_with("the services are healthy"), "{output}");
 

@@ -12,6 +12,7 @@ from harness import common
 SETUP_COMMANDS = """
 cp config/templates/production.env.template .env
 cp config/templates/kv_cache_production.yaml config/kv_cache.yaml
+echo ULTRAKV_MODEL__FOLDER=built-in >> .env
 ./scripts/setup_complete.sh
 ./scripts/health_check.sh
 """

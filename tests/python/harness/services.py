@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from harness import common, launcher
 
-SETTINGS = {"service_doors": {"open": True}, "services": common.SERVICES, "limits": {"rates": False}}
+SETTINGS = {"service_doors": {"open": True}, "services": common.SERVICES, "limits": {"rates": False}, "model": {"folder": "built-in"}}
 FREE_PORTS = ["--http=127.0.0.1:0", "--admin=127.0.0.1:0", *(f"--set=services.{name}.port=0" for name in common.SERVICES)]
 MOUNTS = ("business-agents", "bul", "content-redundancy", "export-ia", "gamma")
 AGENTS, BUL, DETECTOR, EXPORT, GAMMA = (f"/api/v1/{name}" for name in MOUNTS)
@@ -102,6 +102,7 @@ def picture(side: int) -> str:
 @contextlib.contextmanager
 def local_cluster(binary: object, count: int, *arguments: object) -> Iterator[list[Services]]:
     """Runs `ultrakv start --nodes COUNT --services` on free ports, and yields a client of each node."""
-    with launcher.LocalCluster(binary, count, "--services", *FREE_PORTS, *arguments) as cluster:
+    toy = [] if any(str(it).startswith("--model") for it in arguments) else ["--model=built-in"]
+    with launcher.LocalCluster(binary, count, "--services", *toy, *FREE_PORTS, *arguments) as cluster:
         addresses = cluster.wait_for_log(r"integration_system +http://(\S+)", count, seconds=1800)
         yield [Services(address, seconds=1800) for address in addresses]

@@ -166,6 +166,7 @@ def attempts(binary, folder):
     settings = {
         "limits": {"rates": False},
         "service_doors": {"open": True},
+        "model": {"folder": "built-in"},
         "services": {**common.SERVICES, "export_ia": {"port": 0, **({"webhook": "hooks"} if hidden else {})}},
         "outbound": {"targets": {
             "shop": {"url": f"http://{THIS_MACHINE}:{shop.place[1]}/api", "system": True},

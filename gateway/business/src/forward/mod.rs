@@ -153,7 +153,7 @@ impl Forwarder {
         };
         let found = self.found(&fetch, &key).await;
         if let Some((cached, age)) = &found
-            && fetch.cache == CacheControl::Normal
+            && fetch.cache.reads()
         {
             let allowed = cached.allowance;
             if *age < allowed.fresh {
@@ -286,7 +286,7 @@ impl Forwarder {
         key: &[u8; 32],
         lead: &Lead,
     ) -> Option<Response> {
-        if fetch.cache != CacheControl::Normal {
+        if !fetch.cache.reads() {
             return None;
         }
         let (cached, age) = self.found(fetch, key).await?;

@@ -95,16 +95,8 @@ pub(crate) struct FullOrder {
     pub(crate) temperature: Option<f64>,
     pub(crate) priority: Option<u8>,
     pub(crate) payer: Option<Payer>,
-    #[serde(with = "StoredCacheControl")]
+    #[serde(flatten, with = "super::stored_cache")]
     pub(crate) cache: CacheControl,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "CacheControl", rename_all = "kebab-case")]
-pub(crate) enum StoredCacheControl {
-    Normal,
-    NoCache,
-    NoStore,
 }
 
 /// A document that the model generated.
@@ -134,6 +126,7 @@ impl Writer {
             processor,
             clock,
             is_placeholder: false,
+            is_named: true,
             is_background: true,
         };
         Self {
@@ -142,10 +135,11 @@ impl Writer {
         }
     }
 
-    /// Marks each document as a placeholder in its `warnings` if these settings name no real model.
+    /// Refuses to write if these settings name no model, and marks each document as a placeholder if they name a toy.
     #[must_use]
     pub fn with_settings(mut self, settings: &Settings) -> Self {
         self.drafter.is_placeholder = warning::is_placeholder(settings);
+        self.drafter.is_named = settings.model.is_named();
         self
     }
 

@@ -135,6 +135,7 @@ impl From<Fault> for Problem {
         let status = match &*fault.code {
             "busy" | "queue_too_long" | "quota_used_up" => StatusCode::TOO_MANY_REQUESTS,
             "deadline" => StatusCode::GATEWAY_TIMEOUT,
+            "model_unnamed" => StatusCode::CONFLICT,
             "text_empty" => StatusCode::BAD_GATEWAY,
             "stopped" | "deadline_unreachable" | "model_unreachable" => {
                 StatusCode::SERVICE_UNAVAILABLE

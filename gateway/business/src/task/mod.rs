@@ -51,6 +51,7 @@ mod payload;
 mod records;
 pub(crate) mod render;
 mod retention;
+pub(crate) mod stored_cache;
 mod task_record;
 mod watch;
 mod work;

@@ -182,7 +182,7 @@ async fn render_stored(task: &TaskRecord, stored: &[u8]) -> Result<Bytes, TaskEr
         })
     });
     file.await.map(|file| file.bytes.into()).map_err(|fault| {
-        tracing::error!(code = "render_failed", task = %task.id, detail = fault.detail, "a stored document cannot be rendered");
+        tracing::error!(code = "render_failed", task = %task.id, cause = %fault.code, "a stored document cannot be rendered");
         TaskError::Unreadable
     })
 }

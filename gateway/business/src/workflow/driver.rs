@@ -24,7 +24,6 @@ use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
 use super::outbound::StepFailure;
 use super::step::{StepContext, Steps, may_repeat};
-use crate::task::document::StoredCacheControl;
 use crate::task::{Fault, Job, Stop, TaskError, TaskOutput, Work};
 
 /// The task kind of workflow runs.
@@ -57,7 +56,7 @@ pub struct Order {
 pub(crate) struct RunOptions {
     /// Whether the caller prefers English. Without a preference, each step writes in the language of its inputs.
     pub(crate) in_english: bool,
-    #[serde(with = "StoredCacheControl")]
+    #[serde(flatten, with = "crate::task::stored_cache")]
     pub(crate) cache: CacheControl,
 }
 

@@ -66,6 +66,13 @@ impl Identity {
         Self(format!("{kind} {name}").into())
     }
 
+    /// The identity as a string, if it is that of a person: a user who has logged in, or the subject of a JWT.
+    #[must_use]
+    pub fn person(&self) -> Option<&str> {
+        let (kind, _) = self.0.split_once(' ')?;
+        matches!(kind, "user" | "subject").then_some(self.as_str())
+    }
+
     /// The identity as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -98,5 +105,8 @@ mod tests {
     #[test]
     fn names_of_different_kinds_stay_apart() {
         assert_ne!(Identity::token("bul"), Identity::service("bul"));
+        assert_eq!(Identity::token("user ana").person(), None);
+        assert_eq!(Identity::user("ana").person(), Some("user ana"));
+        assert_eq!(Identity::subject("ana").person(), Some("subject ana"));
     }
 }

@@ -12,7 +12,7 @@ const JSON: &str = "application/json";
 /// Reads `Cache-Control`. Unknown directives are ignored, as HTTP requires.
 ///
 /// # Source
-/// RFC 9111, sections 5.2.1.4 (`no-cache`) and 5.2.1.5 (`no-store`).
+/// RFC 9111, sections 5.2.1.2 (`max-stale`), 5.2.1.4 (`no-cache`) and 5.2.1.5 (`no-store`).
 pub fn cache_control(headers: &HeaderMap) -> CacheControl {
     let mut control = CacheControl::Normal;
     let values = headers.get_all(header::CACHE_CONTROL).iter();
@@ -23,21 +23,11 @@ pub fn cache_control(headers: &HeaderMap) -> CacheControl {
         match directive.trim().to_ascii_lowercase().as_str() {
             "no-store" => return CacheControl::NoStore,
             "no-cache" | "max-age=0" => control = CacheControl::NoCache,
+            "max-stale" if control.reads() => control = CacheControl::MaxStale,
             _ => {}
         }
     }
     control
-}
-
-/// Whether `Cache-Control` has `max-stale`.
-pub(crate) fn accepts_stale(headers: &HeaderMap) -> bool {
-    let values = headers
-        .get_all(header::CACHE_CONTROL)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    values
-        .flat_map(|text| text.split(','))
-        .any(|directive| directive.trim().eq_ignore_ascii_case("max-stale"))
 }
 
 /// The media types that the caller accepts.
@@ -128,6 +118,8 @@ mod tests {
         check(&["no-cache, no-store"], CacheControl::NoStore);
         check(&["no-store", "no-cache"], CacheControl::NoStore);
         check(&["max-age=0"], CacheControl::NoCache);
+        check(&["max-stale"], CacheControl::MaxStale);
+        check(&["no-cache, max-stale"], CacheControl::NoCache);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Batch processing: identical requests are computed once, results keep their order, and requests fail independently.
+//! Batch processing: requests that can share a response are computed once, results keep their order, and requests fail independently.
 //!
 //! A batch's requests pass through admission like any others, a few at a time, so a batch cannot bypass the queue.
 
@@ -30,7 +30,10 @@ impl Processor {
         let mut indices = Vec::with_capacity(requests.len());
         for request in requests {
             let next = distinct.len();
-            let index = *known.entry(self.identity_of(&request)).or_insert(next);
+            let index = match request.is_shareable() {
+                true => *known.entry(self.identity_of(&request)).or_insert(next),
+                false => next,
+            };
             indices.push((index, index == next));
             if index == next {
                 distinct.push(request);
@@ -64,6 +67,7 @@ impl Processor {
             CacheControl::Normal => 0,
             CacheControl::NoCache => 1,
             CacheControl::NoStore => 2,
+            CacheControl::MaxStale => 3,
         };
         (key, request.cache_salt.clone(), cache)
     }

@@ -11,7 +11,7 @@ use crate::process::extension::Extension;
 use crate::process::request::{ProcessRequest, Prompt, Sampling};
 
 /// The version tag in the keys of cached responses. Changes when the encoding or the meaning of a stored response does.
-const VERSION: &[u8] = b"ultrakv response 1";
+const VERSION: &[u8] = b"ultrakv response 2";
 
 /// The digest of a canonical request. Requests with equal digests can share a response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,7 +35,7 @@ impl RequestKey {
                     .update(&filters.presence_penalty.to_le_bytes())
                     .update(&filters.frequency_penalty.to_le_bytes());
             }
-            Extension::Relay { request, .. } => request.hash(hasher.update(&[2])),
+            Extension::Relay(request) => request.hash(hasher.update(&[2])),
             Extension::Request(request) => request.hash(hasher.update(&[4])),
             Extension::Score(texts) => {
                 hasher.update(&[3]);
@@ -50,6 +50,16 @@ impl RequestKey {
     /// Derives the key of the same request to model servers whose weights `identity` stands for.
     pub(crate) fn with_weights(self, identity: &[u8]) -> Self {
         Self(blake3::keyed_hash(&self.0, identity).into())
+    }
+
+    /// Derives the key of the same request by a person. A hit would show what another has asked, so people share no responses.
+    pub(crate) fn of_person(self, person: Option<&str>) -> Self {
+        let Some(person) = person else {
+            return self;
+        };
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&self.0).update(&[5]);
+        Self(hasher.update(person.as_bytes()).finalize().into())
     }
 
     /// The key's bytes.

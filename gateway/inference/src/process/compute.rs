@@ -120,7 +120,7 @@ impl RequestContext {
     }
 
     /// The response of an identical request that finished after this one's first lookup.
-    pub(super) async fn found_meanwhile(&self) -> Option<FlightResult> {
+    async fn found_meanwhile(&self) -> Option<FlightResult> {
         let found =
             self.inner
                 .cached_response(&self.service, &self.request, self.domain, &self.key);
@@ -469,9 +469,7 @@ impl Inner {
         domain: Domain,
         key: &RequestKey,
     ) -> Option<ModelOutput> {
-        let reads = self.keeps_responses()
-            && request.is_shareable()
-            && request.cache == CacheControl::Normal;
+        let reads = self.keeps_responses() && request.is_shareable() && request.cache.reads();
         if !reads {
             return None;
         }

@@ -1,9 +1,9 @@
 //! Server-side conversations: the history is stored in the cluster, and a request sends only the new message.
 //!
 //! The prompt is the history followed by the new text, so it starts with cached blocks and only the last message is computed. The
-//! history is a `kept` entry in the service's domain. It survives the loss of the serving node and expires after a period without
-//! messages. If it cannot be read, the request fails rather than start a new conversation. Two concurrent messages would not see
-//! each other, so the one that finishes second is rejected.
+//! history is a `kept` entry in the service's domain, under the person too if the credential names one. It survives the loss of the
+//! serving node and expires after a period without messages. If it cannot be read, the request fails rather than start a new
+//! conversation. Two concurrent messages would not see each other, so the one that finishes second is rejected.
 
 use bytes::Bytes;
 use ultrakv_actors::Domain;
@@ -19,6 +19,17 @@ use crate::process::{Inner, Processor};
 
 /// The key prefix that separates conversations from other entries of the domain. It is not UTF-8, so no client's key begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:conversation:";
+
+/// Returns the key of a conversation's entry. A session's name is UTF-8, so it cannot imitate the byte before a person's digest.
+fn entry_key(person: Option<&str>, session: &str) -> Vec<u8> {
+    let mut key = PREFIX.to_vec();
+    if let Some(person) = person {
+        key.push(0xff);
+        key.extend(blake3::hash(person.as_bytes()).as_bytes());
+    }
+    key.extend(session.as_bytes());
+    key
+}
 
 /// The maximum history in bytes before the next response, so that it fits in the largest entry together with the longest response.
 const HISTORY_BYTES_MAX: usize = 512 << 10;
@@ -53,8 +64,8 @@ impl Processor {
         };
         let salt = request.cache_salt.as_deref();
         let domain = inner.store.lasting_domain(&caller.service, salt)?;
-        let conversation =
-            Conversation::resume(inner, domain, salt, session, text, deadline).await?;
+        let key = entry_key(caller.identity.person(), session);
+        let conversation = Conversation::resume(inner, domain, salt, key, text, deadline).await?;
         request.prompt = Prompt::Text(conversation.history.clone());
         let mut stream = self.open(caller, request, deadline).await?;
         stream.set_conversation(conversation);
@@ -67,11 +78,10 @@ impl Conversation {
         inner: &Inner,
         domain: Domain,
         salt: Option<&str>,
-        session: &str,
+        key: Vec<u8>,
         text: &str,
         deadline: Deadline,
     ) -> Result<Self, ProcessError> {
-        let key = [PREFIX, session.as_bytes()].concat();
         let began = inner.clock.stopwatch();
         let before = inner.store.kept(domain, key.clone(), deadline).await;
         let before = before.map_err(ProcessError::Entry)?;
@@ -116,5 +126,19 @@ impl Conversation {
             EntryError::Conflict { .. } => ProcessError::ConversationMoved,
             error => ProcessError::Entry(error),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Users' conversations are stored under these keys.
+    #[test]
+    fn keys_keep_their_golden_bytes() {
+        assert_eq!(entry_key(None, "s"), b"\xffultrakv:conversation:s");
+        let digest = blake3::hash(b"user ana");
+        let parts: [&[u8]; 3] = [b"\xffultrakv:conversation:\xff", digest.as_bytes(), b"s"];
+        assert_eq!(entry_key(Some("user ana"), "s"), parts.concat());
     }
 }

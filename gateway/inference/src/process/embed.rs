@@ -58,10 +58,7 @@ impl Processor {
             cache: CacheControl::NoStore,
             hints: KeepHints::default(),
         };
-        let extension = Extension::Relay {
-            request: Box::new(RawRequest::for_embeddings(model, texts)),
-            accepts_stale: false,
-        };
+        let extension = Extension::Relay(Box::new(RawRequest::for_embeddings(model, texts)));
         let stream = self.open_extended(caller, request, extension, deadline);
         let mut stream = stream.await?;
         let mut body = Vec::new();

@@ -81,6 +81,9 @@ pub enum ProcessError {
     /// None of the model's servers responds.
     #[error("no model server is responding")]
     ServersAway,
+    /// A service is to write, and the settings name no model.
+    #[error("no model is configured, so nothing can be written")]
+    ModelUnnamed,
     /// The model's server refuses the request as wrong.
     #[error("the model server rejected the request: {reason}")]
     Refused {
@@ -124,6 +127,7 @@ impl ProcessError {
             Self::Unsuitable { .. } => "invalid_value",
             Self::UnknownService { .. } => "unknown_service",
             Self::ServersAway => "model_unreachable",
+            Self::ModelUnnamed => "model_unnamed",
             Self::Refused { .. } => "model_refused",
             Self::Entry(error) => error.code(),
             Self::ConversationMoved => "conversation_moved",
@@ -144,7 +148,7 @@ impl ProcessError {
             | Self::Stopped
             | Self::Lost
             | Self::Model { .. } => Some("S001"),
-            Self::ServersAway => Some("S001"),
+            Self::ServersAway | Self::ModelUnnamed => Some("S001"),
             Self::PromptTooLong { .. }
             | Self::PromptEmpty
             | Self::Unsuitable { .. }
@@ -186,6 +190,9 @@ impl ProcessError {
             Self::ServersAway => {
                 "Retry after the time in Retry-After; /v1/outbound on the admin listener shows the servers' status."
             }
+            Self::ModelUnnamed => {
+                "Start the node with --model, or set model.folder or model.servers; `built-in` names a toy for tests."
+            }
             Self::Refused { .. } => "Correct the request as the server's message says.",
             Self::Entry(error) => error.hint(),
             Self::ConversationMoved => {
@@ -212,7 +219,7 @@ impl ProcessError {
             | Self::Unsuitable { .. }
             | Self::Refused { .. } => StatusCode::BAD_REQUEST,
             Self::UnknownService { .. } => StatusCode::FORBIDDEN,
-            Self::ConversationMoved => StatusCode::CONFLICT,
+            Self::ConversationMoved | Self::ModelUnnamed => StatusCode::CONFLICT,
             Self::ConversationTooLong { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Entry(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Lost | Self::Model { .. } => StatusCode::INTERNAL_SERVER_ERROR,

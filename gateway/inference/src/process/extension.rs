@@ -8,12 +8,8 @@ pub(crate) enum Extension {
     None,
     /// Further sampling controls for the embedded engine.
     Filters(Filters),
-    /// A client's request goes to a model server, and the stream has the server's bytes. `accepts_stale` says that the client takes a
-    /// cached response even if it cannot be known to be current.
-    Relay {
-        request: Box<RawRequest>,
-        accepts_stale: bool,
-    },
+    /// A client's request goes to a model server, and the stream has the server's bytes.
+    Relay(Box<RawRequest>),
     /// This request goes to a model server instead of one for the prompt.
     Request(Box<RawRequest>),
     /// The embedded engine scores these texts instead of generating. The output's text is their probabilities as JSON.

@@ -334,9 +334,7 @@ impl Processor {
             .store
             .domain(&caller.service, request.cache_salt.as_deref());
         let domain = domain.inspect_err(|error| inner.recorder.failed(error))?;
-        let lookup = inner
-            .look_up(&caller.service, &request, &extension, domain)
-            .await;
+        let lookup = inner.look_up(caller, &request, &extension, domain).await;
         let mut stream =
             ProcessStream::new(Arc::clone(inner), &caller.service, deadline, stopwatch);
         stream.span = span::begin(&self.model().name, &request.prompt, &extension);
@@ -351,7 +349,7 @@ impl Processor {
         }
         let quotas = inner.quotas_of(caller).await;
         let quotas = quotas.inspect_err(|error| inner.recorder.failed(error))?;
-        let joins = request.is_shareable() && request.cache == CacheControl::Normal;
+        let joins = request.is_shareable() && request.cache.reads();
         let joined = if joins {
             inner
                 .flights
@@ -367,7 +365,7 @@ impl Processor {
                 let inner = Arc::clone(inner);
                 let own_ttl = inner.services.response_ttl(&caller.service);
                 let wait_max = inner.services.wait_max(&caller.service);
-                let is_private_relay = !joins && matches!(extension, Extension::Relay { .. });
+                let is_private_relay = !joins && matches!(extension, Extension::Relay(_));
                 let context = RequestContext {
                     is_kept,
                     response_ttl: own_ttl.unwrap_or(inner.limits.response_ttl),
@@ -515,7 +513,7 @@ impl Inner {
         flight
             .update(key.as_bytes())
             .update(&[u8::from(!is_background), timeout_class]);
-        if let Extension::Relay { request, .. } = extension {
+        if let Extension::Relay(request) = extension {
             request.hash_delivery(&mut flight);
         }
         *opaque_key(&domain.effective, flight.finalize().as_bytes()).as_bytes()

@@ -4,15 +4,14 @@
 
 use crate::backend::ChatMessage;
 
-/// The API that received a request. Part of the canonical key, because the APIs prepare prompts differently and have different
-/// caching guarantees.
+/// The API that received a request. Part of the canonical key, because the APIs prepare prompts differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InferenceApi {
-    /// `POST /api/v1/kv-cache/process`: every response is cached, as documented.
+    /// `POST /api/v1/kv-cache/process`.
     Process,
-    /// `POST /v1/chat/completions`: cached only when the response is reproducible.
+    /// `POST /v1/chat/completions`.
     Chat,
-    /// `POST /v1/completions`: cached only when the response is reproducible.
+    /// `POST /v1/completions`.
     Completion,
 }
 
@@ -70,11 +69,21 @@ pub enum CacheControl {
     /// The request both reads from and writes to the caches.
     #[default]
     Normal,
+    /// `max-stale`: as `Normal`, and an earlier response will do even if it was sampled, or other weights may have made it.
+    MaxStale,
     /// `no-cache`: compute afresh, then store for others.
     NoCache,
     /// `no-store`: the response is neither read nor stored, and no block of it is stored. Blocks
     /// that others stored may still be read: that reveals nothing about this request.
     NoStore,
+}
+
+impl CacheControl {
+    /// Whether the request may get a response that was made for another.
+    #[must_use]
+    pub const fn reads(self) -> bool {
+        matches!(self, Self::Normal | Self::MaxStale)
+    }
 }
 
 /// The order in which queued generations of one service run. Ties are first come, first served.
@@ -180,11 +189,10 @@ pub struct KeepHints {
 }
 
 impl ProcessRequest {
-    /// Whether the response may be given to an equal request, now or later. `process` always allows that; the `OpenAI` APIs only if
-    /// sampling is reproducible.
+    /// Whether the response may be given to an equal request: sampling is reproducible, or the caller has asked for that.
     #[must_use]
     pub fn is_shareable(&self) -> bool {
-        self.door == InferenceApi::Process || self.sampling.is_reproducible()
+        self.sampling.is_reproducible() || self.cache == CacheControl::MaxStale
     }
 }
 

@@ -1,17 +1,18 @@
 //! The response cache: complete responses, stored as evictable (`cached`) entries.
 //!
 //! A response is stored under its request's canonical key in the caller's effective domain, so it is never shared across
-//! services, salts or purge generations. An entry that cannot be read or decoded is a miss.
+//! services, salts or purge generations, nor between people. An entry that cannot be read or decoded is a miss.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use ultrakv_actors::Domain;
+use ultrakv_gateway_core::auth::Caller;
 
 use crate::backend::Model;
 use crate::process::canonical::RequestKey;
 use crate::process::output::ModelOutput;
-use crate::process::{Extension, Inner, ProcessRequest};
+use crate::process::{CacheControl, Extension, Inner, ProcessRequest};
 
 /// The key prefix that separates cached responses from other entries of the domain. It is not UTF-8, so no client's key begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:response:";
@@ -36,11 +37,11 @@ pub(super) struct ResponseLookup {
 }
 
 impl Inner {
-    /// Looks for a request's response. A relayed one is cached only if the servers' weights are certain, unless the client or
-    /// the service's settings ask for more.
+    /// Looks for a request's response. One from model servers is cached only if their weights are certain, unless the client asks for
+    /// more.
     pub(super) async fn look_up(
         &self,
-        service: &str,
+        caller: &Caller,
         request: &ProcessRequest,
         extension: &Extension,
         domain: Domain,
@@ -48,24 +49,23 @@ impl Inner {
         if !request.is_shareable() {
             return ResponseLookup::default();
         }
-        let mut key = RequestKey::new(&self.model_identity, request).extended(extension);
+        let service = &caller.service;
+        let mut key = RequestKey::new(&self.model_identity, request)
+            .extended(extension)
+            .of_person(caller.identity.person());
         let mut is_cached = true;
         let mut expected = None;
         if let Model::Servers(servers) = &self.model {
+            let (model, is_whole) = match extension {
+                Extension::Relay(raw) => (&raw.model, !raw.refers_to_outside_data()),
+                _ => (&servers.card().name, true),
+            };
+            let weights = servers.weights(model);
+            is_cached = is_whole && weights.is_some_and(|it| it.is_certain)
+                || request.cache == CacheControl::MaxStale;
             key = key.with_weights(&servers.epoch());
-            if let Extension::Relay {
-                request,
-                accepts_stale,
-            } = extension
-            {
-                let weights = servers.weights(&request.model);
-                is_cached = weights.is_some_and(|it| it.is_certain)
-                    && !request.refers_to_outside_data()
-                    || *accepts_stale
-                    || self.services.has_own_ttl(service);
-                key = weights.map_or(key, |it| key.with_weights(&it.digest));
-                expected = weights.map(|weights| (servers, &request.model, weights));
-            }
+            key = weights.map_or(key, |it| key.with_weights(&it.digest));
+            expected = weights.map(|weights| (servers, model, weights));
         }
         let mut found = None;
         if is_cached {

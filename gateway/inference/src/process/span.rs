@@ -16,7 +16,7 @@ pub(super) fn begin(
 ) -> Option<RequestSpan> {
     let span = RequestSpan::current()?;
     let (model, api) = match (extension, prompt) {
-        (Extension::Relay { request, .. } | Extension::Request(request), _) => {
+        (Extension::Relay(request) | Extension::Request(request), _) => {
             (request.model.as_str(), request.api)
         }
         (_, Prompt::Text(_) | Prompt::Tokens(_)) => (default_model, Api::Completions),

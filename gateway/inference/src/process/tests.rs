@@ -227,7 +227,7 @@ async fn no_store_leaves_nothing_behind_and_no_cache_computes_afresh() {
 }
 
 #[tokio::test]
-async fn irreproducible_responses_are_cached_only_by_process() {
+async fn irreproducible_responses_are_not_cached() {
     let rig = rig().await;
     let hot = |api, seed| {
         let mut request = ProcessRequest {
@@ -239,7 +239,7 @@ async fn irreproducible_responses_are_cached_only_by_process() {
         request
     };
     for (api, seed, cache) in [
-        (InferenceApi::Process, None, CacheUse::Response),
+        (InferenceApi::Process, None, CacheUse::Prefix),
         (InferenceApi::Chat, None, CacheUse::Prefix),
         (InferenceApi::Completion, None, CacheUse::Prefix),
         (InferenceApi::Chat, Some(7), CacheUse::Response),

@@ -1,5 +1,4 @@
-//! Computes one flight on external model servers: rechecks the response cache, acquires a slot, calls the servers, and caches the
-//! response.
+//! Computes one flight on external model servers: acquires a slot, calls the servers, and caches the response.
 //!
 //! As in [`super::compute`], the task is shared by all waiting requests and ends when none is left. The servers manage their own
 //! K/V blocks.
@@ -22,11 +21,11 @@ use crate::backend::{
     BodyKind, Completed, Failure, Form, RawRequest, ResponseHead, Servers, Sink, UpstreamEvent,
     UpstreamRequest,
 };
-use crate::process::Extension;
 use crate::process::compute::RequestContext;
 use crate::process::error::ProcessError;
 use crate::process::flight::{FlightResult, Lead};
 use crate::process::generate::elapsed_us;
+use crate::process::{CacheControl, Extension};
 
 /// The `cache_salt` that model servers get for a caller's lossless domain, if its service has no salts that name it.
 #[must_use]
@@ -118,10 +117,12 @@ impl FlightSink<'_> {
                 .concat(),
             );
         }
-        let reason = rejection.message();
         if rejection.status.is_server_error() {
+            // This reason is logged, and the server's message may quote the prompt.
+            let reason = format!("its server responded with {}", rejection.status);
             return ProcessError::Model { reason };
         }
+        let reason = rejection.message();
         ProcessError::Refused { reason }
     }
 }
@@ -132,17 +133,12 @@ impl RequestContext {
     pub(super) async fn compute_upstream(mut self, servers: Arc<Servers>, lead: Lead) {
         let abandoned = lead.abandoned();
         let extension = std::mem::take(&mut self.extension);
-        if !matches!(extension, Extension::Relay { .. })
-            && let Some(found) = self.found_meanwhile().boxed().await
-        {
-            return lead.finish(Ok(found));
-        }
         let (raw, form) = match extension {
-            Extension::Relay { request, .. } if request.is_stream() => {
+            Extension::Relay(request) if request.is_stream() => {
                 let wants_usage = request.wants_usage();
                 (*request, Form::Events { wants_usage })
             }
-            Extension::Relay { request, .. } => (*request, Form::Whole),
+            Extension::Relay(request) => (*request, Form::Whole),
             Extension::Request(request) => (*request, Form::Text),
             _ => (
                 RawRequest::of(
@@ -248,6 +244,7 @@ impl RequestContext {
                 .map(|cluster| (cluster, self.service.as_str())),
             is_reproducible: self.request.sampling.is_reproducible(),
             is_kept: self.is_kept,
+            may_store: self.request.cache != CacheControl::NoStore,
         };
         let mut sink = FlightSink {
             context: self,

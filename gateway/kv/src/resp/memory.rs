@@ -41,6 +41,17 @@ pub(super) async fn until_scarce(total: &Semaphore) {
     }
 }
 
+fn refuse_beyond_limit(bytes: usize) -> Outcome<()> {
+    if bytes <= BUFFER_BYTES_MAX {
+        return Ok(());
+    }
+    let detail = "a reply, a transaction or the unread commands exceed 64 MiB";
+    Err(failed(
+        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "buffer_full", detail)
+            .hint("name fewer keys in one command, or use SCAN in place of KEYS"),
+    ))
+}
+
 /// The bytes of one buffer of a Redis connection, counted against the memory limits.
 pub(super) struct Budget {
     total: Arc<Semaphore>,
@@ -110,7 +121,12 @@ impl Budget {
             Reply::Array(items) => items.last().map_or(0, Reply::held_bytes),
             _ => 0,
         };
-        self.add(reply.held_bytes() - last)?;
+        let others = reply.held_bytes() - last;
+        // Such a reply never fits, so it must not be told to wait for memory.
+        if matches!(reply, Reply::Array(_)) {
+            refuse_beyond_limit(others)?;
+        }
+        self.add(others)?;
         self.add(last)?;
         Ok(reply)
     }
@@ -131,13 +147,7 @@ impl Budget {
     }
 
     fn acquire(&mut self, needed: usize, is_large: bool) -> Outcome<()> {
-        if self.bytes > BUFFER_BYTES_MAX {
-            let detail = "a reply, a transaction or the unread commands exceed 64 MiB";
-            return Err(failed(
-                Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "buffer_full", detail)
-                    .hint("name fewer keys in one command, or use SCAN in place of KEYS"),
-            ));
-        }
+        refuse_beyond_limit(self.bytes)?;
         let busy = || failed(Problem::busy("the memory for connections is exhausted"));
         if is_large && self.total.available_permits() < needed.saturating_add(reserved_bytes()) {
             return Err(busy());

@@ -1,13 +1,14 @@
 //! The checks that a node runs on its GPUs and its pinned memory.
 
 use ultrakv_actors::GpuReport;
+use ultrakv_config::HardwareSettings;
 
 use crate::overview::Finding;
 
 /// With less pinned memory, its page tables do not matter.
 const PINNED_BYTES_MIN: u64 = 32 << 30;
 
-pub(super) fn findings(gpus: &GpuReport) -> Vec<Finding> {
+pub(super) fn findings(gpus: &GpuReport, hardware: &HardwareSettings) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut add = |code: &str, detail: String, advice: &str| {
         found.push(Finding::problem("gpu", code, detail, advice));
@@ -59,7 +60,25 @@ pub(super) fn findings(gpus: &GpuReport) -> Vec<Finding> {
     {
         found.extend(small_pages(gpus.pinned_bytes, &memory));
     }
+    if gpus.devices.iter().any(|device| device.open) {
+        found.push(verification(hardware));
+    }
     found
+}
+
+/// Says how the blocks that GPUs load are verified, and why.
+fn verification(hardware: &HardwareSettings) -> Finding {
+    let source = hardware
+        .ecc
+        .map_or("the kernel shows", |_| "cache.ecc states");
+    if hardware.has_ecc() {
+        let detail = format!("{source} ECC memory, so a load into a GPU checks a sample");
+        let advice = "to hash each block in full, set cache.ecc=false";
+        return Finding::notice("gpu", "gpu_loads_sampled", detail, advice);
+    }
+    let detail = format!("{source} no ECC memory, so a load into a GPU is hashed in full");
+    let advice = "if a virtual machine hides ECC memory, set cache.ecc=true to save CPU time";
+    Finding::notice("gpu", "gpu_loads_hashed", detail, advice)
 }
 
 /// Compares the pinned bytes with the huge pages of the whole machine, since the kernel would take seconds to count those of the process.

@@ -36,7 +36,7 @@ pub(super) async fn findings(
     found.extend(stored_work(state).await);
     found.extend(super::loss_checks::findings(state));
     found.extend(super::redis_checks::findings(state));
-    found.extend(super::gpu_checks::findings(gpus));
+    found.extend(super::gpu_checks::findings(gpus, state.settings.hardware()));
     for warning in state.certificates.warnings(state.clock.unix()) {
         found.push(of_warning("certificates", warning.code, &warning));
     }

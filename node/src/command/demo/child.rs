@@ -133,9 +133,11 @@ impl DemoNode {
             .arg(file("data"))
             .args(["--set", &format!("node.name={name}")])
             .args(all.flat_map(|setting| ["--set", setting]));
-        if let Some(model) = model {
-            command.arg("--model").arg(model);
-        }
+        command.arg("--model");
+        match model {
+            Some(model) => command.arg(model),
+            None => command.arg(ultrakv_config::ModelSettings::BUILT_IN),
+        };
         if seeds.is_empty() {
             command.arg("--found");
         } else {

@@ -159,11 +159,11 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     let stopwatch = call.state.clock.stopwatch();
     let parameters: Parameters = call.parameters()?;
     let model = semantic::model_name(&call).filter(|_| parameters.semantic);
-    let name = name(measure, &parameters, model);
+    let name = name(measure, &parameters, model, call.caller.identity.person());
     let store = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
-    let known = match call.cache {
-        CacheControl::Normal => store.find(&name).await.ok().flatten(),
-        CacheControl::NoCache | CacheControl::NoStore => None,
+    let known = match call.cache.reads() {
+        true => store.find(&name).await.ok().flatten(),
+        false => None,
     };
     let cache_hit = known.is_some();
     let mut result = match known {
@@ -301,7 +301,12 @@ fn compare(text: &Text, others: &[String], options: &Options) -> Result<Value, A
 }
 
 /// Returns the cache key, which is the same for equal requests.
-fn name(measure: Measure, parameters: &Parameters, model: Option<&str>) -> String {
+fn name(
+    measure: Measure,
+    parameters: &Parameters,
+    model: Option<&str>,
+    person: Option<&str>,
+) -> String {
     let Parameters {
         text,
         other,
@@ -324,7 +329,8 @@ fn name(measure: Measure, parameters: &Parameters, model: Option<&str>) -> Strin
         others,
         threshold,
         language,
-        model
+        model,
+        person
     ])
     .to_string();
     format!("analysis/{}", blake3::hash(canonical.as_bytes()).to_hex())

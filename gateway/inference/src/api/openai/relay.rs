@@ -25,7 +25,7 @@ use super::rewrite::Rewriter;
 use super::stored::Ids;
 use super::warming::Warming;
 use crate::api::fields::Fields;
-use crate::api::request_head::{accepts_stale, cache_control};
+use crate::api::request_head::cache_control;
 use crate::backend::{Api, BodyKind, Keep, Object, RawRequest, events_of};
 use crate::process::{
     CacheControl, CacheUse, Extension, Piece, ProcessError, ProcessRequest, ProcessStream,
@@ -109,7 +109,6 @@ pub(super) async fn relay(
 /// What a request's headers ask of this node.
 pub(super) struct ClientHead {
     cache: CacheControl,
-    accepts_stale: bool,
     has_timeout: bool,
 }
 
@@ -148,7 +147,6 @@ impl ClientHead {
         }
         Ok(Self {
             cache: cache_control(headers),
-            accepts_stale: accepts_stale(headers),
             has_timeout: headers.contains_key(REQUEST_TIMEOUT),
         })
     }
@@ -162,12 +160,12 @@ impl ClientHead {
             Api::Completions => Route::Completion,
             _ => Route::Chat,
         };
-        let request = route.request(
-            Prompt::Text(String::new()),
-            sampling(raw),
-            cache_salt,
-            self.cache,
-        );
+        let cache = match self.cache {
+            CacheControl::MaxStale if !raw.is_repeatable() => CacheControl::Normal,
+            cache => cache,
+        };
+        let prompt = Prompt::Text(String::new());
+        let request = route.request(prompt, sampling(raw), cache_salt, cache);
         (route, request)
     }
 
@@ -185,10 +183,7 @@ impl ClientHead {
         let is_stream = raw.is_stream();
         let (route, request) = self.process_request(&raw, cache_salt);
         let mut rewriter = Rewriter::new(processor, route, &raw, ids);
-        let extension = Extension::Relay {
-            request: Box::new(raw),
-            accepts_stale: self.accepts_stale,
-        };
+        let extension = Extension::Relay(Box::new(raw));
         let problem = |error: ProcessError| error.problem(api.prompt());
         let stream = processor.open_extended(caller, request, extension, deadline);
         let mut stream = stream.await.map_err(problem)?;

@@ -1,7 +1,7 @@
 //! Responses that model servers store.
 //!
 //! A stored response stays on the server that made it. Its id gets a suffix that only this cluster can compute from the service,
-//! the server and the id, so every node finds the server, and no other service can use the response.
+//! the person, the server and the id, so every node finds the server, and no other party can use the response.
 
 use axum::extract::{Path, Request, State};
 use axum::response::Response;
@@ -21,7 +21,7 @@ const PREVIOUS: &str = "previous_response_id";
     params(("id" = String, Path, description = "The response's id.")),
     responses(
         (status = 200, description = "The response.", body = Object),
-        (status = 404, description = "This service has no such response."),
+        (status = 404, description = "The caller has no such response."),
     ))]
 pub(super) async fn retrieve(
     State(processor): State<Processor>,
@@ -53,12 +53,14 @@ pub(super) async fn retrieve(
         .await
 }
 
-/// A service's secret key for signing response ids. A signed id is bound to the service and to the server that stores the response.
+/// The secret key with which a service, or a person in it, signs response ids. A signed id also names the server that stores the response.
 pub(super) struct Ids([u8; 32]);
 
 impl Ids {
     fn new(processor: &Processor, caller: &Caller) -> Result<Self, Problem> {
-        let key = processor.service_key(&caller.service, b"\xffultrakv:response ids");
+        let person = caller.identity.person().unwrap_or_default();
+        let purpose = [&b"\xffultrakv:response ids"[..], person.as_bytes()].concat();
+        let key = processor.service_key(&caller.service, &purpose);
         key.map(Self).map_err(|error| error.problem("input"))
     }
 
@@ -132,7 +134,7 @@ impl Ids {
             .ok_or_else(|| {
                 Problem::not_found(
                     "response_not_found",
-                    "no model server has this response for this service",
+                    "no model server has this response for this caller",
                 )
                 .hint("send the whole conversation as `input`")
             })

@@ -70,7 +70,7 @@ pub(crate) struct BatchResult {
 
 /// Generates text for a batch of prompts.
 ///
-/// Identical requests in a batch are computed once. Results are in request order; a request that fails has a problem as its
+/// Identical reproducible requests are computed once. Results are in request order; a request that fails has a problem as its
 /// result and does not affect the others. A batch counts as one request against the client's rate limit, but each of its requests
 /// queues for a generation slot separately.
 #[utoipa::path(

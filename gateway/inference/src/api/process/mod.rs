@@ -1,6 +1,4 @@
 //! `POST /api/v1/kv-cache/process`: generates text from a prompt, as one JSON response or as server-sent events.
-//!
-//! As the original system documents, this route caches every response, whatever its sampling parameters.
 
 mod batch;
 mod request;
@@ -56,10 +54,10 @@ pub(crate) struct TokenEvent {
 
 /// Generates text from a prompt.
 ///
-/// The longest prompt prefix that the caller's service has cached is not computed again. The whole response is cached too, at any
-/// temperature: `Cache-Control: no-cache` recomputes it, and `Cache-Control: no-store` also prevents storing the response and its
-/// blocks. Identical concurrent requests are computed once. A generation stops when its client disconnects, unless another client
-/// is waiting for the same response.
+/// The longest prompt prefix that the caller's service has cached is not computed again. The whole response is cached too at
+/// temperature 0, with a seed, or with `Cache-Control: max-stale`, and identical concurrent requests are then computed once.
+/// `Cache-Control: no-cache` recomputes it, and `Cache-Control: no-store` also prevents storing the response and its blocks. A
+/// generation stops when its client disconnects, unless another client is waiting for the same response.
 ///
 /// With `continues: true`, the text is appended to the conversation with the same `session_id`, including earlier responses. The
 /// client sends only the new message, and only that message is computed.

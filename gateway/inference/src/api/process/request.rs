@@ -73,8 +73,7 @@ pub(crate) struct ProcessBody {
     /// The maximum number of tokens to generate.
     #[schema(minimum = 1, maximum = 10_000, default = 100)]
     max_length: Option<u32>,
-    /// Sampling temperature; 0 is greedy. Every response is cached, even above 0 and without a seed. Send
-    /// `Cache-Control: no-cache` or `no-store` to recompute it.
+    /// Sampling temperature; 0 is greedy. Above 0 and without a seed, each request gets a new response.
     #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
     temperature: Option<f64>,
     /// The conversation's id. It is echoed, and is part of the response cache key, so sessions never share responses. A service's

@@ -289,12 +289,11 @@ impl<'a> Dispatch<'a> {
             // The request's own fault. 401, 403, 404 and 408 count as the server's, so another is tried.
             (400 | 402 | 405..=407 | 409..=499, _) => return Err(Failure::Rejected(rejection)),
             _ => {
-                let reason = rejection.message();
+                // The server's message is not logged, since it may quote the prompt.
                 tracing::warn!(
                     code = "model_server_failed",
                     server = server.name,
                     status,
-                    reason,
                     "a model server failed"
                 );
                 self.is_transient |= status >= 500;

@@ -15,6 +15,7 @@ use super::api::Api;
 use super::keep::{CacheUsage, Keep};
 use super::novelty::Position;
 use super::object::{Edit, json_text};
+use super::privacy::SAVE;
 use super::prompt::Part;
 use super::{Servers, UpstreamRequest};
 use crate::process::ModelOutput;
@@ -44,6 +45,12 @@ impl fmt::Debug for Explanation {
 }
 
 impl Servers {
+    /// Whether engines of this fleet are known to look up prompts in the cluster.
+    pub(super) fn has_connectors(&self, cluster: &ClusterHandle, model: &str) -> bool {
+        let is_ours = |name: &str| name == model || self.fleet.lists(name);
+        cluster.prompts().is_looked_up(is_ours)
+    }
+
     /// Compares a prompt with its tenant's earlier ones, and issues a ticket if a connector may take it.
     pub(super) fn explain(
         &self,
@@ -62,9 +69,7 @@ impl Servers {
             true => self.routing.texts.compare(seed, parts),
             false => Default::default(),
         };
-        let has_connectors = cluster
-            .prompts()
-            .is_looked_up(|model| model == raw.model || self.fleet.lists(model));
+        let has_connectors = self.has_connectors(cluster, &raw.model);
         // Without salts the tenants share blocks, and a reason would tell of the others' prompts. A server that takes no salt may also
         // refuse the ticket's field.
         let keep = raw
@@ -75,7 +80,7 @@ impl Servers {
         // An encoder connector's lookups are not among those, and vLLM takes the field even without a connector.
         let wants_memory = raw.keep.as_ref().is_some_and(|it| it.is_in_memory);
         let is_in_memory =
-            keep.is_in_memory || wants_memory && self.fleet.is_served_by_vllm(&raw.model);
+            keep.is_in_memory || wants_memory && self.fleet.owners(&raw.model).iter().eq(["vllm"]);
         let needs_ticket = keep.seconds().is_some() || explains && self.salted && has_connectors;
         Some(Explanation {
             api: raw.api,
@@ -106,7 +111,7 @@ impl Explanation {
             params.push(("ultrakv_keep", None));
         }
         if self.forbids_save {
-            params.push(("ultrakv_save", json_text(false)));
+            params.push((SAVE, json_text(false)));
         }
         if let Some(awaited) = &self.awaited {
             params.push(("ultrakv_ticket", json_text(&awaited.ticket)));

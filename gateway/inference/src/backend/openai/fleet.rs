@@ -624,13 +624,10 @@ impl Fleet {
             .any(|it| it.listing().find(model).is_some())
     }
 
-    /// Whether a model is listed, and only by vLLM.
-    pub(super) fn is_served_by_vllm(&self, model: &str) -> bool {
-        let servers = self.servers.load();
-        let is_vllm =
-            |server: &Arc<Server>| Some(server.listing().find_served(model)?.owner == "vllm");
-        let mut listed = servers.iter().filter_map(is_vllm).peekable();
-        listed.peek().is_some() && listed.all(|is_vllm| is_vllm)
+    /// The engines that list a model, by the names that they give themselves.
+    pub(super) fn owners(&self, model: &str) -> BTreeSet<String> {
+        let owner = |server: &Arc<Server>| Some(server.listing().find_served(model)?.owner.clone());
+        self.servers.load().iter().filter_map(owner).collect()
     }
 
     /// The servers that take new requests for a model. Some servers list no models, and some accept names that they do not list.

@@ -16,11 +16,13 @@ mod health;
 mod keep;
 mod listing;
 mod manage;
+mod media;
 mod novelty;
 mod object;
 mod pattern;
 mod peers;
 mod prefix;
+mod privacy;
 mod probe;
 mod progress;
 mod prompt;
@@ -181,6 +183,8 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) is_reproducible: bool,
     /// Whether a copy of the response is wanted for the cache.
     pub(crate) is_kept: bool,
+    /// Whether the engine may save the prompt.
+    pub(crate) may_store: bool,
 }
 
 /// Progress of a request to the model servers.
@@ -315,6 +319,7 @@ impl Servers {
         mut request: UpstreamRequest<'_>,
         sink: &mut dyn Sink,
     ) -> Result<Completed, Failure> {
+        let forbids_save = self.protect(&mut request).map_err(Failure::Error)?;
         let form = request.form;
         let is_kept = request.is_kept;
         let salt = self.salted.then_some(request.salt);
@@ -329,6 +334,9 @@ impl Servers {
             .as_ref()
             .map(|it| it.transfer_params())
             .unwrap_or_default();
+        if forbids_save {
+            request.raw.forbid_save();
+        }
         let prefilled = match job.prefill_request(&request.raw) {
             Some(prefill) => Box::pin(handover::prefill(&job, prefill, salt, sink)).await,
             None => None,

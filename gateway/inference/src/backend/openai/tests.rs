@@ -177,6 +177,7 @@ async fn generate(
         tenant: None,
         is_reproducible: sampling.is_reproducible(),
         is_kept: false,
+        may_store: true,
     };
     let mut streamed = Received(String::new(), script);
     script.received.send_replace(0);

@@ -1,16 +1,18 @@
 //! The checks of the blocks that a GPU loads from this node.
 //!
-//! A block that has been hashed in full in this process has a sample. Any other is hashed while the GPU copies it, and sampled before
-//! that. Either sample must still match once the copy has ended, since only then can no write to the pages reach the engine any more.
+//! With ECC memory, a block that has been hashed in full in this process has a sample. Any other is hashed while the GPU copies it, and
+//! sampled before that. Either sample must still match once the copy has ended, since only then can no write to the pages reach the
+//! engine any more.
 
-use tokio::task::JoinHandle;
 use ultrakv_actors::BlockLease;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::BlockKey;
 use ultrakv_cache::internal::Sample;
+use ultrakv_gpu::Uuid;
 
 use crate::KvState;
 use crate::blocks::verify;
+use crate::load_hashes::LoadHash;
 
 /// A block that a GPU is about to copy.
 pub(super) struct LocalBlock {
@@ -22,8 +24,7 @@ pub(super) struct LocalBlock {
 
 enum Expected {
     Sample(Sample),
-    /// The task that hashes the block, and returns its sample if it is intact.
-    Hashing(JoinHandle<Option<Sample>>),
+    Hashing(LoadHash),
 }
 
 /// The checks of one window.
@@ -34,9 +35,9 @@ impl Checks {
     pub(super) async fn begin(
         state: &KvState,
         blocks: Vec<LocalBlock>,
+        gpu: Uuid,
         deadline: Deadline,
     ) -> Self {
-        let settings = state.settings.hardware();
         let mut samples = Vec::new();
         if let Some(verifier) = &state.background_verifier
             && let Ok(known) = state
@@ -46,16 +47,13 @@ impl Checks {
                 .await
         {
             verifier.wake();
-            if settings.verify_in_background {
-                return Self(Vec::new());
-            }
             samples = known;
         }
         samples.resize(blocks.len(), None);
         let begin = |(block, sample): (LocalBlock, Option<Sample>)| {
             let expected = match sample {
                 Some(sample) => Expected::Sample(sample),
-                None => Expected::Hashing(tokio::spawn(hash(block.key, block.lease.clone()))),
+                None => Expected::Hashing(state.load_hashes.begin(block.key, &block.lease, gpu)),
             };
             (block, expected)
         };
@@ -67,15 +65,15 @@ impl Checks {
         for (block, expected) in self.0 {
             let expected = match expected {
                 Expected::Sample(sample) => Some(sample),
-                Expected::Hashing(task) => task.await.ok().flatten(),
+                Expected::Hashing(LoadHash::Borrowed(hashing)) => hashing.await,
+                Expected::Hashing(LoadHash::Own(hashing)) => match hashing.await {
+                    None => return Some(block),
+                    sample => sample,
+                },
             };
-            let is_intact = match expected {
-                None => false,
-                // A block that has moved since it was leased has a new sample, so the full hash has the last word.
-                Some(sample) => {
-                    sample == block.lease.sample() || verify(&block.key, &block.lease, |_| {}).await
-                }
-            };
+            // A block that has moved since it was leased has a new sample, so the full hash has the last word.
+            let is_intact = expected == Some(block.lease.sample())
+                || verify(&block.key, &block.lease, |_| {}).await;
             if !is_intact {
                 return Some(block);
             }
@@ -90,9 +88,4 @@ fn names(blocks: &[LocalBlock]) -> Vec<(BlockKey, u64)> {
         .iter()
         .map(|block| (block.key, block.lease.header.checksum))
         .collect()
-}
-
-async fn hash(key: BlockKey, lease: BlockLease) -> Option<Sample> {
-    let sample = lease.sample();
-    verify(&key, &lease, |_| {}).await.then_some(sample)
 }

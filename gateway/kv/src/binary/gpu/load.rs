@@ -210,7 +210,7 @@ impl Load {
             }
         }
         let gpu = &self.region.gpu;
-        let checks = Checks::begin(&self.state, local, self.deadline);
+        let checks = Checks::begin(&self.state, local, gpu.info().uuid, self.deadline);
         let (uploaded, decoded, checks) =
             join3(gpu.upload(raw, raw_pages), gpu.decode_all(encoded), checks).await;
         uploaded.and(decoded).map_err(failed)?;

@@ -40,6 +40,8 @@ pub(super) struct Request {
     pub(super) path: String,
     pub(super) query: Vec<(String, String)>,
     pub(super) body: Option<Value>,
+    /// Whether the text of an earlier, equal request will do.
+    pub(super) accepts_stale: bool,
 }
 
 /// A service's HTTP response.
@@ -60,6 +62,7 @@ impl Request {
             path: path.to_owned(),
             query: Vec::new(),
             body: None,
+            accepts_stale: false,
         }
     }
 
@@ -166,6 +169,7 @@ impl ServiceClient {
             path,
             query,
             body,
+            accepts_stale,
         } = request;
         let doing = format!("sending {method} {path} to {service} at {name}");
         let url = format!("http://{address}{path}");
@@ -180,6 +184,9 @@ impl ServiceClient {
             .timeout(REQUEST_TIMEOUT);
         if let Some(body) = body {
             sent = sent.json(body);
+        }
+        if *accepts_stale {
+            sent = sent.header("cache-control", "max-stale");
         }
         let to_failure = |error: reqwest::Error| Failure::caused(&doing, &error);
         let stopwatch = self.clock.stopwatch();

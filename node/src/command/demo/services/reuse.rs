@@ -90,7 +90,7 @@ pub(super) async fn run(
     for (number, writer) in WRITERS.iter().enumerate() {
         let service = writer.service;
         progress.step(&format!(
-            "sending {service} the same request twice, then a different one"
+            "sending {service} the same request twice with `max-stale`, then a different one"
         ));
         let first = writer.measure(client, 0, subject).await?;
         progress.request_done();
@@ -118,7 +118,8 @@ impl Writer {
         at: usize,
         subject: &str,
     ) -> Result<CacheSample, Failure> {
-        let request = Request::post(self.path, (self.body)(subject));
+        let mut request = Request::post(self.path, (self.body)(subject));
+        request.accepts_stale = true;
         let response = client.send(at, self.service, &request).await?;
         let milliseconds = response.elapsed.as_secs_f64() * 1_000.0;
         match response.body.get("task_id").and_then(Value::as_str) {

@@ -136,6 +136,7 @@ impl Route {
             path,
             query,
             body: self.body.clone(),
+            accepts_stale: false,
         }
     }
 }
