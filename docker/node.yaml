@@ -62,7 +62,7 @@ services:
       ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
       ULTRAKV_SERVICE_DOORS__OPEN: "true"
       ULTRAKV_SERVICE_DOORS__HOST: 0.0.0.0
-      # The services write nothing without a model: set this in the shell, or name one in the settings file.
+      # The services write nothing without a model: set this in the shell.
       ULTRAKV_MODEL__FOLDER:
       # UltraKV at info, libraries at warn, and the cache outcome of each response.
       ULTRAKV_LOG__LEVEL: warn,openraft=off,ultrakv=info,ultrakv_gateway::process=debug

@@ -30,7 +30,7 @@ settings:
 # The label of a pod that has its `cluster.zone`, unless `settings` or `env` has one. Kubernetes 1.35 and later copy this one from the machine.
 zoneLabel: topology.kubernetes.io/zone
 
-# Also serve the six business services, on ports 8000 to 8005.
+# Also serve the six business services, on ports 8000 to 8005. They write nothing until `settings.model` names a model.
 businessServices: false
 
 # The memory limit sets the cache's budget and buffers. Kubernetes requests as much as the limit.

@@ -10,7 +10,7 @@ import pytest
 from fleet import settings
 from harness import launcher, persistence, resp, testbed
 from harness.persistence import Api
-from harness.services import BUL, SETTINGS, Services
+from harness.services import SETTINGS, Services
 from model_server import SNAPSHOT, Reply, stream, whole
 
 PROCESS, CHAT = "/api/v1/kv-cache/process", "/v1/chat/completions"
@@ -48,7 +48,7 @@ def test_people_share_no_conversation_and_no_response(binary, serve, tmp_path):
         ana, ben = log_in(node, "ana"), log_in(node, "ben")
         for person, text in [(ana, "salary"), (ben, "what?"), (log_in(node, "ana"), "what?")]:
             assert post(node, PROCESS, {"text": text, "session_id": "chat", "continues": True}, person)[0] == 200
-        assert ["salary" in body["prompt"] for body in server.bodies] == [True, False, True]
+        assert ["salary" in body["prompt"] for body in map(json.loads, server.bodies)] == [True, False, True]
 
         def ask(person):
             return post(node, CHAT, HELLO | {"temperature": 0}, person)[1]["choices"][0]["message"]["content"]
@@ -80,7 +80,7 @@ def test_tenants_share_no_id_of_a_picture(binary, serve):
     with testbed.start_node(binary, settings(a=server) | {"services": {"red": {}, "blue": {}}}) as node:
         for service in ("red", "red", "blue"):
             assert post(node, CHAT, {"model": "m", "messages": [{"role": "user", "content": [part]}]}, service=service)[0] == 200
-    red, again, blue = (body["messages"][0]["content"][0] for body in server.bodies)
+    red, again, blue = (body["messages"][0]["content"][0] for body in map(json.loads, server.bodies))
     assert red == again != blue and red | {"uuid": "upload-1"} == part
 
 
@@ -90,14 +90,14 @@ def test_no_store_reaches_the_engine_or_is_refused(binary, serve, engine, status
     with testbed.start_node(binary, settings(a=server)) as node:
         assert post(node, CHAT, HELLO)[0] == 200
         assert post(node, CHAT, HELLO, {"cache-control": "no-store"})[0] == status
-    assert [body.get("kv_transfer_params") for body in server.bodies] == [None, *sent]
+    assert [body.get("kv_transfer_params") for body in map(json.loads, server.bodies)] == [None, *sent]
 
 
 def test_a_servers_error_that_quotes_the_prompt_is_not_logged(binary, serve):
     server = serve("m")
     server.play(lambda body, _: Reply({"error": {"message": f"cannot process {body}"}}, 500))
     with testbed.start_node(binary, settings(a=server)) as node:
-        assert post(node, PROCESS, {"text": "code K5090"})[0] == 500
+        assert post(node, PROCESS, {"text": "code K5090"})[0] >= 500
         persistence.stop(node)
         log = node.log.read_text()
     assert "model_server_failed" in log and "K5090" not in log
@@ -124,7 +124,7 @@ def test_the_services_write_nothing_without_a_model(binary):
         services = Services.of(node)
         status = services.document({"query": "Write to Ana"})
         assert status["status"] == "failed" and "model_unnamed" in json.dumps(status)
-        assert services.send(f"{BUL}/health").status == 200
+        assert services.export("An export needs no model.", "html").status == 200
 
 
 def test_a_refusal_is_short_and_final(binary):

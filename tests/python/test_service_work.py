@@ -99,7 +99,7 @@ def test_clearing_keeps_the_work_or_reports_it(binary, model, computed):
 
         deleted = services.json(f"{CLEAR}/all", {})["deleted_work"]
         assert {name: {kind: count for kind, count in counts.items() if count} for name, counts in deleted.items()} == {
-            "bul": {"tasks": 5, "references": 1},
+            "bul": {"tasks": 6, "references": 1},
             "business_agents": {"workflows": 1},
             "content_redundancy": {"corpus_documents": 1},
             "export_ia": {"tasks": 1},

@@ -139,8 +139,9 @@ def test_a_file_follows_the_language_and_the_form_of_its_order(services, model):
 def test_no_cache_writes_a_new_draft(services, model):
     model.play(*(writes(f"Draft {number}.") for number in range(4)))
     order, inputs, fresh = {"query": "Plan a fair"}, plan(), {"cache_control": "no-cache"}
-    texts = [services.document(order, **headers)["result"]["content"] for headers in ({}, {}, fresh)]
-    texts += [services.json(AGENT, inputs, **headers)["result"] for headers in ({}, {}, fresh)]
+    stale = {"cache_control": "max-stale"}
+    texts = [services.document(order, **headers)["result"]["content"] for headers in (stale, stale, fresh)]
+    texts += [services.json(AGENT, inputs, **headers)["result"] for headers in (stale, stale, fresh)]
     assert texts == [f"Draft {number}." for number in (0, 0, 1, 2, 2, 3)]
 
 
@@ -181,7 +182,7 @@ def test_the_monitor_shows_each_service(binary, model):
     model.play(writes("Done."))
     with testbed.start_node(binary, SETTINGS, arguments=["--model", model.url]) as node:
         services = Services.of(node)
-        assert [services.document({"query": "Plan a shop"})["status"] for _ in range(2)] == ["completed"] * 2
+        assert [services.document({"query": "Plan a shop"}, cache_control="max-stale")["status"] for _ in range(2)] == ["completed"] * 2
         assert services.send(f"{BUL}/query", {}).status == 400
         command = [binary, "monitor", "--verbose", "--count", "1", "--admin", f"http://{node.admin}"]
         expected = r"service bul \| \d+ requests, 1 errors \| mean .* \| 11 tokens saved \| tasks 0 open, 2 done, 0 failed"

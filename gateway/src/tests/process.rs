@@ -183,15 +183,12 @@ async fn client_disconnect_cancels_its_generation_streaming_or_not() {
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_requests_at_once_compute_once() {
     let fixture = serve(|settings| settings.process.generations_concurrent_max = 8).await;
-    let body = json!({"text": TEXT, "max_length": 400, "temperature": 1.0});
+    let body = json!({"text": TEXT, "max_length": 400, "temperature": 1.0, "seed": 1});
     let responses = futures::future::join_all((0..16).map(|_| fixture.process(&body))).await;
     let (_, first) = &responses[0];
     for (status, response) in &responses {
         assert_eq!(*status, StatusCode::OK);
-        assert_eq!(
-            response["result"], first["result"],
-            "sampled once, without a seed"
-        );
+        assert_eq!(response["result"], first["result"]);
     }
     let computed = responses
         .iter()

@@ -94,13 +94,15 @@ pub struct Payer {
 }
 
 impl Caller {
-    /// The payer for work that continues after this request; `None` if the caller has no token quota.
+    /// The payer for work that continues after this request; `None` unless the caller has a token quota or is a person, whose
+    /// cached responses are their own.
     #[must_use]
     pub fn payer(&self) -> Option<Payer> {
         let quotas = self.scopes.quotas().iter();
         let quotas = quotas.filter(|quota| quota.measure == Measure::Tokens);
         let quotas: Vec<String> = quotas.map(ToString::to_string).collect();
-        (!quotas.is_empty()).then(|| Payer {
+        let is_needed = !quotas.is_empty() || self.identity.person().is_some();
+        is_needed.then(|| Payer {
             identity: self.identity.as_str().to_owned(),
             quotas,
         })
@@ -180,6 +182,10 @@ mod tests {
             Caller::itself("bul").scopes.on("bul")
         );
         assert_eq!(Caller::itself("bul").payer(), None);
+        let mut ana = Caller::itself("bul");
+        ana.identity = Identity::user("ana");
+        let later = Caller::paid_by("bul", ana.payer().as_ref());
+        assert_eq!(later.identity, ana.identity);
         assert_eq!(Caller::paid_by("bul", None), Caller::itself("bul"));
     }
 }

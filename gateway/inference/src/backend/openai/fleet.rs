@@ -626,7 +626,12 @@ impl Fleet {
 
     /// The engines that list a model, by the names that they give themselves.
     pub(super) fn owners(&self, model: &str) -> BTreeSet<String> {
-        let owner = |server: &Arc<Server>| Some(server.listing().find_served(model)?.owner.clone());
+        let is_listed = self.lists(model);
+        let owner = |server: &Arc<Server>| {
+            let listing = server.listing();
+            let served = listing.find_served(model)?;
+            (!is_listed || listing.find(model).is_some()).then(|| served.owner.clone())
+        };
         self.servers.load().iter().filter_map(owner).collect()
     }
 

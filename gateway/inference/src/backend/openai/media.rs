@@ -20,7 +20,8 @@ const DEPTH_MAX: usize = 8;
 /// # Errors
 /// If an object that may hold an id is ambiguous, because the server might read what was not replaced.
 pub(super) fn bind_ids(body: &mut Object, salt: &str) -> serde_json::Result<()> {
-    if !may_have_id(body.text()) {
+    // A form with a recording has no fields.
+    if body.fields().next().is_none() || !may_have_id(body.text()) {
         return Ok(());
     }
     let key = blake3::derive_key("ultrakv 2027 ids of media", salt.as_bytes());
@@ -98,5 +99,7 @@ mod tests {
         assert_eq!(bind(json, "red").unwrap(), json);
         let twice = r#"{"messages": [{"content": [{"uuid": null, "uuid": "1"}]}]}"#;
         assert!(bind(twice, "red").is_err());
+        let mut form = Object::without_fields(r#"--a name="uuid""#.into());
+        assert!(bind_ids(&mut form, "red").is_ok());
     }
 }
