@@ -122,7 +122,7 @@ impl Budget {
             _ => 0,
         };
         let others = reply.held_bytes() - last;
-        // Such a reply never fits, so it must not be told to wait for memory.
+        // Such a reply never fits, so its error must not suggest a retry.
         if matches!(reply, Reply::Array(_)) {
             refuse_beyond_limit(others)?;
         }

@@ -1,7 +1,7 @@
 //! The `generate` action: generates text with the model, through the cache.
 //!
 //! The service's reference documents and `system` text precede the route's `prompt`, so that different requests share their K/V
-//! blocks. As with `process`, every response is cached for the service.
+//! blocks. As with `process`, a reproducible response is cached.
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;

@@ -11,10 +11,10 @@ use crate::process::{Fault, ProcessError};
 pub(super) const SAVE: &str = "ultrakv_save";
 
 impl Servers {
-    /// Binds the ids of a request's media to its salt. Returns whether its engine's connector must be told to save nothing.
+    /// Binds the ids of a request's media to its salt. Returns whether its engine's connector must get `ultrakv_save: false`.
     ///
     /// # Errors
-    /// If the ids are ambiguous, or the prompt must not be stored and a server of its model cannot be told so.
+    /// If the ids are ambiguous, or the prompt must not be stored and a server of its model would save it.
     pub(super) fn protect(&self, request: &mut UpstreamRequest<'_>) -> Result<bool, ProcessError> {
         let raw = &mut request.raw;
         media::bind_ids(&mut raw.body, request.salt).map_err(|error| ProcessError::Unsuitable {
@@ -43,7 +43,7 @@ impl Servers {
 }
 
 impl RawRequest {
-    /// Tells the engine's connector to save nothing.
+    /// Adds the parameter with which the engine's connector saves nothing.
     pub(super) fn forbid_save(&mut self) {
         self.transfer_params.retain(|(name, _)| *name != SAVE);
         self.transfer_params.push((SAVE, json_text(false)));
