@@ -35,7 +35,7 @@ use ultrakv_wire::Incarnation;
 use self::moves::Moves;
 use super::Shared;
 use super::cut::Cuts;
-use super::log::Patience;
+use super::log::WaiterKind;
 use super::pace::Pace;
 use super::replicas::Replicas;
 use super::replication_message::ReplicationMessage;
@@ -427,7 +427,7 @@ impl EntryShard {
                 let shared = Arc::clone(&self.shared);
                 log.after_write(
                     position,
-                    Patience::Follower,
+                    WaiterKind::Follower,
                     Box::new(move || shared.post(to.node, &later)),
                 );
             }

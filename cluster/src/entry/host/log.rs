@@ -27,7 +27,7 @@ use ultrakv_cluster_protocol::replica::{LogImage, LogRecord, Record};
 use ultrakv_wire::NodeId;
 
 use self::namespaces::{Filter, Namespace, Namespaces};
-pub(super) use self::waiters::Patience;
+pub(super) use self::waiters::WaiterKind;
 use self::waiters::Waiters;
 use super::EntryHost;
 use crate::storage::Marker;

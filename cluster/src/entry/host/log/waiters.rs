@@ -20,7 +20,7 @@ const REPLY_STALLS_MAX: u32 = 10;
 
 /// Who waits for a write.
 #[derive(Clone, Copy)]
-pub(in crate::entry::host) enum Patience {
+pub(in crate::entry::host) enum WaiterKind {
     /// It waits for no stalled write, because an owner removes a follower that is silent for a second.
     Follower,
     Client,
@@ -37,7 +37,7 @@ pub(super) struct Waiters {
 #[derive(Default)]
 struct Queue {
     /// Each with the position that it waits for. The limits on requests in flight bound them.
-    waiting: Vec<(u64, Patience, Waiter)>,
+    waiting: Vec<(u64, WaiterKind, Waiter)>,
     is_writing: bool,
     /// The intervals for which the running write has stalled. While the log lags, that of the last write counts too.
     stalls: u32,
@@ -51,10 +51,10 @@ impl EntryLog {
         position > self.written.load(Ordering::SeqCst) && !self.status().is_failing
     }
 
-    fn is_exhausted(&self, patience: Patience, stalls: u32) -> bool {
-        match patience {
-            Patience::Client if !self.is_lagging() => stalls >= REPLY_STALLS_MAX,
-            Patience::Client | Patience::Follower => stalls > 0,
+    fn is_exhausted(&self, kind: WaiterKind, stalls: u32) -> bool {
+        match kind {
+            WaiterKind::Client if !self.is_lagging() => stalls >= REPLY_STALLS_MAX,
+            WaiterKind::Client | WaiterKind::Follower => stalls > 0,
         }
     }
 
@@ -62,18 +62,18 @@ impl EntryLog {
     pub(in crate::entry::host) fn after_write(
         self: &Arc<Self>,
         position: u64,
-        patience: Patience,
+        kind: WaiterKind,
         waiter: Waiter,
     ) {
         let mut queue = self.waiters.queue.lock();
         if !queue.is_writing && !self.is_lagging() {
             queue.stalls = 0;
         }
-        if self.is_exhausted(patience, queue.stalls) {
+        if self.is_exhausted(kind, queue.stalls) {
             drop(queue);
             return waiter();
         }
-        queue.waiting.push((position, patience, waiter));
+        queue.waiting.push((position, kind, waiter));
         let was_writing = std::mem::replace(&mut queue.is_writing, true);
         drop(queue);
         if !was_writing {
@@ -87,7 +87,7 @@ impl EntryLog {
     pub(in crate::entry) async fn await_write(self: &Arc<Self>, position: u64) {
         if self.holds_up(position) {
             let (sender, written) = oneshot::channel::<()>();
-            self.after_write(position, Patience::Client, Box::new(move || drop(sender)));
+            self.after_write(position, WaiterKind::Client, Box::new(move || drop(sender)));
             let _closed = written.await;
         }
     }
@@ -130,9 +130,8 @@ impl EntryLog {
                 if queue.writes == write {
                     queue.stalls += 1;
                     let stalls = queue.stalls;
-                    let is_exhausted = |(_, patience, _): &mut (_, Patience, _)| {
-                        self.is_exhausted(*patience, stalls)
-                    };
+                    let is_exhausted =
+                        |(_, kind, _): &mut (_, WaiterKind, _)| self.is_exhausted(*kind, stalls);
                     let released = Vec::from_iter(queue.waiting.extract_if(.., is_exhausted));
                     drop(queue);
                     released.into_iter().for_each(|(.., waiter)| waiter());
