@@ -141,7 +141,7 @@ pub use shard::{
 pub use simulation::{NotStored, Simulation};
 pub use time::Now;
 pub use tips::{Tip, Tips};
-pub use user::{UserId, UserKeys, UserMark};
+pub use user::{SALT_BYTES_MAX, UserId, UserKeys, UserMark};
 
 #[doc(hidden)]
 #[deprecated = "earlier names; use the current ones"]

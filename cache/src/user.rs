@@ -5,6 +5,9 @@
 
 use crate::key::{BlockKey, EffectiveDomain};
 
+/// The longest salt of any request, and of an erasure.
+pub const SALT_BYTES_MAX: usize = 1_024;
+
 const CONTEXT_USER: &str = "UltraKV 2026-12 user v1";
 const CONTEXT_MARK: &str = "UltraKV 2026-12 user mark v1";
 const MARK_OFFSET: usize = 16;

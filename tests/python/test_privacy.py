@@ -1,5 +1,6 @@
 """On default settings, no party gets another's data, no answer is replayed wrongly, and logs have no prompts or passwords."""
 
+import contextlib
 import itertools
 import json
 import pathlib
@@ -12,6 +13,7 @@ from harness import launcher, persistence, resp, testbed
 from harness.persistence import Api
 from harness.services import SETTINGS, Services
 from model_server import SNAPSHOT, Reply, stream, whole
+from ultrakv import RequestError
 
 PROCESS, CHAT = "/api/v1/kv-cache/process", "/v1/chat/completions"
 HELLO = {"model": "m", "messages": [{"role": "user", "content": "hello"}]}
@@ -91,6 +93,45 @@ def test_no_store_reaches_the_engine_or_is_refused(binary, serve, engine, status
         assert post(node, CHAT, HELLO)[0] == 200
         assert post(node, CHAT, HELLO, {"cache-control": "no-store"})[0] == status
     assert [body.get("kv_transfer_params") for body in map(json.loads, server.bodies)] == [None, *sent]
+
+
+@pytest.mark.parametrize(("engine", "status"), [("vllm", 400), ("sglang", 400), ("llamacpp", 200)])
+def test_no_store_is_refused_for_embeddings_that_an_engine_could_save(binary, serve, engine, status):
+    server, request = serve("m", owned_by=engine), {"model": "m", "input": "a"}
+    server.play(Reply({"data": []}))
+    with testbed.start_node(binary, settings(a=server)) as node:
+        assert post(node, "/v1/embeddings", request)[0] == 200
+        assert post(node, "/v1/embeddings", request, {"cache-control": "no-store"})[0] == status
+
+
+def test_no_name_of_an_engines_pages_transfers_or_sessions_passes(binary, serve):
+    server = serve("m")
+    with testbed.start_node(binary, settings(a=server)) as node:
+        pages = {"ultrakv_ttl": 1, "do_remote_prefill": True, "remote_block_ids": [1]}
+        for field, value in {"kv_transfer_params": pages, "ec_transfer_params": {"a": 1}, "session_params": {"id": "a"}}.items():
+            status, problem = post(node, CHAT, HELLO | {field: value})
+            assert (status, problem["error"]["param"]) == (400, field)
+        request = HELLO | {"rid": "a", "bootstrap_room": 7, "kv_transfer_params": {"ultrakv_ttl": 1}}
+        assert post(node, CHAT, request, {"x-override-rid": "a"})[0] == 200
+    (body,) = map(json.loads, server.bodies)
+    assert body["kv_transfer_params"]["ultrakv_ttl"] == 1 and not body.keys() & {"rid", "bootstrap_room"}
+
+
+@pytest.mark.parametrize(("length", "is_accepted"), [(1024, True), (1025, False)])
+def test_every_salt_has_one_limit(node, connect, length, is_accepted):
+    def stores(cache):
+        with contextlib.suppress(RequestError):
+            return cache.store(testbed.chain(1), [b"a"]) == 1
+        return False
+
+    salt, client = "s" * length, connect(node)
+    statuses = [
+        post(node, PROCESS, {"text": "a", "max_length": 1, "cache_salt": salt})[0],
+        post(node, "/api/v1/kv-cache/erase", {"cache_salt": salt})[0],
+        Api(node).call("PUT", "/v1/kv/blocks/a", b"a", {"x-ultrakv-salt": salt})[0],
+    ]
+    assert [status < 400 for status in statuses] == [is_accepted] * 3
+    assert stores(client.namespace("m", salt=salt)) == stores(client.namespace("m").for_user(salt)) == is_accepted
 
 
 def test_a_servers_error_that_quotes_the_prompt_is_not_logged(binary, serve):

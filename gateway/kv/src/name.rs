@@ -6,6 +6,7 @@
 use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
 use ultrakv_actors::Domain;
+use ultrakv_cache::SALT_BYTES_MAX;
 use ultrakv_cache::{BlockAddress, BlockKey, opaque_key};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::problem::Problem;
@@ -14,9 +15,6 @@ use crate::KvState;
 
 /// The length limit of a block's or entry's name, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 512;
-
-/// The length limit of the salt in the `x-ultrakv-salt` header, in bytes.
-pub(crate) const SALT_BYTES_MAX: usize = 256;
 
 /// The header that separates key spaces within a service: equal names under different salts are different blocks.
 const SALT: &str = "x-ultrakv-salt";

@@ -7,7 +7,7 @@ use ultrakv_actors::Domain;
 use ultrakv_cache::{BlockKey, PinOutcome};
 use ultrakv_config::DEFAULT_SERVICE;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::extract::Json;
+use ultrakv_gateway_core::extract::{self, Json};
 use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_kv::name;
@@ -77,6 +77,7 @@ impl PinBody {
                 .param("keys"));
         }
         let service = self.service.as_deref().unwrap_or(DEFAULT_SERVICE);
+        extract::check_salt(self.salt.as_deref().unwrap_or_default(), "salt")?;
         let domain = state.cluster.domain(service, self.salt.as_deref());
         let domain = domain.map_err(|unknown| {
             Problem::not_found(unknown.code(), unknown.to_string())

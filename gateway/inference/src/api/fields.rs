@@ -4,6 +4,7 @@
 //! routes that promise never to ignore a parameter. A `null` field counts as omitted.
 
 use serde_json::{Map, Value};
+use ultrakv_gateway_core::extract;
 use ultrakv_gateway_core::problem::Problem;
 
 /// The fields of a JSON object in a request body that have not been read yet.
@@ -231,6 +232,15 @@ impl Fields {
             }
             _ => Ok(label),
         }
+    }
+
+    /// Takes the optional `cache_salt`.
+    pub(crate) fn cache_salt(&mut self) -> Result<Option<String>, Problem> {
+        let salt = self.text("cache_salt")?;
+        if let Some(salt) = &salt {
+            extract::check_salt(salt, &self.field_path("cache_salt"))?;
+        }
+        Ok(salt)
     }
 
     /// Returns the error for a field with an invalid type or value.

@@ -55,7 +55,7 @@ impl Processor {
             session_id: None,
             priority: Priority::Normal,
             cache_salt: None,
-            cache: CacheControl::NoStore,
+            cache: CacheControl::NoCache,
             hints: KeepHints::default(),
         };
         let extension = Extension::Relay(Box::new(RawRequest::for_embeddings(model, texts)));

@@ -19,7 +19,7 @@ use crate::state::AppState;
 #[serde(deny_unknown_fields)]
 pub(super) struct EraseBody {
     /// The `cache_salt` of the user's requests.
-    #[schema(min_length = 1, example = "user-4711")]
+    #[schema(min_length = 1, max_length = 1024, example = "user-4711")]
     cache_salt: String,
 }
 
@@ -111,6 +111,7 @@ pub(super) async fn erase(
             problem.hint("name a user's salt, or clear the service's cache with /clear/computed")
         );
     }
+    extract::check_salt(&cache_salt, "cache_salt")?;
     let cluster = &state.cluster;
     let plain = cluster.domain(&caller.service, Some(&cache_salt))?;
     let numbers = cluster.numbers_domain(&caller.service, Some(&cache_salt))?;

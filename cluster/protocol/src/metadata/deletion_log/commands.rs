@@ -1,11 +1,11 @@
 //! Builds the commands that record deletions: in the log, or in the members' lists until that has begun.
 
-use ultrakv_cache::{BlockAddress, EffectiveDomain, UserId};
+use ultrakv_cache::{BlockAddress, EffectiveDomain, SALT_BYTES_MAX, UserId};
 use ultrakv_wire::{DomainTag, Incarnation, NodeId};
 
 use super::backlog::StoreKind;
 use super::blocks::{BlockDeletion, key_prefix};
-use super::erasures::{ErasedUser, GENERATIONS_MAX, SALT_BYTES_MAX, erasures, names};
+use super::erasures::{ErasedUser, GENERATIONS_MAX, erasures, names};
 use super::readers::MemberStores;
 use crate::metadata::change::Change;
 use crate::metadata::{Command, DELETIONS_MAX, Erasure, Keyring, MissedDeletions, View, released};

@@ -16,8 +16,6 @@ use crate::metadata::{ErasedName, Erasure, KeySource, Keyring, Secret, Services,
 /// Ends a salt whose blocks are never written to a disk or a backup. They belong to the user of the salt without it.
 pub const IN_MEMORY_SUFFIX: &str = "-ultrakv-in-memory";
 
-/// No request has a longer salt.
-pub(super) const SALT_BYTES_MAX: usize = 1_024;
 /// The generations of a service whose unnamed salts are erased.
 pub(super) const GENERATIONS_MAX: usize = 100;
 /// The memory of all records: 300 000 users with salts of 36 bytes. Beyond it, the service with the most loses its oldest.

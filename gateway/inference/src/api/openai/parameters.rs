@@ -61,8 +61,6 @@ pub(super) use request_schema;
 const STOP_COUNT_MAX: usize = 4;
 /// The maximum length of a stop sequence, in characters.
 const STOP_CHARS_MAX: usize = 256;
-/// The maximum length of `cache_salt`, in characters.
-const SALT_CHARS_MAX: usize = 255;
 /// The maximum length of an opaque label such as `user`, in characters.
 const LABEL_CHARS_MAX: usize = 512;
 /// The largest `max_tokens`; the model's context length ends a response earlier.
@@ -267,7 +265,7 @@ impl Parameters {
         };
         let stream = fields.flag("stream")?.unwrap_or(false);
         let include_usage = stream_options(&mut fields, stream)?;
-        let cache_salt = cache_salt(&mut fields)?;
+        let cache_salt = fields.cache_salt()?;
         let is_in_memory = fields
             .peek("prompt_cache_retention")
             .is_some_and(|it| it == "in_memory" || it == "in-memory");
@@ -299,10 +297,6 @@ pub(super) fn model(fields: &mut Fields) -> Result<String, Problem> {
         Value::String(model) => Ok(model),
         other => Err(fields.invalid("model", "a string", &other)),
     }
-}
-
-pub(super) fn cache_salt(fields: &mut Fields) -> Result<Option<String>, Problem> {
-    fields.label("cache_salt", SALT_CHARS_MAX)
 }
 
 fn filters(fields: &mut Fields) -> Result<Filters, Problem> {

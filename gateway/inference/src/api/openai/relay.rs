@@ -20,7 +20,7 @@ use ultrakv_gateway_core::outbound::end_to_end;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::model_not_found;
-use super::parameters::{self, Route};
+use super::parameters::Route;
 use super::rewrite::Rewriter;
 use super::stored::Ids;
 use super::warming::Warming;
@@ -141,6 +141,8 @@ impl ClientHead {
             if is_for_us(name)
                 || WITHHELD_HEADERS.contains(&name.as_str())
                 || is_credential(name.as_str())
+                // SGLang takes the fields that this node drops from these too.
+                || name.as_str().starts_with("x-override-")
             {
                 raw.headers.remove(name);
             }
@@ -400,7 +402,7 @@ fn read_body(body: Bytes, raw: &mut RawRequest) -> Result<Option<String>, Proble
         raw.model = model;
     }
     fields.flag("stream")?;
-    parameters::cache_salt(&mut fields)
+    fields.cache_salt()
 }
 
 /// The value of a field of a `multipart/form-data` body that has one line.

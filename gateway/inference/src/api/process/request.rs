@@ -16,8 +16,6 @@ use crate::process::{
 
 /// The maximum length of `session_id`, in characters, as documented.
 pub(crate) const SESSION_CHARS_MAX: usize = 255;
-/// The maximum length of `cache_salt`, in characters.
-pub(crate) const SALT_CHARS_MAX: usize = 255;
 /// The most stop sequences in a request.
 pub(crate) const STOP_COUNT_MAX: usize = 4;
 /// The maximum length of a stop sequence, in characters.
@@ -99,7 +97,7 @@ pub(crate) struct ProcessBody {
     #[schema(default = false)]
     stream: Option<bool>,
     /// Separates this caller's cache from that of other callers of the same service.
-    #[schema(max_length = 255)]
+    #[schema(max_length = 1024)]
     cache_salt: Option<String>,
     /// `soft`: the blocks that this request computes are among the last to be evicted.
     #[schema(example = "soft")]
@@ -161,7 +159,7 @@ pub(crate) fn parse_fields(
         sampling,
         session_id: fields.label("session_id", SESSION_CHARS_MAX)?,
         priority: priority(&mut fields)?,
-        cache_salt: fields.label("cache_salt", SALT_CHARS_MAX)?,
+        cache_salt: fields.cache_salt()?,
         cache,
         hints: hints(&mut fields)?,
     };
