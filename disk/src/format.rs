@@ -123,8 +123,14 @@ impl File {
 
 /// Appends the XXH3-64 of the bytes.
 pub(crate) fn seal(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
-    bytes.put_u64_le(xxh3_64_with_seed(&bytes, seed));
+    seal_from(&mut bytes, 0, seed);
     bytes
+}
+
+/// Appends the XXH3-64 of the bytes from `start` on.
+pub(crate) fn seal_from(bytes: &mut Vec<u8>, start: usize, seed: u64) {
+    let checksum = xxh3_64_with_seed(bytes.get(start..).unwrap_or_default(), seed);
+    bytes.put_u64_le(checksum);
 }
 
 /// Verifies the trailing checksum, and returns the bytes before it.

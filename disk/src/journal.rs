@@ -21,7 +21,7 @@ pub use replay::Damage;
 use replay::{PLAIN_RECORD_BYTES_MAX, locator, replay};
 use ultrakv_base::to_u64;
 
-use crate::format::{File, HEADER_BYTES, VERSION, seal};
+use crate::format::{File, HEADER_BYTES, VERSION, seal, seal_from};
 use crate::storage::{Folder, Storage};
 
 const MARK_BYTES: usize = 16;
@@ -260,9 +260,10 @@ fn write(
     let mut synced = offset;
     while let Some(record) = records.next() {
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
-        let frame = [length.to_le_bytes().as_slice(), record.as_slice()].concat();
-        let seed = offset + to_u64(buffer.len());
-        buffer.extend(seal(frame, seed));
+        let start = buffer.len();
+        buffer.extend_from_slice(&length.to_le_bytes());
+        buffer.extend_from_slice(&record);
+        seal_from(&mut buffer, start, offset + to_u64(start));
         if buffer.len() >= WRITE_BYTES || records.peek().is_none() {
             storage.write(name, offset, &[&buffer])?;
             offset += to_u64(buffer.len());

@@ -39,6 +39,8 @@ const ERRORS: &str = "ultrakv_entry_log_errors_total";
 /// The records that wait for the writer may take this many bytes, or half of the file if that is more. Beyond that the queue is dropped,
 /// and the file is rewritten.
 const QUEUE_BYTES: usize = 64 << 20;
+/// More than the encoding adds to a record, so that its buffer never grows.
+const ENCODING_BYTES: usize = 128;
 
 /// The entry log of a node.
 pub(crate) struct EntryLog {
@@ -97,10 +99,7 @@ impl State {
         if !self.image.apply_with(&record, |key| namespaces.insert(key)) {
             return false;
         }
-        let bytes = match &record {
-            LogRecord::Write { record, .. } => record.bytes(),
-            _ => size_of::<LogRecord>(),
-        };
+        let bytes = bytes_of(&record);
         self.has_held_entries |= matches!(record, LogRecord::Write { .. });
         self.position += 1;
         self.queued_bytes = self.queued_bytes.saturating_add(bytes);
@@ -162,8 +161,10 @@ impl EntryLog {
     }
 
     pub(crate) fn encode(record: LogRecord) -> Vec<u8> {
-        // It cannot fail; an empty record would be read as damage. Every version's decoder ignores bytes after the value.
-        Journal::with_locator(rmp_serde::to_vec(&record).unwrap_or_default())
+        let mut bytes = Vec::with_capacity(bytes_of(&record) + ENCODING_BYTES);
+        // It cannot fail; a partial record would be read as damage. Every version's decoder ignores bytes after the value.
+        let _infallible = rmp_serde::encode::write(&mut bytes, &record);
+        Journal::with_locator(bytes)
     }
 
     /// Returns the log's state, for the cluster metadata.
@@ -388,6 +389,13 @@ impl EntryLog {
         if !purged.is_empty() {
             self.state.lock().namespaces.insert_all();
         }
+    }
+}
+
+fn bytes_of(record: &LogRecord) -> usize {
+    match record {
+        LogRecord::Write { record, .. } => record.bytes(),
+        _ => size_of::<LogRecord>(),
     }
 }
 
