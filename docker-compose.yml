@@ -20,6 +20,8 @@ x-environment: &environment
   ULTRAKV_CONFIG: /etc/ultrakv/kv_cache.yaml
   # For `docker compose exec bul ultrakv ...`.
   ULTRAKV_TOKEN_FILE: /run/secrets/tokens
+  # Nothing leaves this machine while the ports are published on loopback. Before you change that, set up TLS instead.
+  ULTRAKV_AUTH__ALLOW_PLAIN: "true"
   ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
   ULTRAKV_SERVICE_DOORS__OPEN: "true"
   ULTRAKV_SERVICE_DOORS__HOST: 0.0.0.0

@@ -32,7 +32,8 @@ spec:
             - --kv-transfer-config
             - >-
               {"kv_connector": "UltraKVConnector", "kv_connector_module_path": "ultrakv.vllm", "kv_role": "kv_both",
-              "kv_connector_extra_config": {"url": "http://ultrakv-voters:7800", "token_file": "/etc/ultrakv/token"}}
+              "kv_connector_extra_config": {"url": "https://ultrakv-voters:7800", "ca": "/etc/ultrakv/ca.pem",
+              "token_file": "/etc/ultrakv/token"}}
           ports:
             - {name: http, containerPort: 8000}
           readinessProbe: {httpGet: {path: /health, port: http}}
@@ -40,9 +41,11 @@ spec:
             limits: {nvidia.com/gpu: 1}
           volumeMounts:
             - {name: ultrakv, mountPath: /run/ultrakv/host, readOnly: true}
-            - {name: token, mountPath: /etc/ultrakv, readOnly: true}
+            - {name: credentials, mountPath: /etc/ultrakv, readOnly: true}
       volumes:
-        - {name: token, secret: {secretName: vllm-ultrakv}}
+        - name: credentials
+          projected:
+            sources: [secret: {name: vllm-ultrakv}, configMap: {name: ultrakv-ca}]
         - {name: ultrakv, hostPath: {path: /run/ultrakv, type: DirectoryOrCreate}}
 ---
 apiVersion: v1

@@ -23,8 +23,8 @@ RUN groupadd --system --gid 10001 ultrakv \
 LABEL org.opencontainers.image.title="UltraKV" \
       org.opencontainers.image.description="A distributed KV cache for transformer inference" \
       org.opencontainers.image.licenses="Apache-2.0 OR MIT"
-# A loopback listener is unreachable from outside a container. These addresses require auth.token_file, and the node
-# refuses to start without it. That is intended, so no token file is set here.
+# A loopback listener is unreachable from outside a container. These addresses require auth.token_file, and TLS or
+# auth.allow_plain. The node refuses to start without them. That is intended, so none is set here.
 ENV ULTRAKV_HTTP__BIND=0.0.0.0:7800 \
     ULTRAKV_ADMIN__BIND=0.0.0.0:7801
 EXPOSE 7800 7801 7802/udp 7803

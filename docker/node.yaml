@@ -24,6 +24,8 @@ services:
       service: image
     environment:
       ULTRAKV_AUTH__TOKEN_FILE: /run/secrets/tokens
+      # Nothing leaves this machine while the ports are published on loopback. Before you change that, set up TLS instead.
+      ULTRAKV_AUTH__ALLOW_PLAIN: "true"
       ULTRAKV_CACHE__BYTES_MAX: ${ULTRAKV_BYTES_MAX:-1GiB}
     secrets:
       - tokens

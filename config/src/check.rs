@@ -200,27 +200,44 @@ fn check_listeners(loaded: &Loaded, problems: &mut Vec<Problem>) {
             problems.push(problem(loaded, key, code, reason, hint));
         }
     }
-    if settings.auth.asks_proof() {
-        return;
-    }
-    let http = settings.http.bind;
-    let admin = settings.admin.bind;
-    let mut listening = vec![
-        ("http.bind", http.ip(), http.to_string()),
-        ("admin.bind", admin.ip(), admin.to_string()),
+    check_exposure(loaded, problems);
+}
+
+/// Refuses a listener that other machines can reach, if it has no authentication, or would take credentials in clear.
+fn check_exposure(loaded: &Loaded, problems: &mut Vec<Problem>) {
+    let settings = &loaded.settings;
+    let bound = |bind: SocketAddr| (bind.ip(), bind.to_string());
+    let doors = &settings.service_doors;
+    let service_host = doors.open.then(|| (doors.host, doors.host.to_string()));
+    let http = ("http", &settings.http);
+    let admin = ("admin", &settings.admin);
+    let listeners = [
+        ("http.bind", Some(bound(settings.http.bind)), http),
+        ("admin.bind", Some(bound(settings.admin.bind)), admin),
+        ("resp.bind", settings.resp.bind.map(bound), http),
+        ("service_doors.host", service_host, http),
     ];
-    listening.extend(resp.map(|bind| ("resp.bind", bind.ip(), bind.to_string())));
-    if settings.service_doors.open {
-        let host = settings.service_doors.host;
-        listening.push(("service_doors.host", host, host.to_string()));
-    }
-    for (key, _, shown) in listening.iter().filter(|(_, host, _)| !host.is_loopback()) {
-        let reason = format!(
-            "{shown} is reachable from other machines, and without auth.token_file there is no authentication"
-        );
-        let hint = "set auth.token_file (lines of `service token`), or bind 127.0.0.1";
-        let code = "config.exposed_without_token";
-        problems.push(problem(loaded, key, code, reason, hint));
+    for (key, address, (section, listener)) in listeners {
+        let Some((_, shown)) = address.filter(|(host, _)| !host.is_loopback()) else {
+            continue;
+        };
+        if !settings.auth.asks_proof() {
+            let reason = format!(
+                "{shown} is reachable from other machines, and without auth.token_file there is no authentication"
+            );
+            let hint = "set auth.token_file (lines of `service token`), or bind 127.0.0.1";
+            let code = "config.exposed_without_token";
+            problems.push(problem(loaded, key, code, reason, hint));
+        } else if listener.tls_cert.is_none() && !settings.auth.allow_plain {
+            let reason =
+                format!("{shown} is reachable from other machines, and would take tokens in clear");
+            let hint = format!(
+                "set {section}.tls_cert and {section}.tls_key (`ultrakv certs node --host` makes them), \
+                 or set auth.allow_plain=true if nobody else can read this network"
+            );
+            let code = "config.exposed_without_tls";
+            problems.push(problem(loaded, key, code, reason, &hint));
+        }
     }
 }
 

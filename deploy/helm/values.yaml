@@ -12,12 +12,16 @@ replicas: 3
 
 # Secrets that you create.
 secrets:
-  # Has the keys ca.pem and ca.key.
+  # Has the keys ca.pem and ca.key. Only the issuer's pod gets it.
   ca: ultrakv-ca
   # Has the key tokens, and metrics-token for the ServiceMonitor.
   tokens: ultrakv-tokens
-  # Has the keys tls.crt, tls.key and ca.crt, as cert-manager writes them. It turns TLS on for all listeners.
+  # Has the keys tls.crt, tls.key and ca.crt, as cert-manager writes them. The listeners then present this certificate, and not
+  # those that the issuer gives them.
   tls: ""
+
+# More names or addresses for the issued certificates, such as a load balancer's. Pods get them when they are next created.
+hosts: []
 
 # The nodes' settings file; see docs/reference/configuration.md. Ports and probes follow it.
 settings:
@@ -62,9 +66,9 @@ blocks:
   hostNamespaces: true
   # Keep the blocks in memory while the pod is replaced. Turning this off frees that memory.
   keepMemory: true
-  # For those blocks: the first of these that is on tmpfs and has as much space as the memory limit.
-  # Prefer one that is mounted with huge=always.
-  memoryFolders: [/dev/shm/ultrakv, /run/ultrakv-memory]
+  # For those blocks, a privileged init container mounts a tmpfs in /run/ultrakv-memory. To avoid that, list folders of your own: the
+  # first is used that is on tmpfs and has as much space as the memory limit. Prefer huge=always. A folder in /dev/shm is not used.
+  memoryFolders: []
   # How many an upgrade replaces at once. A machine that does not respond counts as one.
   maxUnavailable: 1
   # Give these members a priority class of 1 000 000, unless `priorityClassName` names one. Creating it needs rights beyond the namespace.

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Entropy, Node};
 use ultrakv_cluster::ClusterHandle;
-use ultrakv_config::{LimitSettings, ListenerSettings, Settings, Warning};
+use ultrakv_config::{AuthSettings, LimitSettings, ListenerSettings, Settings, Warning};
 use ultrakv_gateway_business::forward::Forwarder;
 use ultrakv_gateway_business::service::{Catalogue, ProfileError};
 use ultrakv_gateway_business::task::document::Writer;
@@ -255,14 +255,14 @@ pub fn hold(settings: &Settings) -> Result<ReservedListeners, StartError> {
     let http = bind(
         ListenerKind::Http,
         &settings.http,
-        &access,
+        &settings.auth,
         &settings.limits,
         connections.clone(),
     )?;
     let admin = bind(
         ListenerKind::Admin,
         &settings.admin,
-        &access,
+        &settings.auth,
         &admin_limits(&settings.limits),
         OpenConnections::default(),
     )?;
@@ -280,7 +280,7 @@ pub fn hold(settings: &Settings) -> Result<ReservedListeners, StartError> {
         let bound = bind(
             listener,
             &listener_settings,
-            &access,
+            &settings.auth,
             limits,
             OpenConnections::default(),
         )?;
@@ -288,7 +288,7 @@ pub fn hold(settings: &Settings) -> Result<ReservedListeners, StartError> {
     }
     Ok(ReservedListeners {
         local: local::bind(settings, http.address())?,
-        resp: resp::bind_all(settings, &access)?,
+        resp: resp::bind_all(settings)?,
         http,
         admin,
         services,
@@ -658,12 +658,12 @@ fn listener_hint(listener: ListenerKind, error: Option<&io::Error>) -> String {
 fn bind(
     listener: ListenerKind,
     listener_settings: &ListenerSettings,
-    access: &Access,
+    auth: &AuthSettings,
     settings: &LimitSettings,
     connections: OpenConnections,
 ) -> Result<BoundListener, StartError> {
     let address = listener_settings.bind;
-    if access.is_open() && !address.ip().is_loopback() {
+    if !auth.asks_proof() && !address.ip().is_loopback() {
         return Err(StartError::Exposed {
             door: listener,
             address,
@@ -679,7 +679,7 @@ fn bind(
     let plan = ListenerPlan {
         name: listener.name(),
         bind: address,
-        tls,
+        tls: tls.map(|tls| tls.required(listener_settings.needs_tls(auth))),
         connections_max: limits::connections_max(listener, settings.connections_max),
         header_timeout: settings.header_timeout,
         request_timeout: settings.request_timeout,

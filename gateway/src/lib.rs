@@ -20,7 +20,7 @@ mod tests;
 
 pub use ultrakv_gateway_business::{service, task, workflow};
 pub use ultrakv_gateway_core::server::{Tls, TlsError};
-pub use ultrakv_gateway_core::{auth, edge, extract, limits, outbound, problem};
+pub use ultrakv_gateway_core::{auth, edge, extract, limits, outbound, problem, server};
 pub use ultrakv_gateway_inference::{admission, gateway_actor, process, service_actor};
 pub use ultrakv_gateway_kv::{database_salt, redis_entry};
 

@@ -2,6 +2,7 @@
 
 mod backup;
 mod bench;
+mod certs;
 mod cluster;
 mod diagnose;
 mod import;
@@ -18,10 +19,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, FromArgMatches, Parser, Subcommand, ValueEnum};
-use ultrakv_cluster::transport::tls::NODE_DAYS_DEFAULT;
 
 pub(crate) use backup::{BackupCommand, LocationArguments, TransferArguments};
 pub(crate) use bench::BenchArguments;
+pub(crate) use certs::{
+    CertsCommand, CertsInitArguments, CertsNodeArguments, CertsRenewArguments,
+    CertsRequestArguments, CertsServeArguments,
+};
 pub(crate) use cluster::{
     AdminArguments, ClusterCommand, JobArguments, JobOptions, NodeCommand, NodeDrainArguments,
     NodeJoinArguments, RebalanceArguments, Throttle,
@@ -422,89 +426,6 @@ pub(crate) struct PlanArguments {
     /// Cache strategy.
     #[arg(long, value_name = "NAME")]
     pub(crate) strategy: Option<String>,
-    /// Output format.
-    #[command(flatten)]
-    pub(crate) output: Output,
-}
-
-/// `ultrakv certs`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum CertsCommand {
-    /// Create a new cluster's CA: ca.pem and ca.key.
-    Init(CertsInitArguments),
-    /// Create one node's certificate: ca.pem, node.pem and node.key.
-    Node(CertsNodeArguments),
-    /// Renew node certificates in place; running nodes reload them.
-    Renew(CertsRenewArguments),
-}
-
-/// `ultrakv certs init`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  ultrakv certs init --out ca --cluster blue
-  ultrakv certs node --ca ca --out node-1
-
-Anyone with ca.key can add nodes to this cluster. Do not copy it to the nodes.")]
-pub(crate) struct CertsInitArguments {
-    /// Output directory; created if missing.
-    #[arg(long, value_name = "FOLDER")]
-    pub(crate) out: PathBuf,
-    /// The cluster's name: 1 to 63 of a-z, 0-9 and -, beginning with a letter.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) cluster: String,
-    /// Overwrite files. Certificates from the old CA will no longer be trusted.
-    #[arg(long)]
-    pub(crate) force: bool,
-    /// Output format.
-    #[command(flatten)]
-    pub(crate) output: Output,
-}
-
-/// `ultrakv certs node`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  ultrakv certs node --ca ca --out node-1
-  ultrakv certs node --ca ca --out node-1 --id 5b0f...     replace a node's lost files")]
-pub(crate) struct CertsNodeArguments {
-    /// The CA's directory.
-    #[arg(long, value_name = "FOLDER")]
-    pub(crate) ca: PathBuf,
-    /// Output directory; created if missing.
-    #[arg(long, value_name = "FOLDER")]
-    pub(crate) out: PathBuf,
-    /// The node's id, 32 hexadecimal digits. Default: random.
-    #[arg(long, value_name = "ID")]
-    pub(crate) id: Option<String>,
-    /// Validity in days.
-    #[arg(long, value_name = "DAYS", default_value_t = NODE_DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=3650))]
-    pub(crate) days: u32,
-    /// Overwrite files.
-    #[arg(long)]
-    pub(crate) force: bool,
-    /// Output format.
-    #[command(flatten)]
-    pub(crate) output: Output,
-}
-
-/// `ultrakv certs renew`.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  ultrakv certs renew --ca ca --out node-1 node-2 node-3
-
-Nodes keep their ids and need no restart. The CA's certificate is renewed too when it nears its end.")]
-pub(crate) struct CertsRenewArguments {
-    /// The CA's directory.
-    #[arg(long, value_name = "FOLDER")]
-    pub(crate) ca: PathBuf,
-    /// The nodes' directories, from `ultrakv certs node`.
-    #[arg(long, value_name = "FOLDER", required = true, num_args = 1..)]
-    pub(crate) out: Vec<PathBuf>,
-    /// Validity in days.
-    #[arg(long, value_name = "DAYS", default_value_t = NODE_DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=3650))]
-    pub(crate) days: u32,
     /// Output format.
     #[command(flatten)]
     pub(crate) output: Output,

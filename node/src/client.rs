@@ -45,6 +45,7 @@ pub(crate) fn refuse_password(address: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let failure = Failure::new(Status::Usage, format!("{address}: contains a password"));
+    let failure = failure.code("url_has_password");
     Err(failure.hint("pass a token with --token-file FILE"))
 }
 
@@ -328,7 +329,7 @@ fn https_client(trust: &TrustArguments) -> Result<Client, Failure> {
 }
 
 /// The text of a token or PEM file.
-fn read_text(path: &Path) -> Result<String, Failure> {
+pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
     const BYTES_MAX: u64 = 16 << 20;
     text::read(path, BYTES_MAX).map_err(|error| {
         let message = format!("{}: cannot be read: {error}", path.display());

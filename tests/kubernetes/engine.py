@@ -2,16 +2,20 @@
 
 import collections
 import contextlib
+import functools
 import http.client
 import itertools
 import json
 import logging
+import os
 import pathlib
 import random
 import socket
+import ssl
 import sys
 import threading
 import time
+import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 
 from ultrakv import Client, UnavailableError
@@ -20,8 +24,11 @@ from ultrakv import Client, UnavailableError
 RESULTS = pathlib.Path("/share/results")
 POD = socket.gethostname()
 TOKEN = pathlib.Path("/etc/ultrakv/token").read_text()
-SERVICE = pathlib.Path("/share/service").read_text()
-URL = f"http://{SERVICE}:7800"
+URL = urllib.parse.urlsplit(os.environ["URL"])
+CA = "/etc/ultrakv/ca.pem" if URL.scheme == "https" else None
+connect = functools.partial(Client, URL.geturl(), TOKEN, ca=CA)
+tls = CA and ssl.create_default_context(cafile=CA)
+Connection = functools.partial(http.client.HTTPSConnection, context=tls) if tls else http.client.HTTPConnection
 
 
 class Prompts:
@@ -53,7 +60,7 @@ def entry(method, name):
     """Whether the request succeeded, and the body of the response or the reason of the failure."""
     is_write = method == "PUT"
     path = f"/v1/kv/entries/{name}" + "?class=kept" * is_write
-    with contextlib.closing(http.client.HTTPConnection(SERVICE, 7800, timeout=10)) as connection:
+    with contextlib.closing(Connection(URL.netloc, timeout=10)) as connection:
         try:
             connection.request(method, path, name if is_write else None, {"authorization": f"Bearer {TOKEN}"})
             response = connection.getresponse()
@@ -77,7 +84,7 @@ def write_entries():
 def serve():
     """Loads and stores shared prompts, and writes entries. It touches a file whenever it is on its machine's socket."""
     threading.Thread(target=write_entries, daemon=True).start()
-    client = Client(URL, TOKEN)
+    client = connect()
     prompts = Prompts(client, "shared")
     while True:
         with contextlib.suppress(UnavailableError):
@@ -97,11 +104,11 @@ def check_entries():
 
 
 def store(first, count):
-    return sum(map(Prompts(Client(URL, TOKEN), "idle").store, range(first, first + count)))
+    return sum(map(Prompts(connect(), "idle").store, range(first, first + count)))
 
 
 def load(first, count):
-    return sum(map(Prompts(Client(URL, TOKEN), "idle").load, range(first, first + count)))
+    return sum(map(Prompts(connect(), "idle").load, range(first, first + count)))
 
 
 def flood(seconds, prompts_max):
@@ -109,7 +116,7 @@ def flood(seconds, prompts_max):
     end = time.monotonic() + seconds
 
     def work(thread):
-        client = Client(URL, TOKEN, transport=["auto", "tcp"][thread % 2], timeout=60, response_timeout=20)
+        client = connect(transport=["auto", "tcp"][thread % 2], timeout=60, response_timeout=20)
         prompts = Prompts(client, *[("large", 16, 2 << 20), ("small", 512, 64 << 10)][thread // 2 % 2])
         counts = collections.Counter()
         while time.monotonic() < end:

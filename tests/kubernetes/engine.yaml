@@ -15,14 +15,17 @@ spec:
         - name: engine
           image: pause:test
           command: [python3, /share/engine.py, serve]
+          env: [{name: URL, value: "https://ultrakv-voters:7800"}]
           securityContext: {runAsUser: 2000, runAsGroup: 2000, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: ultrakv, mountPath: /run/ultrakv/host, readOnly: true}
-            - {name: token, mountPath: /etc/ultrakv, readOnly: true}
+            - {name: credentials, mountPath: /etc/ultrakv, readOnly: true}
             - {name: usr, mountPath: /usr, readOnly: true}
             - {name: share, mountPath: /share}
       volumes:
         - {name: ultrakv, hostPath: {path: /run/ultrakv, type: DirectoryOrCreate}}
-        - {name: token, secret: {secretName: vllm-ultrakv}}
+        - name: credentials
+          projected:
+            sources: [secret: {name: vllm-ultrakv}, configMap: {name: ultrakv-ca}]
         - {name: usr, hostPath: {path: /usr}}
         - {name: share, hostPath: {path: /state/share}}

@@ -33,7 +33,7 @@ def test_errors_have_a_status_and_name_their_cause(binary, guarded, tmp_path):
         ([url], 4, "token_missing"),
         ([url, "--token-file", token], 4, "read_only"),
         ([url, "--token-bytes", 1 << 30], 2, "bench_prompt_size"),
-        (["https://127.0.0.1:1"], 2, "bench_url_invalid"),
+        (["redis://127.0.0.1:1"], 2, "bench_url_invalid"),
     ]:
         ended = bench(binary, *arguments)
         assert ended.returncode == status and cause in ended.stderr, ended.stderr

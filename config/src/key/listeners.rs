@@ -11,7 +11,7 @@ pub(super) const KEYS: &[Key] = &[
         "http.bind",
         Kind::Address,
         http.bind,
-        "Address of the main listener; any but loopback requires authentication."
+        "Address of the main listener; any but loopback requires authentication and TLS."
     ),
     setting!(
         "http.tls_cert",
@@ -72,7 +72,7 @@ pub(super) const KEYS: &[Key] = &[
         "resp.bind",
         Kind::Address,
         resp.bind,
-        "Address of the listener for Redis clients, such as 127.0.0.1:7804; any but loopback requires authentication. Default: off."
+        "Address of the listener for Redis clients, such as 127.0.0.1:7804; any but loopback requires authentication and TLS. Default: off."
     ),
     setting!(
         "resp.advertise",
@@ -90,7 +90,7 @@ pub(super) const KEYS: &[Key] = &[
         "admin.bind",
         Kind::Address,
         admin.bind,
-        "Address of the admin listener; any but loopback requires authentication."
+        "Address of the admin listener; any but loopback requires authentication and TLS."
     ),
     setting!(
         "admin.tls_cert",
@@ -165,6 +165,12 @@ pub(super) const KEYS: &[Key] = &[
         Kind::Text,
         auth.jwt_scopes,
         "Maps claim values to scopes, such as `editors=bul:write ops=admin:write`."
+    ),
+    setting!(
+        "auth.allow_plain",
+        Kind::Flag,
+        auth.allow_plain,
+        "Take tokens and prompts from other machines in clear. A listener that has TLS then accepts both, unless it has tls_client_ca."
     ),
     setting!(
         "audit.file",

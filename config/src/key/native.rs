@@ -607,7 +607,7 @@ pub(super) const KEYS: &[Key] = &[
         "service_doors.host",
         Kind::Host,
         service_doors.host,
-        "Address of the service listeners; any but loopback requires authentication."
+        "Address of the service listeners; any but loopback requires authentication and TLS."
     ),
     setting!(
         "service_doors.profiles",

@@ -62,6 +62,12 @@ impl ListenerSettings {
             client_ca: self.tls_client_ca.clone(),
         })
     }
+
+    /// Whether the listener refuses connections without TLS. Only TLS can show a client's certificate.
+    #[must_use]
+    pub const fn needs_tls(&self, auth: &AuthSettings) -> bool {
+        self.tls_cert.is_some() && (!auth.allow_plain || self.tls_client_ca.is_some())
+    }
 }
 
 /// The binary protocol, which shares the port of the HTTP listener and adds a Unix socket.
@@ -125,6 +131,8 @@ pub struct AuthSettings {
     pub jwt_claim: Option<String>,
     /// Maps other values of the JWT's scope claim to scopes: `editors=bul:write ops=admin:write`.
     pub jwt_scopes: Option<String>,
+    /// Whether credentials may arrive from other machines without TLS.
+    pub allow_plain: bool,
 }
 
 impl AuthSettings {

@@ -34,8 +34,9 @@ zone=$(printf %s "${POD_ZONE-}" | tr '[:upper:]' '[:lower:]')
 if [ "$ROLE" = blocks ]; then
     name=$(printf %s "${MACHINE%%.*}" | cut -c-63)
     set -- "$@" "--set=node.name=$name" "--address=$host:$PORT_CLUSTER" "--join=$SEEDS"
-    # A certificate cannot name every pod's address, but it can name what the cluster's DNS makes of that.
-    [ "$HAS_TLS" != true ] || set -- "$@" "--set=binary.advertise=$(printf %s "$POD_IP" | tr .: --).$DOMAIN:$PORT_HTTP"
+    # One certificate for all pods cannot name their addresses, but it can name what the cluster's DNS makes of those.
+    [ "$SHARES_CERTIFICATE" != true ] || set -- "$@" "--set=binary.advertise=$(printf %s "$POD_IP" | tr .: --).$DOMAIN:$PORT_HTTP"
+    rm -rf /mnt/ultrakv/shared-*/node
     if [ "$KEEP_MEMORY" = true ]; then
         folder=$(memory_folder)
         [ -z "$folder" ] || set -- "$@" "--set=cache.memory_path=$folder"

@@ -88,6 +88,23 @@ redis: {{ toString . | splitList ":" | last }}
 {{- toYaml $ports }}
 {{- end }}
 
-{{- define "ultrakv.adminScheme" -}}
-{{- if or .Values.secrets.tls (dig "admin" "tls_cert" "" (.Values.settings | default dict)) }}https{{ else }}http{{ end }}
+{{/* Whether the listeners also take plain connections. An upgrade keeps that on until the values turn it off. */}}
+{{- define "ultrakv.allowsPlain" -}}
+{{- $isRunningPlain := false }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ultrakv.name" .) }}
+{{- $running := dig "spec" "template" "metadata" "annotations" "ultrakv/settings" "" . | fromYaml }}
+{{- $hasTls := and (dig "http" "tls_cert" "" $running) (dig "admin" "tls_cert" "" $running) }}
+{{- $isRunningPlain = dig "auth" "allow_plain" (not $hasTls) $running }}
+{{- end }}
+{{- dig "auth" "allow_plain" $isRunningPlain (.Values.settings | default dict) }}
+{{- end }}
+
+{{/* The issuer has a name of its own, so that no selector of the members matches it. */}}
+{{- define "ultrakv.issuerLabels" -}}
+app.kubernetes.io/name: ultrakv-issuer
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "ultrakv.issuerHost" -}}
+{{ include "ultrakv.name" . }}-issuer.{{ .Release.Namespace }}.svc
 {{- end }}

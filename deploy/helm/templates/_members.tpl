@@ -16,7 +16,7 @@
 {{- $_ = unset $member.settings.persistence "drain" }}
 {{- end }}
 {{- $_ = set $member "component" "full" }}
-{{- include "ultrakv.completed" $member }}
+{{- include "ultrakv.completed" (merge (dict "Member" $member) .) }}
 {{- end }}
 
 {{/* A full member beside block members has none of what is meant for the GPU machines. */}}
@@ -64,8 +64,8 @@ persistence: {bytes_max: {{ div (mul 4 (include "ultrakv.bytes" .storage.size)) 
 {{- define "ultrakv.blockMember" -}}
 {{- $member := deepCopy .Values }}
 {{- $defaults := dict "dataFolder" "/var/lib/ultrakv" "keepMemory" true "maxUnavailable" 1 "hostNamespaces" true "createPriorityClass" true }}
-{{- $_ := set $defaults "memoryFolders" (list "/dev/shm/ultrakv" "/run/ultrakv-memory") }}
-{{- $_ = set $member "blocks" (mergeOverwrite $defaults ($member.blocks | default dict)) }}
+{{- $_ := set $member "blocks" (mergeOverwrite $defaults ($member.blocks | default dict)) }}
+{{- $_ = mergeOverwrite $member.blocks (include "ultrakv.memoryFolders" $member.blocks | fromYaml) }}
 {{- $class := ternary (include "ultrakv.priorityClass" .) "" $member.blocks.createPriorityClass }}
 {{- $_ = set $member "priorityClassName" ($member.priorityClassName | default $class) }}
 {{- $settings := mergeOverwrite ($member.settings | default dict) (dict "cluster" (dict "blocks_only" true)) }}
@@ -81,12 +81,29 @@ persistence: {bytes_max: {{ div (mul 4 (include "ultrakv.bytes" .storage.size)) 
 {{- end }}
 {{- $_ = set $member "settings" (omit $settings "service_doors") }}
 {{- $_ = set $member "component" "blocks" }}
-{{- include "ultrakv.completed" $member }}
+{{- include "ultrakv.completed" (merge (dict "Member" $member) .) }}
+{{- end }}
+
+{{/* Every pod with hostIPC can read the machine's /dev/shm. So a folder there is emptied, and not used. */}}
+{{- define "ultrakv.memoryFolders" -}}
+{{- $own := "/run/ultrakv-memory" }}
+{{- $private := list }}
+{{- $shared := list "/dev/shm/ultrakv" }}
+{{- range .memoryFolders }}
+{{- if hasPrefix "/dev/shm/" (print (clean .) "/") }}
+{{- $shared = append $shared . }}
+{{- else if ne . $own }}
+{{- $private = append $private . }}
+{{- end }}
+{{- end -}}
+memoryFolders: {{ $private | default (list $own) | toJson }}
+sharedFolders: {{ uniq $shared | toJson }}
+mountsMemory: {{ and .keepMemory (empty $private) }}
 {{- end }}
 
 {{/* Adds the settings and resources that follow from the other values. */}}
 {{- define "ultrakv.completed" -}}
-{{- $member := . }}
+{{- $member := .Member }}
 {{- $resources := $member.resources | default dict }}
 {{- /* A pod cannot tell a restart from a lower `replicas`. */}}
 {{- $settings := dict "cluster" (dict "shrink_on_stop" true "forget_after" "1h") }}
@@ -94,10 +111,15 @@ persistence: {bytes_max: {{ div (mul 4 (include "ultrakv.bytes" .storage.size)) 
 {{- include "ultrakv.checkBudget" (list $member.settings .) }}
 {{- $_ := set $settings "node" (dict "dedicated" true) }}
 {{- end }}
+{{- $files := dict "tls_cert" "/run/ultrakv/node/certs/node.pem" "tls_key" "/run/ultrakv/node/certs/node.key" }}
 {{- if $member.secrets.tls }}
-{{- range list "http" "admin" }}
-{{- $_ := set $settings . (dict "tls_cert" "/etc/ultrakv/tls/tls.crt" "tls_key" "/etc/ultrakv/tls/tls.key") }}
+{{- $files = dict "tls_cert" "/etc/ultrakv/tls/tls.crt" "tls_key" "/etc/ultrakv/tls/tls.key" }}
 {{- end }}
+{{- range list "http" "admin" }}
+{{- $_ := set $settings . (deepCopy $files) }}
+{{- end }}
+{{- if eq (include "ultrakv.allowsPlain" .) "true" }}
+{{- $_ := set $settings "auth" (dict "allow_plain" true) }}
 {{- end }}
 {{- if $member.gpu.count }}
 {{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" $member.gpu.count)) }}

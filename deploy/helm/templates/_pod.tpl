@@ -51,18 +51,36 @@ topologySpreadConstraints:
 {{- end }}
 securityContext: {{- include "ultrakv.podSecurityContext" . | nindent 2 }}
 initContainers:
-  # Only this container sees the CA's key.
   - name: certificate
     {{- include "ultrakv.image" . | nindent 4 }}
     securityContext: {{- include "ultrakv.securityContext" . | nindent 6 }}
-    command: [/bin/sh, -euc, {{ .Files.Get "files/certificate.sh" | toJson }}]
-    env: {{- include "ultrakv.memberName" . | nindent 6 }}
+    command: [ultrakv, certs, request]
+    args:
+      - --url=https://{{ include "ultrakv.issuerHost" . }}:7805
+      - --ca=/etc/ultrakv/issuer/ca.pem
+      - --token-file=/etc/ultrakv/issuer/token
+      - --address=$(POD_IP)
+      - --out=/run/ultrakv/node/certs
+    env:
+      - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+    terminationMessagePolicy: FallbackToLogsOnError
     resources: {{ toJson .Member.resources }}
     volumeMounts:
-      - {name: ca, mountPath: /etc/ultrakv/ca, readOnly: true}
-      - {name: ca-copy, mountPath: /run/ultrakv/ca}
+      - {name: issuer, mountPath: /etc/ultrakv/issuer, readOnly: true}
       - {name: node, mountPath: /run/ultrakv/node}
   {{- if $isBlocks }}
+  {{- if .Member.blocks.mountsMemory }}
+  - name: memory
+    {{- include "ultrakv.image" . | nindent 4 }}
+    # Kubernetes passes only a privileged container's mounts on to the machine.
+    securityContext: {privileged: true, runAsNonRoot: false, runAsUser: 0, readOnlyRootFilesystem: true}
+    command: [/bin/sh, -euc, {{ .Files.Get "files/memory.sh" | toJson }}]
+    env:
+      - {name: SUBFOLDER, value: {{ include "ultrakv.hostName" . | quote }}}
+    resources: {{ toJson .Member.resources }}
+    volumeMounts:
+      - {name: mounts, mountPath: /mnt/memory, mountPropagation: Bidirectional}
+  {{- end }}
   - name: folders
     {{- include "ultrakv.image" . | nindent 4 }}
     securityContext: {{- include "ultrakv.securityContext" . | nindent 6 }}
@@ -84,17 +102,27 @@ volumes:
   - name: pod-settings
     downwardAPI: {items: [{path: settings.yaml, fieldRef: {fieldPath: "metadata.annotations['ultrakv/settings']"}}]}
   - {name: tokens, secret: {secretName: {{ quote .Values.secrets.tokens }}, defaultMode: 0440}}
-  - {name: ca, secret: {secretName: {{ quote .Values.secrets.ca }}, defaultMode: 0440}}
+  # The pod waits here until the issuer has published ca.pem.
+  - name: issuer
+    projected:
+      sources:
+        - configMap: {name: {{ include "ultrakv.name" . }}-ca, items: [{key: ca.pem, path: ca.pem}]}
+        - serviceAccountToken: {path: token, expirationSeconds: 600}
   {{- with .Values.secrets.tls }}
   - {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
   {{- end }}
-  - {name: ca-copy, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
   - {name: node, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
   {{- if $isBlocks }}
   - {name: host, hostPath: {path: /run/ultrakv, type: DirectoryOrCreate}}
   - {name: data, hostPath: {path: "{{ .Member.blocks.dataFolder }}/{{ include "ultrakv.hostName" . }}", type: DirectoryOrCreate}}
   {{- range $index, $path := .Member.blocks.memoryFolders }}
   - {name: memory-{{ $index }}, hostPath: {path: "{{ $path }}/{{ include "ultrakv.hostName" $ }}", type: DirectoryOrCreate}}
+  {{- end }}
+  {{- if .Member.blocks.mountsMemory }}
+  - {name: mounts, hostPath: {path: {{ first .Member.blocks.memoryFolders }}, type: DirectoryOrCreate}}
+  {{- end }}
+  {{- range $index, $path := .Member.blocks.sharedFolders }}
+  - {name: shared-{{ $index }}, hostPath: {path: "{{ $path }}/{{ include "ultrakv.hostName" $ }}", type: DirectoryOrCreate}}
   {{- end }}
   {{- range $index, $path := .Member.blocks.disks }}
   - {name: disk-{{ $index }}, hostPath: {path: {{ quote $path }}, type: Directory}}
@@ -152,7 +180,7 @@ ports:
   - {name: service-{{ . }}, containerPort: {{ . }}}
   {{- end }}
   {{- end }}
-{{- $admin := printf "port: admin, scheme: %s" (include "ultrakv.adminScheme" . | upper) }}
+{{- $admin := "port: admin, scheme: HTTPS" }}
 {{- if dig "admin" "tls_client_ca" "" .Member.settings }}
 {{- fail "settings.admin.tls_client_ca would refuse the kubelet's probes, which have no certificate; use settings.admin.allow" }}
 {{- end }}
@@ -186,7 +214,7 @@ volumeMounts:
 {{- define "ultrakv.env" -}}
 {{- $ports := include "ultrakv.ports" . | fromYaml }}
 {{- $config := include "ultrakv.name" . | quote -}}
-{{ include "ultrakv.memberName" . }}
+- {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
 - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
 - {name: ROLE, value: {{ .Member.component }}}
 - {name: DOMAIN, value: {{ include "ultrakv.domain" . | quote }}}
@@ -198,9 +226,10 @@ volumeMounts:
 - {name: POD_ZONE, valueFrom: {fieldRef: {fieldPath: {{ printf "metadata.labels['%s']" .Values.zoneLabel | quote }}}}}
 {{- end }}
 {{- if eq .Member.component "blocks" }}
+- {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
 - {name: KEEP_MEMORY, value: {{ quote .Member.blocks.keepMemory }}}
 - {name: MEMORY_BYTES, valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: "1"}}}
-- {name: HAS_TLS, value: {{ dig "http" "tls_cert" "" .Member.settings | empty | not | quote }}}
+- {name: SHARES_CERTIFICATE, value: {{ hasPrefix "/run/ultrakv/node/" .Member.settings.http.tls_cert | not | quote }}}
 - {name: NVIDIA_VISIBLE_DEVICES, value: all}
 - {name: NVIDIA_DRIVER_CAPABILITIES, value: "compute,utility"}
 {{- else }}
@@ -209,33 +238,30 @@ volumeMounts:
 {{- end }}
 # For `kubectl exec POD -- ultrakv ...`.
 - {name: ULTRAKV_TOKEN_FILE, value: /etc/ultrakv/tokens/tokens}
-{{- if eq (include "ultrakv.adminScheme" .) "http" }}
-- {name: ULTRAKV_ADMIN_URL, value: "http://127.0.0.1:{{ $ports.admin }}"}
+{{- if hasPrefix "/run/ultrakv/node/" .Member.settings.admin.tls_cert }}
+- {name: ULTRAKV_ADMIN_URL, value: "https://localhost:{{ $ports.admin }}"}
 {{- else if eq .Member.component "full" }}
 - {name: ULTRAKV_ADMIN_URL, value: "https://$(POD).$(DOMAIN):{{ $ports.admin }}"}
 {{- end }}
+{{- if hasPrefix "/run/ultrakv/node/" .Member.settings.http.tls_cert }}
+- {name: ULTRAKV_URL, value: "https://localhost:{{ $ports.http }}"}
+{{- end }}
 {{- if .Values.secrets.tls }}
 - {name: ULTRAKV_CA, value: /etc/ultrakv/tls/ca.crt}
+{{- else if hasPrefix "/run/ultrakv/node/" .Member.settings.admin.tls_cert }}
+- {name: ULTRAKV_CA, value: /run/ultrakv/node/certs/ca.pem}
 {{- end }}
 {{- range .Member.env }}
 - {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* A member's id follows from MEMBER, so the next pod of a StatefulSet or of a machine is the same member. */}}
-{{- define "ultrakv.memberName" -}}
-- {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-{{- if eq .Member.component "blocks" }}
-- {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-- {name: MEMBER, value: "{{ include "ultrakv.hostName" . }}/$(MACHINE)"}
-{{- else }}
-- {name: MEMBER, value: $(POD)}
-{{- end }}
-{{- end }}
-
 {{- define "ultrakv.folderMounts" }}
 {{- range $index, $_ := .Member.blocks.memoryFolders }}
 - {name: memory-{{ $index }}, mountPath: /mnt/ultrakv/memory-{{ $index }}}
+{{- end }}
+{{- range $index, $_ := .Member.blocks.sharedFolders }}
+- {name: shared-{{ $index }}, mountPath: /mnt/ultrakv/shared-{{ $index }}}
 {{- end }}
 {{- range $index, $_ := .Member.blocks.disks }}
 - {name: disk-{{ $index }}, mountPath: /mnt/ultrakv/disk-{{ $index }}}

@@ -12,12 +12,14 @@ spec:
     matchLabels: {{- include "ultrakv.labels" . | nindent 6 }}
   endpoints:
     - port: admin
-      scheme: {{ include "ultrakv.adminScheme" . }}
-      {{- with .Values.secrets.tls }}
+      scheme: https
       tlsConfig:
-        serverName: {{ include "ultrakv.name" $ }}-0.{{ include "ultrakv.domain" $ }}
+        serverName: {{ include "ultrakv.name" . }}-0.{{ include "ultrakv.domain" . }}
+        {{- with .Values.secrets.tls }}
         ca: {secret: {name: {{ . }}, key: ca.crt}}
-      {{- end }}
+        {{- else }}
+        ca: {configMap: {name: {{ include "ultrakv.name" . }}-ca, key: ca.pem}}
+        {{- end }}
       # The dashboard and the alerts separate clusters by this label.
       relabelings:
         - targetLabel: ultrakv_cluster

@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use bytes::BytesMut;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
+use ultrakv_cache::SALT_BYTES_MAX;
 
 use self::scan::Scan;
 use crate::auth::signature;
@@ -254,6 +255,20 @@ fn is_json(headers: &HeaderMap) -> bool {
         media_type.eq_ignore_ascii_case("application/json")
             || media_type.to_ascii_lowercase().ends_with("+json")
     })
+}
+
+/// Checks the length of a salt in the field `param`.
+///
+/// # Errors
+/// 400 `field_invalid` if it is too long.
+pub fn check_salt(salt: &str, param: &str) -> Result<(), Problem> {
+    let bytes = salt.len();
+    if bytes <= SALT_BYTES_MAX {
+        return Ok(());
+    }
+    let detail = format!("`{param}` has {bytes} bytes; at most {SALT_BYTES_MAX} are allowed");
+    let problem = Problem::bad_request("field_invalid", detail).param(param.to_owned());
+    Err(problem.hint("shorten it"))
 }
 
 #[cfg(test)]

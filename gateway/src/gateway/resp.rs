@@ -8,8 +8,8 @@ use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_kv::{KvState, RespProtocol};
 
 use super::{
-    Access, BoundListener, ListenerKind, ListeningSocket, OpenConnections, RunningListener,
-    StartError, bind, listen,
+    BoundListener, ListenerKind, ListeningSocket, OpenConnections, RunningListener, StartError,
+    bind, listen,
 };
 
 /// The listeners' names in errors, logs and metrics. They cannot clash with a service, since service names are not in upper case.
@@ -17,10 +17,7 @@ pub(super) const RESP: ListenerKind = ListenerKind::Service("RESP");
 const RESP_CLUSTER: ListenerKind = ListenerKind::Service("RESP_CLUSTER");
 
 /// Binds the RESP listeners, which use the certificates of the main HTTP listener.
-pub(super) fn bind_all(
-    settings: &Settings,
-    access: &Access,
-) -> Result<Vec<BoundListener>, StartError> {
+pub(super) fn bind_all(settings: &Settings) -> Result<Vec<BoundListener>, StartError> {
     let Some(address) = settings.resp.bind else {
         return Ok(Vec::new());
     };
@@ -46,7 +43,7 @@ pub(super) fn bind_all(
         bind(
             listener,
             &listener_settings,
-            access,
+            &settings.auth,
             &limits,
             OpenConnections::default(),
         )

@@ -12,8 +12,7 @@ use super::ClientArguments;
 Examples:
   ultrakv bench
   ultrakv bench --url http://10.0.0.7:7800 --model Qwen/Qwen3-8B --tokens 2048
-
-This command cannot use TLS, so the options for certificates have no effect.")]
+  ultrakv bench --url https://10.0.0.7:7800 --ca ca.pem --token-file token")]
 pub(crate) struct BenchArguments {
     /// The node to measure, or any member of the cluster.
     #[command(flatten)]

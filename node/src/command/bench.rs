@@ -1,6 +1,7 @@
 //! `ultrakv bench`: stores prompts as an engine does, looks them up, loads them, and checks their bytes.
 
 mod connection;
+mod tls;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -60,14 +61,16 @@ pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
     let blocks = arguments.tokens / BLOCK_TOKENS;
     let block_bytes = block_bytes(arguments, blocks)?;
     let token = client.token_file.as_deref().map(|it| read_token(it, None));
+    let (address, is_tls) = address(&client.url)?;
     let options = Options {
+        tls: is_tls.then(|| tls::config(&client.trust)).transpose()?,
         token: token.transpose()?,
         timeout: client.timeout,
         may_share: !arguments.tcp,
     };
     let mut cluster = Cluster {
         options: &options,
-        seed: Connection::open(&address(&client.url)?, &options)?,
+        seed: Connection::open(&address, &options)?,
         members: BTreeMap::new(),
     };
     let mut prompt = Prompt::new(blocks, block_bytes)?;
@@ -124,25 +127,21 @@ fn block_bytes(arguments: &BenchArguments, blocks: u32) -> Result<u32, Failure> 
         })
 }
 
-/// The host and port of a URL without TLS.
-fn address(url: &str) -> Result<String, Failure> {
+/// The host and port of a URL, and whether it asks for TLS.
+fn address(url: &str) -> Result<(String, bool), Failure> {
     crate::client::refuse_password(url)?;
-    let rest = url.trim_prefix("http://");
-    let parsed = reqwest::Url::parse(&format!("http://{rest}"))
-        .ok()
-        .filter(|_| !rest.contains("://"));
+    let scheme = if url.contains("://") { "" } else { "http://" };
+    let parsed = reqwest::Url::parse(&format!("{scheme}{url}")).ok();
+    let parsed = parsed.filter(|it| matches!(it.scheme(), "http" | "https"));
     let address = parsed.and_then(|it| {
-        Some(format!(
-            "{}:{}",
-            it.host_str()?,
-            it.port_or_known_default()?
-        ))
+        let address = format!("{}:{}", it.host_str()?, it.port_or_known_default()?);
+        Some((address, it.scheme() == "https"))
     });
     address.ok_or_else(|| {
-        let failure = Failure::new(Status::Usage, format!("{url}: is not an http:// URL"));
-        failure
+        let message = format!("{url}: is not an http:// or https:// address");
+        Failure::new(Status::Usage, message)
             .code("bench_url_invalid")
-            .hint("this command cannot use TLS; measure a node without it")
+            .hint("use a URL such as `--url http://127.0.0.1:7800`")
     })
 }
 

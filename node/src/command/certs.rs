@@ -1,13 +1,16 @@
 //! `ultrakv certs`: creates and renews a cluster's CA and its node certificates. It never prints a private key.
 
+mod issuer;
+mod kubernetes;
+
 use std::path::Path;
 
 use serde::Serialize;
 use ultrakv_actors::{Clock, Entropy, UnixMs};
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::transport::tls::{
-    AUTHORITY_CERT, AUTHORITY_KEY, Authority, CertsError, ClusterName, Credentials, NODE_CERT,
-    NODE_KEY, Subject,
+    AUTHORITY_CERT, AUTHORITY_KEY, Authority, CertsError, ClusterName, Credentials, Issued,
+    NODE_CERT, NODE_KEY, Subject,
 };
 
 use crate::args::{CertsCommand, CertsInitArguments, CertsNodeArguments, CertsRenewArguments};
@@ -37,6 +40,8 @@ pub(super) fn run(command: &CertsCommand) -> Result<(), Failure> {
         CertsCommand::Init(arguments) => (init(arguments, now)?, arguments.output),
         CertsCommand::Node(arguments) => (node(arguments, now)?, arguments.output),
         CertsCommand::Renew(arguments) => return renew(arguments, now),
+        CertsCommand::Serve(arguments) => return super::block_on(issuer::serve(arguments)),
+        CertsCommand::Request(arguments) => return super::block_on(issuer::request(arguments)),
     };
     output::result(format, &made, || output::print_text_table(&rows(&made)))
 }
@@ -71,6 +76,7 @@ fn node(arguments: &CertsNodeArguments, now: UnixMs) -> Result<Created, Failure>
             ca: &arguments.ca,
             out: &arguments.out,
             id,
+            hosts: &arguments.hosts,
             days: arguments.days,
             force: arguments.force,
         },
@@ -108,6 +114,8 @@ pub(super) struct NodeCertOptions<'a> {
     pub(super) out: &'a Path,
     /// The node id.
     pub(super) id: NodeId,
+    /// The names and addresses by which other machines' clients reach the node.
+    pub(super) hosts: &'a [String],
     /// The certificate's validity in days.
     pub(super) days: u32,
     /// Whether files may be overwritten.
@@ -138,13 +146,25 @@ pub(super) fn make_node(
     now: UnixMs,
 ) -> Result<Credentials, Failure> {
     let (authority, authority_pem) = Authority::load(options.ca, now).map_err(|e| failure(&e))?;
-    let issued = authority
-        .issue(&Subject::Node(options.id), options.days, now)
-        .map_err(|e| failure(&e))?;
+    let issued = issue(&authority, options.id, options.hosts, options.days, now)?;
     Credentials::write(options.out, &authority_pem, &issued, options.force)
         .map_err(|e| failure(&e))?;
     // What was written must be what a node will accept.
     Credentials::load(options.out, now).map_err(|e| failure(&e))
+}
+
+/// Issues a node's certificate, which clients on its own machine accept too.
+fn issue(
+    authority: &Authority,
+    id: NodeId,
+    hosts: &[String],
+    days: u32,
+    now: UnixMs,
+) -> Result<Issued, Failure> {
+    let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    let hosts = [hosts, &loopback].concat();
+    let issued = authority.issue_with_hosts(&Subject::Node(id), &hosts, days, now);
+    issued.map_err(|e| failure(&e))
 }
 
 fn rows(made: &Created) -> Vec<Vec<String>> {

@@ -76,14 +76,27 @@ class Release:
 
         return wait_until(status, f"{count} members with {voters} voters")
 
-    def start_engines(self, service="ultrakv-voters"):
+    def start_engines(self, is_plain=False):
         self.results.mkdir(parents=True)
         self.results.chmod(0o777)
-        (self.results.parent / "service").write_text(service)
         for package in testbed.PACKAGE / "ultrakv", pathlib.Path(xxhash.__file__).parent:
             shutil.copytree(package, self.results.parent / package.name)
         shutil.copy(RECIPE / "engine.py", self.results.parent)
-        self.kubectl("apply", f"--filename={RECIPE}/engine.yaml")
+        self.apply_engines(is_plain)
+
+    def apply_engines(self, is_plain=False):
+        manifest = (RECIPE / "engine.yaml").read_text()
+        if is_plain:
+            manifest = manifest.replace("https://", "http://").replace(", configMap: {name: ultrakv-ca}", "")
+        self.kubectl("apply", "--filename=-", input=manifest)
+
+    def has_memory_folder(self, machine, parent="run/ultrakv-memory"):
+        return bool(list((self.kubernetes.root_of(machine) / parent).rglob("memory-0")))
+
+    def machines_with_ca_key(self):
+        """The machines that have a file of that name in a pod's volume."""
+        volumes = "var/lib/kubelet/pods/*/volumes/**/ca.key"
+        return [machine for machine in self.kubernetes.pids if list(self.kubernetes.root_of(machine).glob(volumes))]
 
     def engine_pod(self, machine):
         def running():

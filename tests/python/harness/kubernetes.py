@@ -1,8 +1,9 @@
 """A real Kubernetes whose machines are Docker containers, linked only to each other. Their files are in tests/kubernetes.
 
-Needs root, Docker on cgroup v1, Debian's containerd, iproute2, nftables and python3, and the programs of `.ci/full kubernetes` on the PATH.
+Needs root, Docker on cgroup v1, Debian's containerd, iproute2, nftables, tcpdump and python3, and the programs of `.ci/full kubernetes` on the PATH.
 """
 
+import contextlib
 import itertools
 import json
 import os
@@ -70,7 +71,9 @@ class Kubernetes:
         try:
             if kind not in (None, SystemExit):
                 print(self.kubectl("get", "pods", "--output=wide"))
-                print(self.kubectl("logs", "--selector=app.kubernetes.io/name=ultrakv", "--prefix", "--ignore-errors", check=False))
+                print(self.kubectl("get", "events", "--field-selector=type=Warning"))
+                options = ["--selector=app.kubernetes.io/instance=ultrakv", "--all-containers", "--prefix", "--ignore-errors"]
+                print(self.kubectl("logs", *options, check=False))
                 print(self.kubectl("exec", "ultrakv-0", "--", "ultrakv", "cluster", "status", check=False))
         finally:
             self.close()
@@ -89,7 +92,8 @@ class Kubernetes:
         return run("docker", "inspect", "--format={{.State.Pid}}", container).strip()
 
     def start_control_plane(self):
-        request = "req -x509 -newkey rsa:2048 -nodes -keyout api.key -out api.pem -subj /CN=api -addext subjectAltName=IP:10.200.0.1"
+        request = "req -x509 -newkey rsa:2048 -nodes -keyout api.key -out api.pem -subj /CN=api -addext basicConstraints=CA:FALSE"
+        request += " -addext subjectAltName=IP:10.200.0.1,DNS:kubernetes.default.svc"
         run("openssl", *request.split(), cwd=self.folder)
         token = os.urandom(16).hex()
         (self.folder / "api-tokens").write_text(f"{token},test,test,system:masters\n")
@@ -151,6 +155,21 @@ class Kubernetes:
 
     def connect(self, machine, is_connected):
         self.inside("ip", "link", "set", self.links[machine], *(["master", "lan"] if is_connected else ["nomaster"]))
+
+    @contextlib.contextmanager
+    def capture(self):
+        """Yields a buffer that has all packets between the machines once the block ends."""
+        packets = bytearray()
+        command = ["nsenter", "--net", f"--target={self.control_pid}", "tcpdump", "--interface=lan", "--packet-buffered", "-w", "-"]
+        with tempfile.TemporaryFile() as file:
+            with subprocess.Popen(command, stdout=file, stderr=subprocess.PIPE, text=True) as tcpdump:
+                try:
+                    assert "listening" in tcpdump.stderr.readline()
+                    yield packets
+                finally:
+                    tcpdump.terminate()
+            file.seek(0)
+            packets += file.read()
 
     def signal(self, pod, name):
         container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")

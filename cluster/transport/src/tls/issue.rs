@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _, SanType,
+    date_time_ymd,
 };
 use ultrakv_actors::UnixMs;
+use x509_parser::pem::Pem;
 
 use super::{CertsError, ClusterName, Subject};
 
@@ -68,13 +70,39 @@ impl Authority {
         &self.cluster
     }
 
+    /// Whether a PEM file of authorities has one with this authority's key.
+    #[must_use]
+    pub fn is_among(&self, authorities_pem: &str) -> bool {
+        let own = self.issuer.key().subject_public_key_info();
+        let is_own = |pem: Pem| pem.parse_x509().is_ok_and(|it| it.public_key().raw == own);
+        Pem::iter_from_buffer(authorities_pem.as_bytes())
+            .map_while(Result::ok)
+            .any(is_own)
+    }
+
     /// Generates a key and signs a certificate for it.
     ///
     /// # Errors
     /// If the underlying cryptography library fails.
     pub fn issue(&self, subject: &Subject, days: u32, now: UnixMs) -> Result<Issued, CertsError> {
+        self.issue_with_hosts(subject, &[], days, now)
+    }
+
+    /// As [`Self::issue`], for a certificate that a listener can also present to clients that dial these names or addresses.
+    ///
+    /// # Errors
+    /// If the underlying cryptography library fails.
+    pub fn issue_with_hosts(
+        &self,
+        subject: &Subject,
+        hosts: &[String],
+        days: u32,
+        now: UnixMs,
+    ) -> Result<Issued, CertsError> {
         let key = generate_key()?;
         let mut params = params(subject, &self.cluster)?;
+        let named = CertificateParams::new(hosts).map_err(crypto_error)?;
+        params.subject_alt_names.extend(named.subject_alt_names);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if matches!(subject, Subject::Node(_)) {

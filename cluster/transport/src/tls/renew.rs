@@ -4,6 +4,7 @@
 //! reason a running node never has to replace its trust anchor.
 
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use ultrakv_actors::UnixMs;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use super::files::{io_error, read_cert, verify_signature, write_all, wrong_subject};
 use super::issue::DAY_SECONDS;
@@ -33,13 +34,29 @@ pub fn expiry(certificate: &[u8]) -> Option<UnixMs> {
     Some(UnixMs(seconds.saturating_mul(1000)))
 }
 
+/// The host names and addresses in a DER certificate.
+fn hosts(certificate: &[u8]) -> Vec<String> {
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else {
+        return Vec::new();
+    };
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
+        GeneralName::IPAddress(bytes) => Some(IpAddr::from(*bytes.as_array::<16>()?).to_string()),
+        _ => None,
+    };
+    let extension = parsed.subject_alternative_name().ok().flatten();
+    let names = extension.iter().flat_map(|it| &it.value.general_names);
+    names.filter_map(host).collect()
+}
+
 /// The time at which to check a certificate that may have expired: now, or its last valid moment.
 fn last_valid(certificate: &[u8], now: UnixMs) -> UnixMs {
     expiry(certificate).map_or(now, |end| end.min(now))
 }
 
 impl Credentials {
-    /// Replaces the key and certificate in a node's folder, expired or not, and keeps the node's id and the files' owner.
+    /// Replaces the key and certificate in a node's folder, expired or not, and keeps the node's id, its hosts and the files' owner.
     ///
     /// The certificate of the authority in `ca` is renewed too if it has less than `days` or two years left.
     ///
@@ -61,7 +78,7 @@ impl Credentials {
             ca_pem = authority.certify(now)?;
             write_keeping_owner(ca, AUTHORITY_KEY, &[(AUTHORITY_CERT, ca_pem.as_str())])?;
         }
-        let issued = authority.issue(&subject, days, now)?;
+        let issued = authority.issue_with_hosts(&subject, &hosts(&cert), days, now)?;
         let files = [
             (AUTHORITY_CERT, ca_pem.as_str()),
             (NODE_CERT, issued.cert_pem.as_str()),

@@ -74,23 +74,26 @@ pub(crate) async fn serve(
 ) {
     let activity = Activity::new(idle);
     let header_deadline = plan.clock.deadline(plan.header_timeout);
-    let Some(tls) = plan.tls.clone() else {
-        let mut first = [0];
-        if plan.serves_http
-            && plan.binary.is_some()
-            && await_handshake(stream.peek(&mut first), &plan, &activity)
-                .await
-                .is_none()
-        {
+    let mut first = [0];
+    if plan.tls.is_some() || (plan.serves_http && plan.binary.is_some()) {
+        let peeked = stream.peek(&mut first);
+        let Some(Ok(1)) = await_handshake(peeked, &plan, &activity, header_deadline).await else {
             return;
+        };
+    }
+    let [first] = first;
+    let Some(tls) = plan.tls.clone().filter(|tls| tls.applies_to(first)) else {
+        if plan.tls.is_some() {
+            metrics::counter!("ultrakv_tls_skipped_total", "door" => plan.name).increment(1);
         }
-        if !plan.serves_http || first == [MAGIC] {
+        if !plan.serves_http || first == MAGIC {
             let transport = Transport::Network(Box::new(stream));
             return binary::serve(transport, peer.ip(), &plan, activity, header_deadline).await;
         }
         return serve_http(stream, peer, plan, activity, header_deadline).await;
     };
-    let Some(result) = await_handshake(tls.accept(stream), &plan, &activity).await else {
+    let handshake = tls.accept(stream, first);
+    let Some(result) = await_handshake(handshake, &plan, &activity, header_deadline).await else {
         return;
     };
     match result {
@@ -126,13 +129,14 @@ async fn await_handshake<T>(
     handshake: impl Future<Output = T>,
     plan: &ConnectionPlan,
     activity: &Activity,
+    deadline: Deadline,
 ) -> Option<T> {
     tokio::select! {
         biased;
         () = plan.draining.cancelled() => None,
         () = activity.evicted() => None,
         result = handshake => Some(result),
-        () = tokio::time::sleep(plan.header_timeout) => None,
+        () = tokio::time::sleep(plan.clock.remaining(deadline)) => None,
     }
 }
 

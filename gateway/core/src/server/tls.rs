@@ -79,7 +79,10 @@ impl TlsError {
 
 /// The TLS configuration of a listener.
 #[derive(Debug, Clone)]
-pub struct Tls(Arc<Reloadable<Loaded>>);
+pub struct Tls {
+    files: Arc<Reloadable<Loaded>>,
+    is_required: bool,
+}
 
 /// The TLS configuration loaded from one version of the certificate and key files.
 struct Loaded {
@@ -96,32 +99,49 @@ impl Tls {
         let mut files = vec![settings.cert.clone(), settings.key.clone()];
         files.extend(settings.client_ca.clone());
         let settings = settings.clone();
-        Reloadable::new(key, files, move || load(&settings)).map(Self)
+        Ok(Self {
+            files: Reloadable::new(key, files, move || load(&settings))?,
+            is_required: true,
+        })
+    }
+
+    /// Sets whether a client that does not speak TLS is refused, as it is by default.
+    #[must_use]
+    pub fn required(self, is_required: bool) -> Self {
+        Self {
+            is_required,
+            ..self
+        }
+    }
+
+    /// Whether a connection that begins with this byte must make a handshake.
+    pub(super) const fn applies_to(&self, first_byte: u8) -> bool {
+        self.is_required || first_byte == HANDSHAKE
     }
 
     /// The earliest expiry in the certificate chain in use.
     #[must_use]
     pub fn expiry(&self) -> Option<UnixMs> {
-        self.0.now().expiry
+        self.files.now().expiry
     }
 
     /// Reloads the TLS files when they change.
     pub(super) fn follow(&self, stop: CancellationToken) {
-        self.0.follow(stop);
+        self.files.follow(stop);
     }
 
     /// Performs the TLS handshake. A client that does not speak TLS gets an HTTP error instead.
     pub(super) async fn accept(
         &self,
         mut stream: TcpStream,
+        first_byte: u8,
     ) -> io::Result<TlsStream<BufReader<TcpStream>>> {
-        let mut first = [0];
-        if stream.peek(&mut first).await? == 1 && first != [HANDSHAKE] {
+        if first_byte != HANDSHAKE {
             refuse_plain(&mut stream).await?;
             return Err(io::Error::other("plain HTTP"));
         }
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-        let config = Arc::clone(&self.0.now().config);
+        let config = Arc::clone(&self.files.now().config);
         TlsAcceptor::from(config).accept(stream).await
     }
 }

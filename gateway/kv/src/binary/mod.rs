@@ -148,7 +148,7 @@ impl NodesResponse {
             version,
             version_max: VERSION_MAX,
             node: state.cluster.node_id().to_string(),
-            tls: state.settings.http.tls_cert.is_some(),
+            tls: state.settings.http.needs_tls(&state.settings.auth),
             local: state.local_socket.as_deref().map(str::to_owned),
             block_bytes_max: state.cluster.cache().block_bytes_max(),
             gpus: gpus.iter().map(ToString::to_string).collect(),

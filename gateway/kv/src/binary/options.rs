@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use ultrakv_actors::Domain;
+use ultrakv_cache::SALT_BYTES_MAX;
 use ultrakv_cache::{BlockKind, BlockLayout, Dtype, LAYOUT_VERSION, Namespace};
 use ultrakv_cluster::Tenant;
 use ultrakv_cluster::prompt::{KEEP_MS_MAX, hash_parts};
@@ -16,7 +17,6 @@ use super::parts;
 use super::prompt::PromptOptions;
 use super::region::Segment;
 use crate::KvState;
-use crate::name::SALT_BYTES_MAX;
 
 pub(super) const PARTS_MAX: u8 = 16;
 const MODEL_BYTES_MAX: usize = 1_024;
@@ -70,13 +70,10 @@ impl Options {
                 "model must be 1 to {MODEL_BYTES_MAX} bytes"
             )));
         }
-        if options
-            .salt
-            .as_ref()
-            .is_some_and(|salt| salt.len() > SALT_BYTES_MAX)
-        {
+        let mut salts = options.salt.iter().chain(&options.user);
+        if salts.any(|salt| salt.len() > SALT_BYTES_MAX) {
             return Err(invalid(&format!(
-                "salt must be at most {SALT_BYTES_MAX} bytes"
+                "salt and user must be at most {SALT_BYTES_MAX} bytes"
             )));
         }
         let has_handles = options.keep.is_some() || options.start.is_some();

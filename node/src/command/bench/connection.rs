@@ -4,20 +4,23 @@ use std::fs::File;
 use std::io::{self, IoSlice, Read, Write};
 use std::mem::MaybeUninit;
 use std::net::{TcpStream, ToSocketAddrs as _};
-use std::os::fd::AsFd;
+use std::os::fd::AsFd as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::net::{SocketAddr, UnixStream};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustls::ClientConfig;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use ultrakv_base::{to_u64, to_usize};
 use ultrakv_wire::client::{BODY_BYTES_MAX, CACHED, Chain, HEAD_BYTES, Item, Kind, MAGIC};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::tls;
 use crate::client::one_line;
 use crate::exit::{Failure, Status};
 
@@ -32,6 +35,7 @@ pub(super) struct Options {
     pub(super) token: Option<String>,
     pub(super) timeout: Duration,
     pub(super) may_share: bool,
+    pub(super) tls: Option<Arc<ClientConfig>>,
 }
 
 #[derive(Deserialize)]
@@ -65,15 +69,16 @@ pub(super) struct Prompt {
     shared: File,
 }
 
-trait Stream: Read + Write + AsFd {}
+trait Stream: Read + Write {}
 
-impl<T: Read + Write + AsFd> Stream for T {}
+impl<T: Read + Write> Stream for T {}
 
 pub(super) struct Connection {
     pub(super) address: String,
     pub(super) node: String,
     stream: Box<dyn Stream>,
-    is_local: bool,
+    /// The stream again, if it is a Unix socket, which can carry file descriptors.
+    local: Option<UnixStream>,
     is_registered: bool,
 }
 
@@ -140,7 +145,11 @@ impl Connection {
             let stream = result?;
             stream.set_nodelay(true)?;
             stream.set_read_timeout(timeout)?;
-            stream.set_write_timeout(timeout).map(|()| stream)
+            stream.set_write_timeout(timeout)?;
+            io::Result::<Box<dyn Stream>>::Ok(match &options.tls {
+                Some(config) => Box::new(tls::wrap(stream, address, config)?),
+                None => Box::new(stream),
+            })
         };
         let unix = |name: &str| {
             let stream = match name.strip_prefix('@') {
@@ -151,15 +160,16 @@ impl Connection {
             stream.set_write_timeout(timeout).map(|()| stream)
         };
         let stream = tcp().map_err(|error| lost(address, &error))?;
-        let (remote, name) = Self::greet(address, Box::new(stream), options)?;
+        let (remote, name) = Self::greet(address, stream, options)?;
         if options.may_share
             && let Some(name) = name
             && let Ok(stream) = unix(&name)
+            && let Ok(socket) = stream.try_clone()
             && let Ok((local, _)) = Self::greet(address, Box::new(stream), options)
             && local.node == remote.node
         {
             return Ok(Self {
-                is_local: true,
+                local: Some(socket),
                 ..local
             });
         }
@@ -176,7 +186,7 @@ impl Connection {
             address: one_line(address),
             node: String::new(),
             stream,
-            is_local: false,
+            local: None,
             is_registered: false,
         };
         let hello = serde_json::json!({"version": 2, "token": options.token});
@@ -190,7 +200,7 @@ impl Connection {
     pub(super) fn describe(&self) -> (String, &'static str) {
         (
             self.address.clone(),
-            if self.is_local {
+            if self.local.is_some() {
                 "shared memory"
             } else {
                 "TCP"
@@ -200,16 +210,17 @@ impl Connection {
 
     /// Shares the prompt's memory with a local node, once.
     pub(super) fn register(&mut self, prompt: &Prompt) -> Result<(), Failure> {
-        if !self.is_local || std::mem::replace(&mut self.is_registered, true) {
+        let Some(socket) = self.local.as_ref().filter(|_| !self.is_registered) else {
             return Ok(());
-        }
+        };
+        self.is_registered = true;
         let files = [prompt.shared.as_fd()];
         let frame = Kind::Register.frame(&REGION.to_le_bytes());
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&files));
         let sent = rustix::net::sendmsg(
-            self.stream.as_fd(),
+            socket,
             &[IoSlice::new(&frame)],
             &mut control,
             SendFlags::NOSIGNAL,
@@ -244,7 +255,7 @@ impl Connection {
     /// Stores the prompt, and returns the number of blocks that were stored.
     pub(super) fn store(&mut self, prompt: &Prompt) -> Result<u32, Failure> {
         let mut sent = self.request(Kind::Store, prompt, prompt.blocks);
-        if !self.is_local {
+        if !self.local.is_some() {
             for page in prompt.pages.chunks(prompt.block_bytes) {
                 sent = sent
                     .and_then(|()| self.write(page))
@@ -266,7 +277,7 @@ impl Connection {
         let mut loaded = 0;
         while self.response()?.0 == BLOCK {
             let page = pages.next().ok_or_else(unexpected)?;
-            if !self.is_local {
+            if !self.local.is_some() {
                 self.read(page)?;
                 // Engines pay for a checksum here. `verify` compares the bytes themselves.
                 std::hint::black_box(xxh3_64(page));
@@ -278,7 +289,7 @@ impl Connection {
 
     /// Compares the blocks of the last load with those that were stored.
     pub(super) fn verify(&self, prompt: &mut Prompt, count: u32) -> Result<(), Failure> {
-        if self.is_local {
+        if self.local.is_some() {
             let start = to_u64(prompt.pages.len());
             prompt
                 .shared
@@ -313,8 +324,8 @@ impl Connection {
         };
         let item = |index| Item {
             index,
-            region: if self.is_local { REGION } else { 0 },
-            offset: if self.is_local {
+            region: if self.local.is_some() { REGION } else { 0 },
+            offset: if self.local.is_some() {
                 start + u64::from(index) * length
             } else {
                 0

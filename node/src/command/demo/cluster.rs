@@ -146,6 +146,7 @@ impl DemoCluster {
             None => certs::random_node_id()?,
         };
         let options = NodeCertOptions {
+            hosts: &[],
             ca: &self.folder.path.join("ca"),
             out: &certs,
             id,

@@ -56,7 +56,34 @@ def test_voters_take_nothing_that_is_meant_for_gpu_machines():
         assert {field in pod["spec"] for field in ("nodeSelector", "hostNetwork", "hostIPC")} == {is_blocks}
         assert {key in settings(pod)["cluster"] for key in ("rdma", "blocks_only")} == {is_blocks}
         assert settings(pod)["persistence"]["enabled"] != is_blocks
-        assert not [mount for mount in container(pod)["volumeMounts"] if mount["name"].startswith("ca")]
+
+
+def test_only_the_issuer_has_the_cas_key_and_it_avoids_the_gpu_machines():
+    objects = render(*LARGE, "secrets.ca=my-ca", "voters.nodeSelector.pool=system")
+    assert [key for key, it in objects.items() if "my-ca" in json.dumps(it)] == [("Deployment", "kv-issuer")]
+    assert objects["Deployment", "kv-issuer"]["spec"]["template"]["spec"]["nodeSelector"] == {"pool": "system"}
+
+
+@pytest.mark.parametrize(("values", "is_plain"), [([], False), (["settings.auth.allow_plain=true"], True), (["settings=null"], False)])
+def test_every_listener_has_tls_and_takes_plain_connections_only_on_request(values, is_plain):
+    for found in map(settings, pods(*LARGE, *values)):
+        assert found["http"]["tls_cert"] and found["admin"]["tls_cert"]
+        assert found.get("auth", {}).get("allow_plain", False) == is_plain
+
+
+@pytest.mark.parametrize(
+    ("value", "folder", "is_privileged"),
+    [
+        ("blocks=null", "/run/ultrakv-memory", True),
+        ("blocks.memoryFolders={/dev/shm/ultrakv,/run/ultrakv-memory}", "/run/ultrakv-memory", True),
+        ("blocks.memoryFolders={/dev/shm,/mnt/mine}", "/mnt/mine", False),
+        ("blocks.keepMemory=false", "/run/ultrakv-memory", False),
+    ],
+)
+def test_the_memory_folder_is_never_in_dev_shm(value, folder, is_privileged):
+    spec = pods(*LARGE, value)[1]["spec"]
+    assert [it["hostPath"]["path"] for it in spec["volumes"] if it["name"].startswith("memory")] == [f"{folder}/ns.kv"]
+    assert any(it["securityContext"].get("privileged") for it in spec["initContainers"]) == is_privileged
 
 
 def test_voters_keep_the_budgets_of_entries_and_disks():
