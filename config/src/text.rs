@@ -1,8 +1,65 @@
-//! Reads text files as editors and shells save them: UTF-8 or UTF-16, with byte order marks, and with any line ends.
+//! Turns bytes into text, for settings, uploads and replies alike.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
+
+use encoding_rs::{Encoding, UTF_8};
+
+/// Why bytes are no text. It is displayed as what they are, as in "the file is not valid UTF-8 in line 3".
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TextError {
+    /// The stated charset has this name, which no encoding has.
+    CharsetUnknown(String),
+    /// The bytes are not of the encoding with this name, first in this line.
+    Malformed(&'static str, usize),
+    /// The text has NUL characters.
+    Binary,
+}
+
+impl fmt::Display for TextError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CharsetUnknown(name) => write!(formatter, "in the unknown charset `{name:.40}`"),
+            Self::Malformed(name, line) => write!(formatter, "not valid {name} in line {line}"),
+            Self::Binary => {
+                formatter.write_str("binary, UTF-32, or UTF-16 without a byte order mark")
+            }
+        }
+    }
+}
+
+impl std::error::Error for TextError {}
+
+/// Decodes bytes by their byte order mark, else by the stated charset, else as UTF-8. No encoding is guessed, since a wrong guess
+/// gives other letters without an error.
+///
+/// # Errors
+/// [`TextError`].
+pub fn decode(bytes: &[u8], charset: Option<&str>) -> Result<String, TextError> {
+    let stated = charset.map_or(Ok(UTF_8), |name| {
+        let known = Encoding::for_label_no_replacement(name.as_bytes());
+        known.ok_or_else(|| TextError::CharsetUnknown(name.to_owned()))
+    })?;
+    let (text, encoding, is_malformed) = stated.decode(bytes);
+    if text.contains('\0') {
+        return Err(TextError::Binary);
+    }
+    if is_malformed {
+        let before = text.split('\u{fffd}').next().unwrap_or_default();
+        let line = with_newlines(before).matches('\n').count() + 1;
+        return Err(TextError::Malformed(encoding.name(), line));
+    }
+    Ok(text.into_owned())
+}
+
+/// A file's text with `\n` at the ends of its lines, and without the byte order marks that joined files have in the middle.
+#[must_use]
+pub fn with_newlines(text: &str) -> String {
+    let text = text.replace('\u{feff}', "");
+    text.replace("\r\n", "\n").replace('\r', "\n")
+}
 
 /// The text of a file, without byte order marks and with `\n` as the line end.
 ///
@@ -16,36 +73,9 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
         let reason = format!("longer than {bytes_max} bytes");
         return Err(io::Error::new(ErrorKind::FileTooLarge, reason));
     }
-    decode(&bytes).map_err(|reason| io::Error::new(ErrorKind::InvalidData, reason))
-}
-
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-        text.ok_or("not valid UTF-16, although it starts with its byte order mark")
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
-        _ => str::from_utf8(bytes)
-            .map_err(|error| {
-                format!(
-                    "not UTF-8: invalid sequence at byte {}",
-                    error.valid_up_to()
-                )
-            })?
-            .to_owned(),
-    };
-    if text.contains('\0') {
-        return Err(
-            "not UTF-8 text: it has NUL bytes, like UTF-16 without a byte order mark".to_owned(),
-        );
-    }
-    // Concatenated files have marks in the middle.
-    let text = text.replace('\u{feff}', "");
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+    let text =
+        decode(&bytes, None).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+    Ok(with_newlines(&text))
 }
 
 /// The whitespace-separated fields of a line, each without its enclosing quotes. After `expected` fields, `#` starts a comment.
@@ -77,18 +107,20 @@ mod tests {
             utf16(u16::to_le_bytes),
             utf16(u16::to_be_bytes),
         ] {
-            assert_eq!(decode(&saved).as_deref(), Ok("año\nb\n"), "{saved:?}");
+            let text = decode(&saved, None).unwrap();
+            assert_eq!(with_newlines(&text), "año\nb\n", "{saved:?}");
         }
     }
 
     #[test]
     fn other_encodings_are_named() {
-        for (saved, cause) in [
-            (&b"a\xf1o"[..], "not UTF-8: invalid sequence at byte 1"),
-            (b"a\0b\0", "UTF-16 without a byte order mark"),
-            (b"\xff\xfea\0b", "not valid UTF-16"),
+        for (saved, charset, cause) in [
+            (&b"a\r\n\xf1o"[..], None, "not valid UTF-8 in line 2"),
+            (b"a\0b\0", None, "UTF-16 without a byte order mark"),
+            (b"\xff\xfea\0b", Some("gbk"), "not valid UTF-16"),
+            (b"a", Some("ansi"), "unknown charset `ansi`"),
         ] {
-            let reason = decode(saved).expect_err("not text");
+            let reason = decode(saved, charset).expect_err("not text").to_string();
             assert!(reason.contains(cause), "{reason}");
         }
     }

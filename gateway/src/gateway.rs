@@ -571,7 +571,7 @@ async fn tasks(
 ) -> Result<Tasks, StartError> {
     let clock = node.clock().clone();
     let writer = Writer::new(processor.clone(), clock.clone()).with_settings(settings);
-    let steps = Steps::new(writer.clone(), Arc::new(outbound.clone()), clock.clone());
+    let steps = Steps::new(writer.clone(), outbound.clone(), clock.clone());
     let plan = TasksPlan {
         cluster: cluster.clone(),
         store: "tasks",

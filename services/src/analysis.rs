@@ -33,6 +33,7 @@ mod similarity;
 mod structure;
 mod syllable;
 mod text;
+mod tokens;
 mod vocabulary;
 mod wording;
 mod work;

@@ -178,7 +178,7 @@ pub fn ascii_file_name(name: &str) -> String {
 /// Writes a document. Equal documents give equal bytes. [`warnings`] lists what the file lacks.
 ///
 /// # Errors
-/// [`ExportError::TooManyPages`] for PDF, [`ExportError::Writer`] where a writer fails.
+/// As [`FileFormat::render`].
 pub fn render(document: &Document, format: Format) -> Result<File, ExportError> {
     FileFormat::Text(format).render(document)
 }

@@ -14,7 +14,7 @@
 //!
 //! - `parallel` starts its `parallel_steps` concurrently, and continues when all of them and their successors are done.
 //! - `sequence` runs them in order.
-//! - `loop` repeats them while its conditions hold, at most `parameters.max_iterations` times, and warns if they still hold.
+//! - `loop` repeats them while its conditions hold, at most `parameters.max_iterations` times, and fails if they still hold.
 //! - `condition` takes the branch of the first condition that holds, or else its `next_steps`.
 //!
 //! A step that follows several steps *joins* them: it runs once, when none of them can lead to it any more. In a loop, that holds for
@@ -32,17 +32,20 @@
 mod check;
 mod definition;
 mod expression;
+mod forecast;
+pub mod long_numbers;
 mod problem;
 mod run;
 mod transition;
 mod warnings;
 
 pub use check::{
-    DEFINITION_BYTES_MAX, Problems, RETRIES_MAX, ROUNDS_DEFAULT, ROUNDS_MAX, STEPS_MAX, StepType,
-    TIMEOUT_S_MAX, Workflow,
+    DEFINITION_BYTES_MAX, Problems, RETRIES_MAX, ROUNDS_MAX, STEPS_MAX, StepType, TIMEOUT_S_MAX,
+    Workflow,
 };
 pub use definition::{Condition, Definition, RETRIES_DEFAULT, StepSource, TIMEOUT_S_DEFAULT};
-pub use expression::{EXPRESSION_BYTES_MAX, RESULT_BYTES_MAX};
+pub use expression::{EXPRESSION_BYTES_MAX, RESULT_BYTES_MAX, Resolved};
+pub use forecast::StepCheck;
 pub use problem::{Problem, ProblemKind};
 pub use run::{
     BRANCHES_MAX, EXECUTIONS_MAX, Effect, Event, InputsTooLarge, OUTPUTS_BYTES_MAX, Record, Run,

@@ -150,7 +150,7 @@ fn poppler_reads_the_pdf() {
 }
 
 #[test]
-fn pdf_tables_keep_words_whole_and_missing_characters_are_replaced() {
+fn pdf_tables_keep_words_whole() {
     let Some(program) = program("pdftotext", &["-v"]) else {
         return;
     };
@@ -160,7 +160,7 @@ fn pdf_tables_keep_words_whole_and_missing_characters_are_replaced() {
         let head = Vec::from_iter((0..columns).map(|at| format!("Almacén{at}")));
         let cells = Vec::from_iter((0..columns).map(|at| format!("2027-01-{at:02}")));
         let content = format!(
-            "| {} | Observaciones |\n{}|---|\n| {} | {remark} |\n\nListo 一🚀",
+            "| {} | Observaciones |\n{}|---|\n| {} | {remark} |\n\nListo",
             head.join(" | "),
             "|---".repeat(columns),
             cells.join(" | "),
@@ -185,7 +185,7 @@ fn pdf_tables_keep_words_whole_and_missing_characters_are_replaced() {
         let words = head.iter().chain(&cells).map(String::as_str);
         for word in words
             .chain(remark.split(' '))
-            .chain(["Observaciones", "\u{fffd}\u{fffd}"])
+            .chain(["Observaciones", "Listo"])
         {
             assert!(found.contains(&word), "{word} is not in {text}");
         }

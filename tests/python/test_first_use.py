@@ -53,7 +53,7 @@ def test_an_error_in_spanish_has_no_english(services):
         return services.send(path, body, method, accept_language="es-ES", **headers).json()
 
     check = {"name": "check", "step_type": "condition", "conditions": [{"expression": "amount > 1000", "next_step": "call"}]}
-    call = {"name": "call", "step_type": "api_call", "parameters": {"target": "crm"}, "max_retries": 0}
+    call = {"name": "call", "step_type": "api_call", "parameters": {"target": "crm{{ steps|length }}"}, "max_retries": 0}
     path = f"{AGENTS}/workflows/{services.json(f'{AGENTS}/workflows', {'name': 'Offer', 'steps': [check, call]})['workflow_id']}"
     errors = [
         spanish(f"{BUL}/references/prices", b"%PDF-1.7", "PUT", content_type="text/plain"),
@@ -64,10 +64,10 @@ def test_an_error_in_spanish_has_no_english(services):
         spanish(f"{AGENTS}/workflows", {"name": "Offer", "steps": [check]}),
         spanish(f"{AGENTS}/workflows", {"name": "Offer", "steps": [{"name": "a"}]}),
     ]
-    for amount in ("9 €", 2000):
-        services.json(f"{path}/execute", {"inputs": {"amount": amount}})
-        services.ended(f"{path}/status")
-        errors.append(spanish(f"{path}/status")["error"])
+    errors.append(spanish(f"{path}/execute", {"inputs": {"amount": "9 €"}}))
+    services.json(f"{path}/execute", {"inputs": {"amount": 2000}})
+    services.ended(f"{path}/status")
+    errors.append(spanish(f"{path}/status")["error"])
     for error in errors:
         assert not re.search(r"\b(the|is|not|of|step|field|which|see|mean)\b", f"{error['detail']} {error['hint']}"), error
     assert "paso `check`: `amount > 1000`: el texto `9 €`" in errors[-2]["detail"]
@@ -92,4 +92,4 @@ def test_work_keeps_its_retention_and_its_folder_through_other_flags(binary, mod
 def test_seeded_workflows_agree_with_the_reference_evaluator(services, model):
     model.play(stream({"content": "Done."}))
     outcomes = dict(workflows.outcome(services, seed) for seed in range(40))
-    assert set(outcomes) == {"right", "warned", "failed by name"}, outcomes
+    assert set(outcomes) == {"right", "failed by name"}, outcomes

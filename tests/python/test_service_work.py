@@ -260,15 +260,14 @@ def test_text_files_are_stored_as_people_save_them_and_others_name_a_converter(s
         (tmp_path / encoding).write_bytes(PRICES.replace("\n", "\r\n").encode(encoding))
     reference = f"{GAMMA}/references/prices"
     named = ["-T", "cp1252", "-H", "content-type: text/csv; charset=windows-1252"]
-    for arguments in (["-T", "utf-16"], ["-X", "PUT", "-F", "file=@utf-8-sig"], named, ["-T", "cp1252"]):
+    for arguments in (["-T", "utf-16"], ["-X", "PUT", "-F", "file=@utf-8-sig"], named):
         assert curl(reference, *arguments)["total"] == 1
         assert services.json(f"{GAMMA}/references")["references"][0]["content"] == PRICES
         services.json(reference, method="DELETE")
-    (warning,) = services.send(reference, PRICES.encode("cp1252"), "PUT", content_type="text/plain", accept_language="es").warnings
-    assert "se leyó como Windows-1252" in warning
-    assert services.send(reference, PRICES.encode(), "PUT", content_type="text/plain").warnings == []
-    services.json(reference, method="DELETE")
-    for damaged in (PRICES.encode() + "ñ".encode()[:1], "Müller".encode("cp850")):
+    for charset, cause in [("", "`prices` no es UTF-8 válido en la línea 1"), ("; charset=ansi", "desconocida `ansi`")]:
+        refusal = services.send(reference, PRICES.encode("cp1252"), "PUT", content_type=f"text/csv{charset}", accept_language="es").json()
+        assert cause in refusal["detail"] and "CSV UTF-8" in refusal["hint"]
+    for damaged in (PRICES.encode() + "ñ".encode()[:1], "Müller".encode("cp850"), "Товар".encode("cp1251"), "商品".encode("gbk")):
         assert "CSV UTF-8" in services.send(reference, damaged, "PUT", content_type="text/plain").json()["hint"]
     for body, hint in [(b"%PDF-1.7", "pdftotext"), (b"PK\3\4", "pandoc"), (b'{"content": "a"}', "application/json")]:
         response = services.send(reference, body, "PUT", content_type="text/plain")

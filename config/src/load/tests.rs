@@ -500,7 +500,7 @@ fn unreadable_file_is_reported_with_the_reason() {
         reasons[0].starts_with("cannot be read: No such file"),
         "{reasons:?}"
     );
-    assert_eq!(reasons[1], "is not UTF-8: invalid sequence at byte 13");
+    assert_eq!(reasons[1], "is not valid UTF-8 in line 1");
     assert_eq!(reasons[2], "is longer than 1048576 bytes");
     assert!(
         error

@@ -1,5 +1,6 @@
 //! The business services: routes built from profiles, and the tasks, workflows, webhooks and HTTP cache behind them.
 
+mod charset;
 pub mod clear;
 mod corpus;
 mod draft;

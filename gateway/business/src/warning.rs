@@ -1,4 +1,4 @@
-//! Warnings about generated text and uploads, in English and in Spanish. Task records store the English one.
+//! Warnings about generated text, in English and in Spanish. Task records store the English one.
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
@@ -25,11 +25,6 @@ pub(crate) const CUT_BY_TIME: Warning = [
 pub(crate) const MODEL_DOWN: Warning = [
     "The model server is down, so nothing can be written. Start it, or check `model.servers`.",
     "El servidor del modelo no responde, así que no se puede escribir nada. Arránquelo, o revise `model.servers`.",
-];
-
-pub(crate) const ENCODING_ASSUMED: Warning = [
-    "A file is not UTF-8, so it was read as Windows-1252. If its accents are wrong, save it as CSV UTF-8 and upload it again.",
-    "Un archivo no está en UTF-8, así que se leyó como Windows-1252. Si sus acentos salen mal, guárdelo como CSV UTF-8 y súbalo de nuevo.",
 ];
 
 /// What is percent-encoded in a warning header, besides all that is not ASCII.
@@ -68,6 +63,10 @@ pub(crate) fn text_warnings(
     language: OutputLanguage,
 ) -> impl Iterator<Item = &str> {
     stored(result).filter_map(move |it| translate(it, language))
+}
+
+pub(crate) fn has_warning(result: &Value, [english, _]: Warning) -> bool {
+    stored(result).any(|it| it == english)
 }
 
 fn stored(result: &Value) -> impl Iterator<Item = &str> {

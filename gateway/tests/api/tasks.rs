@@ -334,7 +334,7 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
              "parameters": {"title": "Part {{ loop.index }}", "max_length": 4}},
             {"name": "choose", "step_type": "condition",
              "conditions": [{"expression": "steps.memo.output.word_count >= 0", "next_step": "call"}]},
-            {"name": "call", "step_type": "api_call", "max_retries": 0, "parameters": {"target": "nobody", "path": "/"}}
+            {"name": "call", "step_type": "api_call", "max_retries": 0, "parameters": {"target": "{{ steps.memo.output.title }}", "path": "/"}}
         ]
     });
     let workflows = "/business-agents/workflows";

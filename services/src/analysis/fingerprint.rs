@@ -2,7 +2,7 @@
 //!
 //! Two texts whose pairs have the Jaccard similarity `J` share a band with probability `1 − (1 − J³)²⁴`. That is 0.98 for 0.54, about
 //! the least that a [`Wording`] score of 0.8 implies, and 0.0002 for the 0.02 of unrelated texts. Stored indexes hold these hashes, so
-//! neither they nor the words of a text may change.
+//! neither they nor the words that they hash may change. Those lack most signs and units, which only the score of a candidate needs.
 //!
 //! # Source
 //! P. Indyk and R. Motwani, *Approximate nearest neighbors* (1998); P. Li and A. C. König, *b-bit minwise hashing* (2010).
@@ -34,7 +34,7 @@ impl Fingerprint {
     pub fn of(wording: &Wording) -> Self {
         let constants = constants(0);
         let mut minima = [u64::MAX; BANDS * BAND_MINIMA];
-        for pair in wording.words.windows(wording.words.len().clamp(1, 2)) {
+        for pair in wording.indexed.windows(wording.indexed.len().clamp(1, 2)) {
             let hash = pair
                 .iter()
                 .fold(0, |hash, word| xxh3_64_with_seed(word.as_bytes(), hash));

@@ -5,6 +5,7 @@ use unicode_segmentation::UnicodeSegmentation;
 use super::noise::is_noise;
 use super::structure::Structure;
 use super::text::Text;
+use super::tokens::{self, JOINT};
 use super::vocabulary::Vocabulary;
 use super::work::Work;
 
@@ -40,8 +41,7 @@ impl Prepared {
     /// Tokenizes `text`.
     ///
     /// # Source
-    /// UAX #29: extended grapheme clusters (section 3) and words (section 4). It cuts Chinese and Japanese mostly by character, and
-    /// leaves runs of Thai or Lao whole, for those need a dictionary.
+    /// UAX #29: extended grapheme clusters (section 3).
     pub(crate) fn of(text: &Text, vocabulary: &mut Vocabulary, work: &mut Work) -> Self {
         let composed = text.composed();
         let structure = Structure::of(composed, work);
@@ -65,7 +65,9 @@ impl Prepared {
         for sentence in &structure.sentences {
             work.add(2 * sentence.len());
             let before = prepared.words.len();
-            for word in sentence.unicode_words() {
+            let tokens = tokens::of(&sentence.replace('’', "'"));
+            let words = tokens.iter().flat_map(|token| token.word.split(JOINT));
+            for word in words.filter(|word| word.contains(char::is_alphanumeric)) {
                 prepared.words.push(vocabulary.number(word, work));
                 prepared.long_words += usize::from(word.chars().count() > LONG_WORD_LETTERS);
                 prepared.noise_words += usize::from(is_noise(word));

@@ -1,15 +1,14 @@
 //! Decides how far one text is a copy of another, by their words and pairs of adjacent words.
 //!
 //! The score is the mean of the Dice coefficients of both. Changing one word in ten costs about 0.15, where it costs the Jaccard
-//! similarity of word triples 0.46. A *conflict* is a small difference that changes the meaning: a sign, a suffix as in `C++`, or a
+//! similarity of word triples 0.46. A *conflict* is a small difference that changes the meaning: a figure's sign or unit, a suffix as in `C++`, or a
 //! negation. One divides the score by `1 + (16 / words)²`, so it decides about a sentence and not about a paragraph.
 
 use std::collections::BTreeMap;
 
-use unicode_normalization::char::is_combining_mark;
-
 use super::negation;
 use super::restore::restored;
+use super::tokens::{self, JOINT, SIGNS, UNITS};
 use super::vocabulary::unaccented;
 use super::work::{real, share};
 
@@ -21,6 +20,8 @@ const CONFLICTS_MAX: usize = 20;
 #[derive(Clone, Debug)]
 pub struct Wording {
     pub(super) words: Vec<String>,
+    /// The words as a [`super::Fingerprint`] hashes them.
+    pub(super) indexed: Vec<String>,
     /// The indices of the words that follow the end of a sentence, in ascending order.
     pub(super) sentence_starts: Vec<usize>,
 }
@@ -41,59 +42,30 @@ impl Wording {
     /// Finds the words of a text, in linear time.
     #[must_use]
     pub fn of(text: &str) -> Self {
-        let folded = unaccented(&caseless::default_case_fold_str(&restored(text)));
-        let letters = Vec::from_iter(
-            folded
-                .chars()
-                .map(|it| if matches!(it, '−' | '–') { '-' } else { it }),
-        );
+        // Without its stroke, which counts as an accent, `≠` would be `=`.
+        let text = restored(text).replace('≠', "!=");
+        let folded = unaccented(&caseless::default_case_fold_str(&text));
         let mut words = Vec::new();
+        let mut indexed = Vec::<String>::new();
         let mut sentence_starts = Vec::new();
-        let mut word = String::new();
-        let at =
-            |index: Option<usize>| index.and_then(|it| letters.get(it)).copied().unwrap_or(' ');
-        for (index, &letter) in letters.iter().enumerate() {
-            let previous = at(index.checked_sub(1));
-            let next = at(Some(index + 1));
-            let belongs = match letter {
-                // A hyphen within a word may come from a line's end.
-                '-' | '\u{2010}' if previous.is_alphabetic() && next.is_alphabetic() => continue,
-                '\'' => previous.is_alphabetic() && next.is_alphabetic(),
-                '+' | '-' if word.is_empty() && previous != '%' => {
-                    next.is_ascii_digit() || "$€£".contains(next)
+        for token in tokens::of(&folded) {
+            let is_figure = token.indexed.starts_with(|it: char| it.is_ascii_digit());
+            for last in [words.last_mut(), indexed.last_mut()].into_iter().flatten() {
+                if is_figure && last == "no" {
+                    "number".clone_into(last);
                 }
-                '+' | '#' => word.starts_with(char::is_alphabetic) && !next.is_alphabetic(),
-                '$' | '€' | '£' if matches!(&*word, "+" | "-") => continue,
-                '.' | ',' => previous.is_ascii_digit() && next.is_ascii_digit(),
-                _ => {
-                    !is_word_alone(letter)
-                        && (letter.is_alphanumeric() || is_combining_mark(letter))
-                }
-            };
-            if belongs {
-                word.push(letter);
-                continue;
             }
-            words.extend(Some(std::mem::take(&mut word)).filter(|it| !it.is_empty()));
-            words.extend(is_word_alone(letter).then(|| letter.to_string()));
-            if matches!(letter, '.' | ';' | '!' | '?') {
-                sentence_starts.push(words.len());
-            }
-        }
-        words.extend(Some(word).filter(|it| !it.is_empty()));
-        for at in 1..words.len() {
-            if let Some([word, next]) = words.get_mut(at - 1..=at)
-                && word == "no"
-                && next.starts_with(|it: char| it.is_ascii_digit())
-            {
-                "number".clone_into(word);
-            }
+            sentence_starts.extend(token.begins_sentence.then_some(words.len()));
+            words.push(token.word.replace(JOINT, ""));
+            indexed.push(token.indexed);
         }
         if words.is_empty() {
             words.extend(folded.split_whitespace().map(str::to_owned));
+            indexed.clone_from(&words);
         }
         Self {
             words,
+            indexed,
             sentence_starts,
         }
     }
@@ -141,13 +113,6 @@ fn factor(conflicts: usize, words: f64) -> f64 {
     1.0 / (1.0 + real(conflicts) * (CONFLICT_WORDS / words).powi(2))
 }
 
-/// Whether a character counts as a word: those of scripts without spaces, and pictographs.
-const fn is_word_alone(letter: char) -> bool {
-    matches!(letter,
-        '\u{e00}'..='\u{eff}' | '\u{2600}'..='\u{27bf}' | '\u{3040}'..='\u{30ff}' | '\u{3400}'..='\u{9fff}' | '\u{1f300}'..='\u{1faff}'
-        | '\u{20000}'..='\u{323af}')
-}
-
 /// For each item, how much more often the first side has it than the second.
 fn surplus<T: Ord>(sides: [impl Iterator<Item = T>; 2]) -> BTreeMap<T, isize> {
     let mut counts = BTreeMap::new();
@@ -158,12 +123,13 @@ fn surplus<T: Ord>(sides: [impl Iterator<Item = T>; 2]) -> BTreeMap<T, isize> {
     counts
 }
 
-/// The words that differ only in a sign or a suffix.
+/// The words that differ only in a sign, a unit or a suffix.
 fn conflicts(surplus: &BTreeMap<&str, isize>) -> Vec<[String; 2]> {
     let mut by_stem = BTreeMap::<&str, [&str; 2]>::new();
     for (&word, &count) in surplus {
         let stem = word
-            .trim_start_matches(['+', '-'])
+            .trim_start_matches(SIGNS)
+            .trim_end_matches(UNITS)
             .trim_end_matches(['+', '#']);
         let [first, second] = by_stem.entry(stem).or_default();
         *(if count > 0 { first } else { second }) = word;
@@ -226,6 +192,12 @@ mod tests {
             ("+5", "-5"),
             ("$5", "-$5"),
             ("5", "–5"),
+            ("+ 5 %", "- 5 %"),
+            ("> 5 %", "< 5 %"),
+            ("≥ 5", "> 5"),
+            ("= 5", "≠ 5"),
+            ("5 €", "$5"),
+            ("5 %", "5"),
             ("not", ""),
         ] {
             let found = compare(&sentence(one), &sentence(other));

@@ -38,7 +38,13 @@ pub enum ExportError {
         /// The unknown format name, truncated to 16 characters.
         name: String,
     },
-    /// Characters that the format's fonts lack. No writer returns this: they are replaced, and listed by [`super::warnings`].
+    /// A reader of the file would not see some figures of the source as they were written.
+    #[error("the file would lose or change these figures: {figures}")]
+    FiguresChanged {
+        /// The first of them.
+        figures: String,
+    },
+    /// Characters that the format's fonts lack.
     #[error("pdf cannot show {characters}")]
     Unwritable {
         /// The first few characters that the fonts lack, each with its code point.
@@ -71,6 +77,7 @@ impl ExportError {
             Self::BadColour { .. } => "colour_malformed",
             Self::BadLanguage { .. } => "language_malformed",
             Self::UnknownFormat { .. } => "format_unknown",
+            Self::FiguresChanged { .. } => "figures_changed",
             Self::Unwritable { .. } => "pdf_characters_missing",
             Self::TooManyPages { .. } => "document_too_many_pages",
             Self::Writer { .. } => "export_failed",
@@ -88,6 +95,9 @@ impl ExportError {
             Self::BadLanguage { .. } => "write the language as es, en or es-MX",
             Self::UnknownFormat { .. } => {
                 "choose pdf, docx, pptx, xlsx, html, markdown, rtf, txt, json or xml"
+            }
+            Self::FiguresChanged { .. } => {
+                "put a backslash before the sign that Markdown takes for markup, or set the figures apart with spaces"
             }
             Self::Unwritable { .. } => {
                 "the pdf fonts cover Latin, Greek, Cyrillic, Arabic and Hebrew: replace these characters, or export as html or docx"

@@ -19,7 +19,7 @@ pub(super) fn of(text: &str) -> Vec<String> {
         if line.trim() != BLANK {
             add_line(line, was_quoted, &mut figures);
         }
-        was_quoted = line.starts_with('>');
+        was_quoted = line.trim_start().starts_with('>');
     }
     figures
 }
@@ -40,20 +40,29 @@ fn add_line(line: &str, was_quoted: bool, figures: &mut Vec<String>) {
             continue;
         }
         // Only these two signs are also markup where they stand before a number.
-        let is_list_number = after.starts_with(". ") || after.starts_with(") ");
+        let is_limit = || {
+            line.trim_start()
+                .strip_prefix('>')
+                .is_some_and(begins_with_limit)
+        };
         let sign = match gap.trim() {
             "*" if !is_first => "*",
-            gap if is_comparison(gap) && is_first && !was_quoted && !is_list_number => ">",
+            _ if is_first && !was_quoted && is_limit() => ">",
             _ => "",
         };
         figures.push(format!("{sign}{figure}"));
     }
 }
 
-/// Whether the text before a number is `>`, with at most a currency or a minus.
-fn is_comparison(gap: &str) -> bool {
-    let is_unit = |rest: &str| ["", "-", "€", "$", "£", "EUR", "USD"].contains(&rest.trim());
-    gap.strip_prefix('>').is_some_and(is_unit)
+/// Whether what follows a `>` makes that a comparison: a number, with at most a currency or a minus, that is not an item's.
+pub(super) fn begins_with_limit(text: &str) -> bool {
+    let text = text.trim_start_matches(' ');
+    let mut units = ["-", "€", "$", "£", "EUR", "USD"].into_iter();
+    let number = units.find_map(|unit| text.strip_prefix(unit));
+    let number = number.map_or(text, |it| it.trim_prefix(' '));
+    let after = &number[figure_bytes(number)..];
+    let is_item = text.starts_with("- ") || after.starts_with(". ") || after.starts_with(") ");
+    number.starts_with(char::is_numeric) && !is_item
 }
 
 /// The length of the number or the run of underscores with which a text begins.

@@ -76,12 +76,29 @@ impl FileFormat {
         Document::read(&source)
     }
 
-    /// Writes a document. Equal documents give equal bytes.
+    /// Checks a document and writes it. Equal documents give equal bytes.
+    ///
+    /// # Errors
+    /// As [`Self::check`] and [`Self::write`].
+    pub fn render(self, document: &Document) -> Result<File, ExportError> {
+        self.check(document)?;
+        self.write(document)
+    }
+
+    /// Checks that the format shows every figure and every character of a document.
+    ///
+    /// # Errors
+    /// [`ExportError::FiguresChanged`] or [`ExportError::Unwritable`].
+    pub fn check(self, document: &Document) -> Result<(), ExportError> {
+        loss::check(document, self)
+    }
+
+    /// Writes a document that has been checked.
     ///
     /// # Errors
     /// [`ExportError::TooManyPages`] or [`ExportError::TooLarge`] beyond the format's limits, [`ExportError::Writer`] where a writer
     /// fails.
-    pub fn render(self, document: &Document) -> Result<File, ExportError> {
+    pub fn write(self, document: &Document) -> Result<File, ExportError> {
         let bytes = match self {
             Self::Pptx => pptx::write(document)?,
             Self::Xlsx => xlsx::write(document)?,

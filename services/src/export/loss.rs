@@ -1,14 +1,24 @@
-//! Lists what a document loses when it is written in a format.
+//! Finds what a document loses in a format. Lost figures and characters fail the export, and other losses are warnings.
 
-use super::block::{Block, flat_text, plain, walk};
+use super::block::{Block, flat_text, walk};
 use super::document::Document;
-use super::{FileFormat, Format, figures, pdf, pptx, slides, xlsx};
+use super::{ExportError, FileFormat, Format, figures, pdf, pptx, slides, xlsx};
 use crate::analysis::OutputLanguage;
 
-/// The maximum number of missing characters that a warning lists.
+/// The maximum number of missing characters that an error lists.
 const NAMED_MAX: usize = 8;
-/// The maximum number of changed figures that a warning lists. A warning is also a header of a download.
-const FIGURES_MAX: usize = 40;
+/// The maximum number of changed figures that an error lists.
+const FIGURES_MAX: usize = 12;
+
+pub(super) fn check(document: &Document, format: FileFormat) -> Result<(), ExportError> {
+    if let Some(characters) = missing_characters(document, format) {
+        return Err(ExportError::Unwritable { characters });
+    }
+    let changed = changed_figures(document, format);
+    changed.map_or(Ok(()), |figures| {
+        Err(ExportError::FiguresChanged { figures })
+    })
+}
 
 /// Returns one warning for each kind of content that the format drops or shows differently. Each ends with a count or a list of the
 /// affected items.
@@ -38,20 +48,9 @@ fn count(count: usize) -> Option<String> {
     (count > 0).then(|| count.to_string())
 }
 
-fn of_format(document: &Document, format: FileFormat) -> [Loss; 10] {
-    let stats = &document.parse_stats;
+fn of_format(document: &Document, format: FileFormat) -> [Loss; 7] {
     let is_plain = format == Format::Txt.into() || format == FileFormat::Xlsx;
     [
-        (
-            changed_figures(document, format),
-            "Figures of the source are changed or missing; compare them",
-            "Hay cifras del original que cambian o faltan; compárelas",
-        ),
-        (
-            missing_characters(document, format),
-            "Characters that the PDF fonts lack are replaced; HTML and DOCX keep them",
-            "Los caracteres que faltan en las fuentes del PDF se sustituyen; HTML y DOCX los conservan",
-        ),
         (
             count(document.pictures.uses).filter(|_| is_plain),
             "The format has no pictures; only their descriptions remain",
@@ -85,11 +84,6 @@ fn of_format(document: &Document, format: FileFormat) -> [Loss; 10] {
             "Los números y las fechas ambiguos quedan como texto; indique un idioma con su región, como es-MX, y años de cuatro cifras",
         ),
         (
-            count(stats.struck).filter(|_| is_plain),
-            "Struck-through text is shown as ordinary text",
-            "El texto tachado se muestra como texto normal",
-        ),
-        (
             dropped_metadata(document, format),
             "Metadata that the format has no place for is left out",
             "Los metadatos que el formato no admite se omiten",
@@ -97,7 +91,7 @@ fn of_format(document: &Document, format: FileFormat) -> [Loss; 10] {
     ]
 }
 
-fn of_parser(document: &Document) -> [Loss; 7] {
+fn of_parser(document: &Document) -> [Loss; 6] {
     let stats = &document.parse_stats;
     [
         (
@@ -126,11 +120,6 @@ fn of_parser(document: &Document) -> [Loss; 7] {
             "Los títulos de los enlaces se omiten",
         ),
         (
-            count(stats.rows_cut),
-            "Table rows with more cells than the header lose the extra cells",
-            "Las filas con más celdas que el encabezado de su tabla pierden las que sobran",
-        ),
-        (
             count(stats.flattened),
             "Lists and quotations that are nested too deeply are flattened",
             "Las listas y citas demasiado anidadas se aplanan",
@@ -156,29 +145,18 @@ fn changed_figures(document: &Document, format: FileFormat) -> Option<String> {
 
 /// The title and content as a format lays them out; `None` if it cannot, which is an error of its writer.
 fn shown_text(document: &Document, format: FileFormat) -> Option<String> {
-    let is_pdf = format == Format::Pdf.into();
     let mut lines = vec![document.printed_title().to_owned()];
     match format {
         FileFormat::Xlsx => return xlsx::shown_text(document),
         FileFormat::Pptx => return pptx::shown_text(document),
-        _ if is_pdf && document.is_presentation() => {
-            let (opening, others) = slides::of(document);
-            for slide in std::iter::once(&opening).chain(&others) {
-                lines.extend([plain(&slide.title), flat_text(slide.blocks)]);
-            }
-        }
+        // Slides in a PDF leave out the speaker's notes, which are not for their reader.
         FileFormat::Text(_) => {
             for section in &document.sections {
                 lines.extend([section.heading.clone(), flat_text(&section.blocks)]);
             }
         }
     }
-    let mut text = lines.join("\n");
-    if is_pdf {
-        let missing = pdf::missing_characters(document);
-        text = text.replace(|letter| missing.contains(&letter), "\u{fffd}");
-    }
-    Some(text)
+    Some(lines.join("\n"))
 }
 
 /// Their number, and the first of them.

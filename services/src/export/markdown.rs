@@ -2,6 +2,7 @@
 
 use super::block::{Align, Block, Span, Table};
 use super::document::Document;
+use super::figures::begins_with_limit;
 
 /// Writes CommonMark with GitHub's tables.
 pub(crate) fn write(document: &Document) -> Vec<u8> {
@@ -45,7 +46,14 @@ pub(crate) fn blocks(blocks: &[Block]) -> String {
             Block::Paragraph { spans: text } => out.push_str(&spans(text)),
             Block::List { start, items } => out.push_str(&list(*start, items)),
             Block::Quote { blocks: quoted } => {
-                out.push_str(&prefixed(blocks_trimmed(quoted).as_str(), "> ", "> "))
+                let text = blocks_trimmed(quoted);
+                // `> 100` would be read as a comparison.
+                let first = if begins_with_limit(&text) {
+                    ">\n> "
+                } else {
+                    "> "
+                };
+                out.push_str(&prefixed(&text, first, "> "));
             }
             Block::Code { language, text } => out.push_str(&code(language.as_deref(), text)),
             Block::Table(table) => out.push_str(&rows(table)),

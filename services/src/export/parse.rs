@@ -2,7 +2,7 @@
 //!
 //! Links other than `http`, `https` and `mailto` lose their target and keep their text. A picture that
 //! is not embedded is replaced by its description. Footnotes stay where they are written, as text after `[label]`.
-//! Sums and blanks stay text, and lists keep their written numbers, although CommonMark says otherwise.
+//! Sums and blanks stay text, lists keep their written numbers, and tables need no blank lines, although CommonMark says otherwise.
 //! Nesting deeper than [`DEPTH_MAX`] is flattened, which bounds the writers' recursion.
 //!
 //! # Source
@@ -12,6 +12,7 @@ mod front_matter;
 mod html;
 mod list;
 mod literal;
+mod tables;
 
 use std::collections::BTreeSet;
 
@@ -54,12 +55,8 @@ pub(crate) struct ParseStats {
     pub(crate) footnotes: usize,
     /// Links with a title, which no format keeps.
     pub(crate) link_titles: usize,
-    /// Table rows with more cells than the head.
-    pub(crate) rows_cut: usize,
     /// Lists and quotations nested too deeply.
     pub(crate) flattened: usize,
-    /// Passages that are struck through.
-    pub(crate) struck: usize,
     /// The figures of the source that a reader must see.
     pub(crate) figures: Vec<String>,
 }
@@ -70,17 +67,16 @@ pub(crate) fn markdown(
     stats: &mut ParseStats,
     pictures: &mut Pictures,
 ) -> Result<Vec<Block>, ExportError> {
+    let source = &tables::set_apart(source);
     let content = &escape_literal_signs(source);
     let written = |range: std::ops::Range<usize>| content.get(range).unwrap_or_default();
     let mut reader = Reader::new(html::closed_tags(content), stats, pictures);
     let parser = Parser::new_ext(content, OPTIONS);
     for (_, definition) in parser.reference_definitions().iter() {
-        // A line such as `[Invoice]: F-2027-001` only looks like a definition.
-        if safe_link(&definition.dest).is_some() || definition.dest.starts_with("data:") {
+        if is_address(&definition.dest) {
             reader.leave_out(written(definition.span.clone()));
         }
     }
-    let mut cell_end = 0;
     let mut text_end = 0;
     let mut has_short_line = false;
     for (event, range) in parser.into_offset_iter() {
@@ -109,13 +105,6 @@ pub(crate) fn markdown(
                     reader.push("\n");
                     continue;
                 }
-            }
-            Event::End(TagEnd::TableCell) => cell_end = range.end,
-            // The parser has no event for surplus cells: they are what follows the last cell.
-            Event::End(TagEnd::TableRow) => {
-                let rest = written(cell_end..range.end);
-                let is_cut = rest.contains(|letter: char| letter != '|' && !letter.is_whitespace());
-                reader.stats.rows_cut += usize::from(is_cut);
             }
             _ => {}
         }
@@ -274,10 +263,7 @@ impl<'n> Reader<'n> {
         match tag {
             Tag::Strong => self.strong += 1,
             Tag::Emphasis => self.emphasis += 1,
-            Tag::Strikethrough => {
-                self.strike += 1;
-                self.stats.struck += 1;
-            }
+            Tag::Strikethrough => self.strike += 1,
             Tag::Link {
                 link_type,
                 dest_url,
@@ -570,6 +556,11 @@ const fn align(alignment: Alignment) -> Align {
         Alignment::Center => Align::Center,
         Alignment::Right => Align::End,
     }
+}
+
+/// Whether a definition's target is that of a link or a picture. A line such as `[Invoice]: F-2027-001` only looks like a definition.
+fn is_address(target: &str) -> bool {
+    safe_link(target).is_some() || target.starts_with("data:")
 }
 
 /// Returns the link target if it is a safe `http`, `https` or `mailto` address.

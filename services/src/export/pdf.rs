@@ -1,5 +1,4 @@
-//! The PDF writer: A4 pages or slides, with embedded fonts, links, an outline and metadata. A character that the fonts lack is
-//! drawn as U+FFFD, the replacement character.
+//! The PDF writer: A4 pages or slides, with embedded fonts, links, an outline and metadata.
 //!
 //! It uses krilla, Typst's PDF writer, which subsets and embeds fonts and keeps text extractable. The 14 standard fonts are not
 //! used because they cover only Latin-1 and their metrics would have to be copied. Only Arabic and words with combining marks are

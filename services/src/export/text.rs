@@ -1,4 +1,4 @@
-//! The plain text writer. It adds no content of its own.
+//! The plain text writer. It adds no words of its own.
 
 use unicode_segmentation::UnicodeSegmentation;
 
@@ -49,11 +49,12 @@ fn paragraph(text: &str, indent: &str, out: &mut String) {
     out.push('\n');
 }
 
-/// Renders spans as text, with each link's target in parentheses after it.
+/// Renders spans as text, with `~~` around what is struck through, and each link's target in parentheses after it.
 pub(super) fn render_spans(spans: &[Span]) -> String {
     let mut text = String::new();
     for span in spans {
-        text.push_str(&span.text);
+        let mark = if span.look.strike { "~~" } else { "" };
+        text.extend([mark, &span.text, mark]);
         if let Some(link) = span.target().filter(|link| *link != span.text) {
             text.push_str(&format!(" ({link})"));
         }

@@ -179,11 +179,9 @@ fn table_sheet(name: String, table: &Table, notation: &Notation<'_>) -> Sheet {
     sheet
 }
 
-/// Code is literal, and a corrected price such as `~~120~~ 100` is two numbers.
+/// Code is literal, and an amount that is struck through must not count in a sum.
 fn may_be_value(spans: &[Span]) -> bool {
-    !spans
-        .iter()
-        .any(|span| span.look.code || span.look.strike && spans.len() > 1)
+    !spans.iter().any(|span| span.look.code || span.look.strike)
 }
 
 fn column_evidence(table: &Table, at: usize) -> Evidence {

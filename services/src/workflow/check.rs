@@ -6,17 +6,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::definition::{Definition, StepSource};
-use super::expression;
+use super::expression::{self, Usage};
 use super::problem::{Problem, ProblemKind};
 
 /// The maximum number of steps in a workflow.
 pub const STEPS_MAX: usize = 200;
 /// The maximum size of a definition as JSON. It is stored with each run.
 pub const DEFINITION_BYTES_MAX: usize = 256 * 1024;
-/// The maximum iterations of a loop.
+/// The maximum iterations of a loop, and the limit of one that names none.
 pub const ROUNDS_MAX: u64 = 1000;
-/// The default limit on a loop's iterations.
-pub const ROUNDS_DEFAULT: u64 = 10;
 /// The maximum retries of a step.
 pub const RETRIES_MAX: u32 = 10;
 /// The maximum timeout of an attempt, in seconds (one day).
@@ -80,6 +78,44 @@ impl StepType {
     /// Whether the type has nested steps.
     pub(crate) const fn has_nested_steps(self) -> bool {
         matches!(self, Self::Parallel | Self::Sequence | Self::Loop)
+    }
+
+    /// The fields of a step's output. A step that only leads to others has none.
+    #[must_use]
+    pub const fn output_fields(self) -> &'static [&'static str] {
+        match self {
+            Self::Task => &[
+                "agent",
+                "capability",
+                "text",
+                "cache_hit",
+                "reused_tokens",
+                "finish_reason",
+                "warnings",
+            ],
+            Self::DocumentGeneration => &[
+                "document_id",
+                "title",
+                "format",
+                "word_count",
+                "reused_tokens",
+                "finish_reason",
+                "warnings",
+                "text",
+            ],
+            Self::ApiCall | Self::Notification => &["status", "body"],
+            Self::Condition | Self::Parallel | Self::Sequence | Self::Loop => &[],
+        }
+    }
+
+    pub(super) fn usage_of(self, parameter: &str) -> Usage {
+        match (self, parameter) {
+            (Self::Task, "inputs")
+            | (Self::DocumentGeneration, "title" | "description" | "variables")
+            | (Self::Notification, "message") => Usage::Text,
+            (Self::ApiCall | Self::Notification, "path" | "endpoint") => Usage::Path,
+            _ => Usage::Value,
+        }
     }
 }
 
@@ -170,6 +206,12 @@ impl Workflow {
             .into_iter()
             .flatten()
             .map(String::as_str)
+    }
+
+    /// The steps that an iteration of a loop can run.
+    pub(crate) fn body_of(&self, source: &StepSource) -> BTreeSet<&str> {
+        let members = source.parallel_steps.iter();
+        members.flat_map(|step| self.reach(step)).collect()
     }
 
     /// The number of steps.
@@ -348,10 +390,11 @@ fn check_shape(step: &StepSource, kind: StepType, found: &mut Vec<Problem>) {
     }
 }
 
-/// Returns a loop's iteration limit, or `None` if the given one is out of range.
+/// Returns a loop's iteration limit, or `None` if the given one is out of range. A loop that nothing ends must not begin.
 pub(crate) fn rounds(step: &StepSource) -> Option<u64> {
     match step.parameters.get("max_iterations") {
-        None => Some(ROUNDS_DEFAULT),
+        None if step.conditions.is_empty() => Some(0),
+        None => Some(ROUNDS_MAX),
         Some(value) => Value::as_u64(value).filter(|rounds| (1..=ROUNDS_MAX).contains(rounds)),
     }
 }

@@ -89,8 +89,12 @@ impl StepSource {
 
     /// The expressions in the step's parameters and conditions.
     pub(crate) fn expressions(&self) -> impl Iterator<Item = String> {
-        let parameters = self.parameters.values().flat_map(super::expression::all_in);
-        parameters.chain(self.conditions.iter().map(|it| it.expression().to_owned()))
+        let conditions = self.conditions.iter().map(|it| it.expression().to_owned());
+        self.parameter_expressions().chain(conditions)
+    }
+
+    pub(crate) fn parameter_expressions(&self) -> impl Iterator<Item = String> {
+        self.parameters.values().flat_map(super::expression::all_in)
     }
 
     /// The names of all steps that this step refers to.

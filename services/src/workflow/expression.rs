@@ -2,24 +2,26 @@
 //! only the values passed in.
 //!
 //! There are no statements, so no loops or definitions, and each part of an expression is evaluated at most once. Only `join` grows
-//! its input, and results have a maximum size. Undefined values are falsy, so a condition can refer to the output of a skipped step.
+//! its input, and results have a maximum size.
 
 mod convert;
 mod evaluate;
 mod filter;
+mod names;
 mod number;
 mod operand;
+mod path;
+mod scope;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use minijinja::Environment;
 use minijinja::machinery::{ast, parse_expr};
-use minijinja::value::Value as Jinja;
 use serde_json::{Map, Value};
 
-use self::evaluate::Evaluator;
-pub(crate) use self::evaluate::Findings;
+use self::evaluate::{Evaluator, Outcome, Stop};
 use self::operand::Operand;
+pub(crate) use self::scope::{Scope, Unknown};
 
 /// Longest expression in bytes.
 pub const EXPRESSION_BYTES_MAX: usize = 1000;
@@ -52,6 +54,11 @@ pub(crate) enum ExpressionError {
 /// Whether an expression parses.
 pub(crate) fn check(expression: &str) -> Result<(), ExpressionError> {
     parse(expression).map(drop)
+}
+
+/// Whether an expression names only filters and tests that exist.
+pub(crate) fn check_names(expression: &str) -> Result<(), ExpressionError> {
+    names::check(&parse(expression)?).map_err(|reason| failed(expression, &reason))
 }
 
 /// Whether all expressions in a parameter parse.
@@ -92,7 +99,7 @@ pub(crate) type Sizes = BTreeMap<String, usize>;
 
 /// Returns an upper bound on an expression's cost, in bytes read or written. Nearly every byte of an expression may be a step
 /// over all the values that it refers to, counted once per reference, and over the result of a `join`.
-pub(crate) fn effort(expression: &str, sizes: &Sizes) -> usize {
+fn effort(expression: &str, sizes: &Sizes) -> usize {
     let is_in_path = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '.');
     let named = expression.split(|letter| !is_in_path(letter)).map(|path| {
         let depth = usize::from(path.starts_with("steps."));
@@ -109,15 +116,13 @@ pub(crate) fn effort(expression: &str, sizes: &Sizes) -> usize {
     expression.len().saturating_mul(bytes)
 }
 
-/// Sums [`effort`] over the expressions in a parameter, up to the first syntax error.
-pub(crate) fn effort_of_all(parameter: &Value, sizes: &Sizes) -> usize {
-    let mut sum = 0_usize;
-    // Errors are reported when the parameter is resolved.
-    let _ = visit(parameter, &mut |expression| {
-        sum = sum.saturating_add(effort(expression, sizes));
-        Ok(())
-    });
-    sum
+/// Sums [`effort`].
+pub(crate) fn effort_of_all(
+    expressions: impl IntoIterator<Item = impl AsRef<str>>,
+    sizes: &Sizes,
+) -> usize {
+    let efforts = expressions.into_iter().map(|it| effort(it.as_ref(), sizes));
+    efforts.fold(0, usize::saturating_add)
 }
 
 /// The expressions in a parameter, up to the first syntax error.
@@ -140,71 +145,75 @@ pub(crate) fn variables_in(expression: &str) -> BTreeSet<String> {
     names.collect()
 }
 
-/// The step that a path such as `steps.plan.output` or `steps['plan']` begins with.
-pub(crate) fn step_in(path: &str) -> Option<&str> {
-    let mut parts = path.split(['.', '[', '\'']).filter(|part| !part.is_empty());
-    parts.next().filter(|first| *first == "steps")?;
-    parts.next()
+/// Whether a condition holds; `None` if that depends on what is [`Unknown`].
+pub(crate) fn holds(expression: &str, scope: &Scope<'_>) -> Result<Option<bool>, ExpressionError> {
+    evaluate(expression, scope, |evaluator, tree| evaluator.truth(tree))
 }
 
-/// Whether a condition holds.
-pub(crate) fn holds(
-    expression: &str,
-    scope: &Jinja,
-    findings: &mut Findings,
-) -> Result<bool, ExpressionError> {
-    let (mut evaluator, operand) = evaluate(expression, scope, findings)?;
-    Ok(evaluator.is_true(&operand))
-}
-
-/// What becomes of a number that is a whole parameter.
+/// What a parameter is used as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Numbers {
-    Kept,
-    /// The parameter is only ever printed, so the number becomes the text that it has within a longer one.
-    Printed,
+pub(crate) enum Usage {
+    Value,
+    /// The parameter is only ever printed, so a number becomes the text that it has within a longer one.
+    Text,
+    /// The path and query of a call.
+    Path,
 }
 
-/// Replaces the expressions in a step's parameters. `numbers` gives the treatment of numbers in each parameter, by its name.
+/// What stands in a resolved parameter for a value that is [`Unknown`].
+const STAND_IN: &str = "unknown";
+
+/// A step's parameters, with their expressions replaced.
+#[derive(Clone, Debug, Default)]
+pub struct Resolved {
+    /// The parameters by name.
+    pub values: Map<String, Value>,
+    /// The parameters that are texts with a value that a forecast does not know. In them, and within others, a word stands for it.
+    pub unknown: BTreeSet<String>,
+}
+
+/// Replaces the expressions in a step's parameters. `usage` is given each parameter's name.
 pub(crate) fn resolve_all(
     parameters: &Map<String, Value>,
-    numbers: impl Fn(&str) -> Numbers,
-    scope: &Jinja,
-    findings: &mut Findings,
-) -> Result<Value, ExpressionError> {
-    let mut resolved = Map::new();
+    usage: impl Fn(&str) -> Usage,
+    scope: &Scope<'_>,
+) -> Result<Resolved, ExpressionError> {
+    let mut resolved = Resolved::default();
     let mut bytes = 0;
     for (name, parameter) in parameters {
-        let value = resolve(parameter, numbers(name), scope, findings)?;
+        let value = resolve(parameter, usage(name), scope)?.unwrap_or_else(|| {
+            resolved.unknown.insert(name.clone());
+            STAND_IN.into()
+        });
         count(&value, &mut bytes)?;
-        resolved.insert(name.clone(), value);
+        resolved.values.insert(name.clone(), value);
     }
-    bounded(Value::Object(resolved))
+    Ok(resolved)
 }
 
 /// Replaces the expressions in a parameter. A string that is exactly one expression becomes its value, of any type; in other
 /// strings, expressions are interpolated.
 fn resolve(
     parameter: &Value,
-    numbers: Numbers,
-    scope: &Jinja,
-    findings: &mut Findings,
-) -> Result<Value, ExpressionError> {
-    match parameter {
-        Value::String(text) => bounded(resolve_text(text, numbers, scope, findings)?),
+    usage: Usage,
+    scope: &Scope<'_>,
+) -> Result<Option<Value>, ExpressionError> {
+    let resolved = match parameter {
+        Value::String(text) => resolve_text(text, usage, scope)?,
         Value::Array(items) => {
             let mut resolved = Vec::new();
             let mut bytes = 0;
             for item in items {
-                let value = resolve(item, numbers, scope, findings)?;
+                let value = resolve(item, usage, scope)?.unwrap_or_else(|| STAND_IN.into());
                 count(&value, &mut bytes)?;
                 resolved.push(value);
             }
-            bounded(Value::Array(resolved))
+            Some(resolved.into())
         }
-        Value::Object(fields) => resolve_all(fields, |_| numbers, scope, findings),
-        other => Ok(other.clone()),
-    }
+        Value::Object(fields) => Some(resolve_all(fields, |_| usage, scope)?.values.into()),
+        other => Some(other.clone()),
+    };
+    resolved.map(bounded).transpose()
 }
 
 /// Adds an item's size to that of its collection, since each of many items may be as large as a whole result.
@@ -218,33 +227,45 @@ fn count(item: &Value, bytes: &mut usize) -> Result<(), ExpressionError> {
 
 fn resolve_text(
     text: &str,
-    numbers: Numbers,
-    scope: &Jinja,
-    findings: &mut Findings,
-) -> Result<Value, ExpressionError> {
+    usage: Usage,
+    scope: &Scope<'_>,
+) -> Result<Option<Value>, ExpressionError> {
     let parts = parts(text)?;
     if let [Part::Expression(expression)] = parts.as_slice() {
-        let (mut evaluator, operand) = evaluate(expression, scope, findings)?;
-        if numbers == Numbers::Printed && matches!(operand, Operand::Number { .. }) {
-            return Ok(evaluator.print(&operand).into());
-        }
-        evaluator.note_absent(&operand);
-        return serde_json::to_value(operand.into_value()).map_err(|it| failed(expression, &it));
+        return evaluate(expression, scope, |evaluator, tree| {
+            whole(evaluator.evaluate(tree)?, usage)
+        });
     }
     let mut out = String::new();
+    let mut is_known = true;
     for part in parts {
-        match part {
-            Part::Text(text) => out.push_str(text),
-            Part::Expression(expression) => {
-                let (mut evaluator, operand) = evaluate(expression, scope, findings)?;
-                out.push_str(&evaluator.print(&operand));
-            }
-        }
+        let piece = match (part, usage) {
+            (Part::Text(text), Usage::Path) => Some(path::literal(text)),
+            (Part::Text(text), _) => Some(text.to_owned()),
+            (Part::Expression(expression), _) => evaluate(expression, scope, |evaluator, tree| {
+                let operand = evaluator.evaluate(tree)?;
+                match usage {
+                    Usage::Path => path::value(&out, &operand),
+                    _ => operand.print(),
+                }
+            })?,
+        };
+        is_known &= piece.is_some();
+        out.extend(piece);
         if out.len() > RESULT_BYTES_MAX {
             return Err(ExpressionError::TooLarge);
         }
     }
-    Ok(Value::String(out))
+    Ok(is_known.then(|| out.into()))
+}
+
+/// The value of an expression that is a whole string.
+fn whole(operand: Operand, usage: Usage) -> Outcome<Value> {
+    match (usage, operand.require()?) {
+        (Usage::Path, _) => Ok(path::whole(&operand)?.into()),
+        (Usage::Text, Operand::Number { .. } | Operand::Long(_)) => Ok(operand.print()?.into()),
+        _ => serde_json::to_value(operand.into_value()).map_err(|it| it.to_string().into()),
+    }
 }
 
 /// Returns the value, or an error if it exceeds [`RESULT_BYTES_MAX`].
@@ -260,19 +281,18 @@ pub(crate) fn json_bytes(value: &Value) -> usize {
     serde_json::to_vec(value).map_or(usize::MAX, |json| json.len())
 }
 
-/// Evaluates an expression. The evaluator is returned too, since the use of the result may add findings.
-fn evaluate<'a>(
+/// Parses an expression, and returns what `compute` makes of it; `None` if that depends on what is [`Unknown`].
+fn evaluate<T>(
     expression: &str,
-    scope: &'a Jinja,
-    findings: &'a mut Findings,
-) -> Result<(Evaluator<'a>, Operand), ExpressionError> {
-    let mut evaluator = Evaluator {
-        scope,
-        source: truncate(expression),
-        findings,
-    };
-    let operand = evaluator.evaluate(&parse(expression)?);
-    Ok((evaluator, operand.map_err(|it| failed(expression, &it))?))
+    scope: &Scope<'_>,
+    compute: impl FnOnce(&Evaluator<'_>, &ast::Expr<'_>) -> Outcome<T>,
+) -> Result<Option<T>, ExpressionError> {
+    let source = truncate(expression);
+    match compute(&Evaluator { scope, source }, &parse(expression)?) {
+        Ok(result) => Ok(Some(result)),
+        Err(Stop::Unknown) => Ok(None),
+        Err(Stop::Failed(reason)) => Err(failed(expression, &reason)),
+    }
 }
 
 fn parse(expression: &str) -> Result<ast::Expr<'_>, ExpressionError> {

@@ -4,14 +4,16 @@
 //! and resumed on another node with the same behaviour. That node first sends [`Event::Adopt`], because the steps that were
 //! running are lost. A step may therefore execute more than once; tickets distinguish its attempts, and late results are ignored.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::check::{StepType, Workflow};
+use super::definition::StepSource;
+use super::expression::ExpressionError;
 use super::transition::Transition;
-use super::warnings::Doubt;
 
 /// The maximum number of steps that a run starts, including loop iterations. It guarantees termination.
 pub const EXECUTIONS_MAX: u32 = 5000;
@@ -120,25 +122,63 @@ pub struct Start {
 /// Why a run failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunError {
-    /// A stable, machine-readable code: `step_failed`, `step_timed_out`, `expression_failed`, `expressions_too_costly`,
-    /// `outputs_too_large`, `run_too_long`, `run_too_wide`.
-    pub code: String,
-    /// The name of the step at which the run failed.
+    /// A stable, machine-readable code.
+    pub code: Cow<'static, str>,
+    /// The name of the step at which the run failed; empty for a fault of its inputs.
     pub step: String,
     /// A human-readable reason why the workflow run failed.
     pub detail: String,
 }
 
 impl RunError {
+    pub(super) fn new(code: &'static str, step: &str, detail: String) -> Self {
+        Self {
+            code: code.into(),
+            step: step.to_owned(),
+            detail,
+        }
+    }
+
+    pub(super) fn of_expression(step: &StepSource, error: &ExpressionError) -> Self {
+        Self::new("expression_failed", &step.name, error.to_string())
+    }
+
+    /// A loop has reached its limit, and is not done.
+    pub(super) fn of_loop(step: &StepSource, rounds: u64) -> Self {
+        let detail = match step.conditions.first() {
+            Some(condition) => {
+                let expression = condition.expression();
+                format!("`{expression:.80}` still holds after {rounds} iterations")
+            }
+            None => "the loop has neither conditions nor `max_iterations`".to_owned(),
+        };
+        Self::new("loop_unfinished", &step.name, detail)
+    }
+
+    pub(super) fn too_wide(step: &str) -> Self {
+        let detail = format!("more than {BRANCHES_MAX} steps would run concurrently");
+        Self::new("run_too_wide", step, detail)
+    }
+
+    pub(super) fn too_long(step: &str) -> Self {
+        let detail = format!("the run needs more than {EXECUTIONS_MAX} steps");
+        Self::new("run_too_long", step, detail)
+    }
+
     /// A suggested fix for the caller.
     #[must_use]
     pub fn hint(&self) -> &'static str {
-        match self.code.as_str() {
+        match &*self.code {
             "step_failed" => "see the step's error; raise max_retries if the failure is transient",
             "step_timed_out" => "raise the step's timeout, or give it less to do",
             "expression_failed" => {
-                "correct the expression; refer to a step's output as steps.NAME.output"
+                "correct the expression or its values; a step's output is steps.NAME.output"
             }
+            "loop_unfinished" => {
+                "set parameters.max_iterations up to 1000, or end the loop by a condition such as loop.index < 10"
+            }
+            "step_parameters_invalid" => "a loop's only parameter is max_iterations",
+            "input_misspelt" => "correct the input's name, or leave it out",
             "expressions_too_costly" => {
                 "use fewer and shorter expressions, or smaller variables and outputs"
             }
@@ -234,15 +274,15 @@ pub struct Run {
     /// The joining steps that a branch has reached, and that wait for the others.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) joining: BTreeSet<(Iteration, String)>,
-    /// Each step that used an undefined value, with that value's name.
+    /// Each step that a run of 0.3.0 began with an undefined value, with that value's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) undefined: BTreeSet<(String, String)>,
     /// Each step that had a warning in an earlier iteration, with that warning.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) replaced_warnings: BTreeSet<(String, String)>,
-    /// Each doubt, with its step and its subject.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(super) doubts: BTreeSet<(Doubt, String, String)>,
+    /// Each doubt on which a run of 0.3.0 acted: its kind, its step and its subject.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) doubts: Vec<(String, String, String)>,
     /// The outputs before the most recent one, of the steps whose `outputs` are read. They count in `outputs_bytes`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) earlier_outputs: BTreeMap<String, Vec<Value>>,
@@ -260,9 +300,13 @@ impl Run {
         let Ok(Value::Object(inputs)) = super::expression::bounded(Value::Object(inputs)) else {
             return Err(InputsTooLarge);
         };
+        Ok(Self::with_inputs(workflow, inputs))
+    }
+
+    pub(super) fn with_inputs(workflow: Workflow, inputs: Map<String, Value>) -> Self {
         let mut variables = workflow.definition().variables.clone();
         variables.extend(inputs);
-        Ok(Self {
+        Self {
             workflow,
             status: Status::Pending,
             variables,
@@ -278,10 +322,10 @@ impl Run {
             joining: BTreeSet::new(),
             undefined: BTreeSet::new(),
             replaced_warnings: BTreeSet::new(),
-            doubts: BTreeSet::new(),
+            doubts: Vec::new(),
             earlier_outputs: BTreeMap::new(),
             carried: BTreeSet::new(),
-        })
+        }
     }
 
     /// Applies an event and returns the effects to execute. Events that do not apply in the current state are ignored.

@@ -1,5 +1,6 @@
 //! Tests of whole workflows: validation, step order, termination, resumption after serialization, and monotonic progress.
 
+mod forecasts;
 mod inputs;
 mod loops;
 mod properties;
@@ -339,7 +340,7 @@ fn loops_go_round_while_their_conditions_hold_and_no_further() {
         assert_eq!(began.last().map(String::as_str), Some("end"));
         began.iter().filter(|step| *step == "work").count()
     };
-    assert_eq!(rounds(definition(4, "true")), 4);
+    assert_eq!(rounds(definition(4, "loop.index < 4")), 4);
     assert_eq!(
         rounds(definition(
             9,
@@ -402,11 +403,7 @@ fn attempts_are_repeated_later_and_later_then_the_run_fails() {
     );
     let error = run.error().expect("it failed");
     assert_eq!(
-        (
-            error.code.as_str(),
-            error.step.as_str(),
-            error.detail.as_str()
-        ),
+        (&*error.code, error.step.as_str(), error.detail.as_str()),
         ("step_failed", "a", "for good")
     );
     assert!(!error.hint().is_empty());
@@ -462,7 +459,7 @@ fn timed_out_attempt_is_stopped_and_retried() {
         ]
     );
     assert_eq!(
-        run.error().map(|error| error.code.as_str()),
+        run.error().map(|error| &*error.code),
         Some("step_timed_out")
     );
 }
@@ -574,10 +571,7 @@ fn runs_that_would_grow_without_bound_fail_with_a_code() {
     steps.push(json!({"name": "s14", "step_type": "task"}));
     let mut long = run(json!({"name": "w", "steps": steps}));
     drive(&mut long, |_, _| Ok(json!(1)));
-    assert_eq!(
-        long.error().map(|error| error.code.as_str()),
-        Some("run_too_long")
-    );
+    assert_eq!(long.error().map(|error| &*error.code), Some("run_too_long"));
 
     let fans: Vec<Value> = (0..3)
         .map(|n| json!({"name": format!("s{n}"), "step_type": "parallel", "parallel_steps": vec![format!("s{}", n + 1); 5]}))
@@ -585,10 +579,7 @@ fn runs_that_would_grow_without_bound_fail_with_a_code() {
         .collect();
     let mut wide = run(json!({"name": "w", "steps": fans}));
     let effects = wide.handle(Event::Begin, 0);
-    assert_eq!(
-        wide.error().map(|error| error.code.as_str()),
-        Some("run_too_wide")
-    );
+    assert_eq!(wide.error().map(|error| &*error.code), Some("run_too_wide"));
     assert_eq!(
         effects,
         [Effect::Ended {
@@ -600,7 +591,7 @@ fn runs_that_would_grow_without_bound_fail_with_a_code() {
     let mut heavy = run(json!({"name": "w", "steps": [{"name": "a", "step_type": "task"}]}));
     drive(&mut heavy, |_, _| Ok(json!("x".repeat(RESULT_BYTES_MAX))));
     assert_eq!(
-        heavy.error().map(|error| error.code.as_str()),
+        heavy.error().map(|error| &*error.code),
         Some("outputs_too_large")
     );
 
@@ -609,7 +600,7 @@ fn runs_that_would_grow_without_bound_fail_with_a_code() {
     );
     drive(&mut wrong, |_, _| Ok(json!(1)));
     assert_eq!(
-        wrong.error().map(|error| error.code.as_str()),
+        wrong.error().map(|error| &*error.code),
         Some("expression_failed")
     );
 }
@@ -623,7 +614,7 @@ fn expressions_that_would_keep_a_core_busy_end_the_run() {
             {"name": "again", "step_type": "loop", "parallel_steps": ["call"], "parameters": {"max_iterations": 1000}},
             {"name": "call", "step_type": "api_call", "conditions": ([conditions, vec!["false".to_owned()]].concat())},
         ]}));
-        let code = run.error().map(|error| error.code.as_str());
+        let code = run.error().map(|error| &*error.code);
         assert_eq!((began.len(), code), (0, Some("expressions_too_costly")));
     }
 }

@@ -3,12 +3,14 @@
 mod advance;
 mod join;
 mod repeat;
+mod scope;
 
 use std::collections::{BTreeSet, VecDeque};
 
 use minijinja::value::Value as Jinja;
 use serde_json::Value;
 
+pub(super) use self::scope::{sizes, variables};
 use super::expression;
 use super::run::{
     Branch, Effect, Event, Frame, OUTPUTS_BYTES_MAX, Record, Run, RunError, Status, Wait,
@@ -18,7 +20,7 @@ use super::run::{
 const BACKOFF_MS_MAX: u64 = 60_000;
 /// The limit on the cost of all expressions evaluated for one event, as [`expression::effort`] counts it. It is a few CPU seconds
 /// at worst, and allows a thousand 32-byte expressions that each refer to an output of the largest size.
-const EFFORT_MAX: usize = 1 << 31;
+pub(super) const EFFORT_MAX: usize = 1 << 31;
 /// The length limit of a step's stored failure reason, in characters.
 const REASON_CHARACTERS_MAX: usize = 500;
 
@@ -32,13 +34,6 @@ pub(super) struct Transition<'r> {
     scope: Option<(Jinja, expression::Sizes)>,
     /// The cost of the expressions evaluated so far.
     effort: usize,
-}
-
-/// An error that fails the run.
-struct RunFailure {
-    code: &'static str,
-    step: String,
-    detail: String,
 }
 
 impl<'r> Transition<'r> {
@@ -62,12 +57,7 @@ impl<'r> Transition<'r> {
             self.advance()
         });
         if let Err(failure) = done {
-            let RunFailure { code, step, detail } = failure;
-            self.run.error = Some(RunError {
-                code: code.to_owned(),
-                step,
-                detail,
-            });
+            self.run.error = Some(failure);
             self.end(Status::Failed);
         }
     }
@@ -86,7 +76,7 @@ impl<'r> Transition<'r> {
         self.effects
     }
 
-    fn event(&mut self, event: Event) -> Result<(), RunFailure> {
+    fn event(&mut self, event: Event) -> Result<(), RunError> {
         match event {
             Event::Begin => self.begin_run(),
             Event::Finished { ticket, output } => self.finished(ticket, output)?,
@@ -155,7 +145,7 @@ impl<'r> Transition<'r> {
         self.run.records.entry(step.to_owned()).or_default()
     }
 
-    fn finished(&mut self, ticket: u64, output: Value) -> Result<(), RunFailure> {
+    fn finished(&mut self, ticket: u64, output: Value) -> Result<(), RunError> {
         let Some(id) = self.branch_of(ticket) else {
             return Ok(());
         };
@@ -164,11 +154,7 @@ impl<'r> Transition<'r> {
         else {
             return Ok(());
         };
-        let too_large = |detail: String| RunFailure {
-            code: "outputs_too_large",
-            step: step.clone(),
-            detail,
-        };
+        let too_large = |detail| RunError::new("outputs_too_large", &step, detail);
         let output = expression::bounded(output).map_err(|error| too_large(error.to_string()))?;
         self.run.outputs_bytes += expression::json_bytes(&output);
         if let Some(before) = self.run.outputs.insert(step.clone(), output) {
@@ -220,7 +206,7 @@ impl<'r> Transition<'r> {
         code: &'static str,
         reason: &str,
         may_retry: bool,
-    ) -> Result<(), RunFailure> {
+    ) -> Result<(), RunError> {
         let Some(Wait::Step { step, attempt, .. }) =
             self.run.branches.get(&id).map(|branch| branch.wait.clone())
         else {
@@ -249,17 +235,13 @@ impl<'r> Transition<'r> {
             // This attempt has already ended, so only the others need to be stopped.
             Some(branch) => {
                 branch.wait = Wait::Turn;
-                Err(RunFailure {
-                    code,
-                    step,
-                    detail: reason,
-                })
+                Err(RunError::new(code, &step, reason))
             }
             None => Ok(()),
         }
     }
 
-    fn time_out(&mut self) -> Result<(), RunFailure> {
+    fn time_out(&mut self) -> Result<(), RunError> {
         let late: Vec<(u32, u64)> = self
             .run
             .branches

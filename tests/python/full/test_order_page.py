@@ -93,13 +93,22 @@ def test_a_draft_is_corrected_and_found_again(binary, serve, tmp_path):
         assert page.events("Runtime.exceptionThrown") == []
 
 
-def test_an_assumed_encoding_is_shown_beside_the_references(binary, tmp_path):
+def test_excels_plain_spanish_csv_goes_from_its_refusal_to_a_document(binary, serve, tmp_path):
     assert browser.CHROMIUM or programs.missing("chromium")
+    model = serve("m")
+    model.play(lambda body, _: stream({"content": next(it for it in body["messages"][0]["content"].splitlines() if "2,40" in it)}))
     (tmp_path / "precios.csv").write_text("Piña;2,40 €\r\n", encoding="cp1252")
-    with testbed.start_node(binary, SETTINGS) as node, browser.visit(f"http://{node.doors['integration_system']}/") as page:
+    started = testbed.start_node(binary, SETTINGS, arguments=["--model", model.url])
+    with started as node, browser.visit(f"http://{node.doors['integration_system']}/") as page:
         page.await_text("References")
         testbed.wait_until(lambda: page.evaluate("document.readyState") == "complete", "the page's script")
         field = page.call("Runtime.evaluate", expression="document.getElementById('upload')")["result"]["objectId"]
         page.call("DOM.setFileInputFiles", objectId=field, files=[str(tmp_path / "precios.csv")])
-        page.await_text("Piña;2,40 €")
-        assert "precios.csv: A file is not UTF-8" in page.text()
+        page.await_text("`precios.csv` is not valid UTF-8")
+        assert "CSV UTF-8" in page.text() and Services.of(node).json(f"{BUL}/references")["references"] == []
+        page.evaluate("encoding.value = [...encoding.options].find((it) => it.text.startsWith('Piña;2,40 €')).value; recoded.click()")
+        page.await_text("precios.csv Piña;2,40 €")
+        page.evaluate("query.value = 'Una oferta de fruta'; document.getElementById('write').click()")
+        page.await_text("Done.")
+        assert "Piña;2,40 €" in page.evaluate("preview.srcdoc")
+        assert page.events("Runtime.exceptionThrown") == []

@@ -78,9 +78,9 @@ class Services:
         return self.ended(f"{path}/status")
 
     def fail_workflow(self) -> None:
-        """Runs a workflow that divides by zero."""
-        step = {"name": "share", "step_type": "document_generation", "parameters": {"title": "{{ 1 / people }}"}}
-        made = self.json(f"{AGENTS}/workflows", {"name": "Shares", "steps": [step], "variables": {"people": 0}})
+        """Runs a workflow that divides by the number of its finished steps, which no check before the run knows."""
+        step = {"name": "share", "step_type": "api_call", "parameters": {"target": "{{ 1 / steps|length }}"}}
+        made = self.json(f"{AGENTS}/workflows", {"name": "Shares", "steps": [step]})
         path = f"{AGENTS}/workflows/{made['workflow_id']}"
         self.json(f"{path}/execute", {"inputs": {}})
         assert self.ended(f"{path}/status")["status"] == "failed"

@@ -119,12 +119,13 @@ def route(node, target, path):
 
 
 def step(kind, node, target, path):
-    """How a workflow's only step ends: (the run's state, the step's code)."""
+    """How a workflow's only step ends, or is refused: (the run's state, the step's code)."""
     door = node.doors["business_agents"]
     parameters = {"target": target, "path": path, **({"message": "Let me in."} if kind == "notification" else {})}
     steps = [{"name": "try", "step_type": kind, "parameters": parameters}]
     status, made = common.post(door, "/business-agents/workflows", {"name": kind, "steps": steps})
-    assert status == 201, made
+    if status != 201:
+        return "failed", made["code"]
     place = f"/business-agents/workflows/{made['workflow_id']}"
     status, run = common.post(door, f"{place}/execute", {})
     assert status == 202, run

@@ -19,7 +19,7 @@ AMOUNTS = ["0", "3", "900", "1000", "1500", "0.1", "1.1", "19.99", "900.5", "2.6
 OTHER_TYPES = [None, True, "", "n/a", [1], {"net": 1}]
 COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge, "==": operator.eq, "!=": operator.ne}
 ARITHMETIC = {"({} + {})": operator.add, "({} - {})": operator.sub, "({} / {})": operator.truediv}
-LOOP_LIMIT_DEFAULT = 10
+LOOP_LIMIT_DEFAULT = 1000
 
 
 class Case(NamedTuple):
@@ -27,7 +27,7 @@ class Case(NamedTuple):
     inputs: Values
     # The titles of the documents that the steps must write, or `None` if the workflow has no meaning for these inputs.
     titles: dict[str, str] | None
-    # Whether each input has its proper type and the loop has room, so that there is nothing to fail or to warn about.
+    # Whether each input has its proper type and the loop has room, so that there is no cause to fail.
     is_plain: bool
 
 
@@ -141,20 +141,25 @@ def case(seed: int) -> Case:
 
 
 def outcome(services: Services, seed: int) -> tuple[str, str]:
-    """Runs a case, and returns its verdict with a description. Only `right`, `warned` and `failed by name` are acceptable."""
+    """Runs a case, and returns its verdict with a description. Only `right` and `failed by name` are acceptable."""
     steps, sent, titles, is_plain = case(seed)
     # As variables, the inputs that no expression uses cause no warning.
-    made = services.json(f"{AGENTS}/workflows", {"name": f"Case {seed}", "steps": steps, "variables": dict.fromkeys(sent)})
-    path = f"{AGENTS}/workflows/{made['workflow_id']}"
-    services.json(f"{path}/execute", {"inputs": sent})
-    status = services.ended(f"{path}/status")
-    services.json(path, method="DELETE")
-    found = {name: step["output"]["title"] for name, step in status["steps"].items() if step["output"]}
-    if status["status"] == "failed":
-        is_named = status["error"]["code"] == "expression_failed" and status["error"]["detail"].startswith("step `")
-        verdict = "failed by name" if is_named and not is_plain else "failed needlessly"
-    elif status["warnings"]:
-        verdict = "warned needlessly" if is_plain else "warned"
+    made = services.send(f"{AGENTS}/workflows", {"name": f"Case {seed}", "steps": steps, "variables": dict.fromkeys(sent)})
+    error, found, warnings = made.json(), {}, []
+    if made.status < 300:
+        path = f"{AGENTS}/workflows/{made.json()['workflow_id']}"
+        begun = services.send(f"{path}/execute", {"inputs": sent})
+        error = begun.json()
+        if begun.status < 300:
+            status = services.ended(f"{path}/status")
+            error, warnings = status["error"], status["warnings"]
+            found = {name: step["output"]["title"] for name, step in status["steps"].items() if step["output"]}
+        services.json(path, method="DELETE")
+    if error:
+        is_named = error["code"] in ("expression_failed", "loop_unfinished") and error["detail"].startswith("step `")
+        # A branch that divides a constant by zero is refused whatever the inputs are.
+        is_needed = not is_plain or made.status >= 300
+        verdict = "failed late" if found else "failed by name" if is_named and is_needed else "failed needlessly"
     else:
-        verdict = "right" if found == titles else "silently wrong"
-    return verdict, f"seed {seed}: {steps} with {sent} gave {found}, not {titles}; {status['error']} {status['warnings']}"
+        verdict = "right" if found == titles and not warnings else "wrong"
+    return verdict, f"seed {seed}: {steps} with {sent} gave {found}, not {titles}; {error} {warnings}"

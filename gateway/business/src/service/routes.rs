@@ -12,12 +12,15 @@ use serde_json::{Value, json};
 use ultrakv_config::Method;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::edge::RequestId;
-use ultrakv_gateway_core::extract::{Body, Document, JsonOrDefault, Params, require_json};
+use ultrakv_gateway_core::extract::{
+    Body, Document, JsonOrDefault, Params, RawJson, parse_json, require_json,
+};
 use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::request_head::cache_control;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
+use ultrakv_services::workflow::long_numbers;
 
 use super::action::Events;
 use super::check::RawRequest;
@@ -25,9 +28,9 @@ use super::language::{localized, preferred_language, tag};
 use super::prepare::HEALTH;
 use super::request::{ServiceRequest, ServiceResponse};
 use super::response::put;
-use super::{Endpoint, Service, WARNING, document, order_page, upload};
+use super::{Endpoint, Service, document, order_page, upload};
 use crate::BusinessState;
-use crate::warning::{MODEL_DOWN, Warning, header_value, in_language};
+use crate::warning::{MODEL_DOWN, in_language};
 use crate::webhook::routes;
 
 /// How long a health check waits for the number of tasks.
@@ -63,7 +66,8 @@ pub fn routes(
                             Params(query): Params<Vec<(String, String)>>,
                             headers: HeaderMap,
                             request: Request| async move {
-            let (body, warning, _reserved) = read_body(&own, &headers, request).await?;
+            let name = path.iter().last().map(|(_, value)| value);
+            let (body, _reserved) = read_body(&own, &headers, name, request).await?;
             let language = preferred_language(&headers);
             let path = path.iter();
             let request = ServiceRequest {
@@ -83,9 +87,7 @@ pub fn routes(
                 prefix: format!("{}{}", forwarded_prefix(&headers), own.prefix),
                 headers,
             };
-            let warning = warning.map(|it| [(WARNING, header_value(in_language(it, language)))]);
-            let response = respond(&own, &state, request).await;
-            response.map(|response| (warning, response))
+            respond(&own, &state, request).await
         };
         router = router.route(&served.path, on(filter, handler));
     }
@@ -94,23 +96,28 @@ pub fn routes(
     (standard(service, router, base), paths)
 }
 
-/// A request's body as JSON, with any warning about it. An upload is also returned as it came, since that holds its share of
-/// the listener's memory.
+/// A request's body as JSON. An upload is also returned as it came, since that holds its share of the listener's memory.
 async fn read_body(
     endpoint: &Endpoint,
     headers: &HeaderMap,
+    name: Option<&str>,
     request: Request,
-) -> Result<(Value, Option<Warning>, Option<Body>), Problem> {
-    let Some(field) = endpoint
-        .file_field()
-        .filter(|_| require_json(headers).is_err())
-    else {
-        let JsonOrDefault(Document(json)) = JsonOrDefault::from_request(request, &()).await?;
-        return Ok((json, None, None));
+) -> Result<(Value, Option<Body>), Problem> {
+    let is_json = require_json(headers).is_ok();
+    if let Some(field) = endpoint.file_field().filter(|_| !is_json) {
+        let body = Body::from_request(request, &()).await?;
+        let json = upload::read(field, headers, name, body.bytes.clone()).await?;
+        return Ok((json, Some(body)));
+    }
+    let Document(json) = if is_json && endpoint.route.action.keeps_long_numbers() {
+        match RawJson::from_request(request, &()).await? {
+            RawJson(bytes) if bytes.is_empty() => Document::default(),
+            RawJson(bytes) => parse_json(&long_numbers::wrap(&bytes))?,
+        }
+    } else {
+        JsonOrDefault::from_request(request, &()).await?.0
     };
-    let body = Body::from_request(request, &()).await?;
-    let (json, warning) = upload::read(field, headers, body.bytes.clone()).await?;
-    Ok((json, warning, Some(body)))
+    Ok((json, None))
 }
 
 /// Adds the routes that every service listener has. `base` describes the listener's non-profile routes.
@@ -156,6 +163,10 @@ async fn respond(
     let language = HeaderValue::from_static(tag(request.language));
     let mut response = match served.handle(state, request).await? {
         ServiceResponse::Whole(response) => response,
+        ServiceResponse::Json(status, value) if served.route.action.keeps_long_numbers() => {
+            let json = [(header::CONTENT_TYPE, "application/json")];
+            (status, json, long_numbers::unwrap(&value.to_string())).into_response()
+        }
         ServiceResponse::Json(status, value) => (status, Json(value)).into_response(),
     };
     let headers = response.headers_mut();

@@ -2,14 +2,14 @@
 
 use axum::http::{HeaderMap, StatusCode, header};
 use bytes::Bytes;
-use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use ultrakv_config::text::{TextError, with_newlines};
 use ultrakv_gateway_core::extract::require_json;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::Endpoint;
-use crate::warning::{ENCODING_ASSUMED, Warning};
+use crate::charset;
 
 const PARTS_MAX: usize = 1_000;
 const OFFICE_HINT: &str = "convert it first: `pandoc FILE -t gfm` for a document, or `soffice --convert-to csv FILE` for a sheet";
@@ -56,15 +56,15 @@ impl Endpoint {
 struct File {
     name: Option<String>,
     text: String,
-    is_encoding_assumed: bool,
 }
 
-/// The JSON body that a request's files stand for, and a warning if the encoding of one was assumed.
+/// The JSON body that a request's files stand for. `name` is what the request's path calls a file that is the body itself.
 pub(super) async fn read(
     field: FileField,
     headers: &HeaderMap,
+    name: Option<&str>,
     body: Bytes,
-) -> Result<(Value, Option<Warning>), Problem> {
+) -> Result<Value, Problem> {
     let media_type = headers
         .get(header::CONTENT_TYPE)
         .and_then(|it| it.to_str().ok())
@@ -72,7 +72,7 @@ pub(super) async fn read(
     let files = if media_type.to_ascii_lowercase().starts_with("multipart/") {
         read_form(media_type, body).await?
     } else if body.is_empty() {
-        return Ok((Value::Null, None));
+        return Ok(Value::Null);
     } else {
         // JSON that lacks its header must not be stored as a text.
         if body.trim_ascii_start().starts_with(b"{")
@@ -80,13 +80,10 @@ pub(super) async fn read(
         {
             require_json(headers)?;
         }
-        vec![decode(None, media_type, &body)?]
+        let text = decode(name.unwrap_or("body"), media_type, &body)?;
+        vec![File { name: None, text }]
     };
-    let warning = files
-        .iter()
-        .any(|file| file.is_encoding_assumed)
-        .then_some(ENCODING_ASSUMED);
-    Ok((json_of(field, &files)?, warning))
+    json_of(field, &files)
 }
 
 fn json_of(field: FileField, files: &[File]) -> Result<Value, Problem> {
@@ -132,17 +129,17 @@ async fn read_form(media_type: &str, body: Bytes) -> Result<Vec<File>, Problem> 
             .map(ToString::to_string)
             .unwrap_or_default();
         let bytes = part.bytes().await.map_err(malformed)?;
-        files.push(decode(Some(name), &media_type, &bytes)?);
+        files.push(File {
+            text: decode(&name, &media_type, &bytes)?,
+            name: Some(name),
+        });
     }
     Ok(files)
 }
 
-/// Reads a file's text, with `\n` at the ends of its lines. A byte order mark or the media type names its encoding. Otherwise it is
-/// UTF-8, or else Windows-1252, in which Excel saves a plain CSV in Western Europe and the Americas.
-fn decode(name: Option<String>, media_type: &str, bytes: &[u8]) -> Result<File, Problem> {
-    let subject = name
-        .as_ref()
-        .map_or("the body".to_owned(), |name| format!("`{name:.80}`"));
+/// Reads a file's text, with `\n` at the ends of its lines.
+fn decode(name: &str, media_type: &str, bytes: &[u8]) -> Result<String, Problem> {
+    let subject = format!("`{name:.80}`");
     let unsupported = |kind: &str, hint: &'static str| {
         let detail = format!("{subject} is {kind}; only text, Markdown and CSV are read");
         Problem::new(
@@ -160,44 +157,13 @@ fn decode(name: Option<String>, media_type: &str, bytes: &[u8]) -> Result<File, 
             return Err(unsupported(kind, hint));
         }
     }
-    let mut parameters = media_type
-        .split(';')
-        .filter_map(|it| it.trim().split_once('='));
-    let charset = parameters.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
-    let named =
-        charset.and_then(|(_, label)| Encoding::for_label(label.trim_matches('"').as_bytes()));
-    let unnamed = if is_windows_1252(bytes) {
-        WINDOWS_1252
-    } else {
-        UTF_8
-    };
-    let (text, encoding, is_malformed) = named.unwrap_or(unnamed).decode(bytes);
-    if text.contains('\0') {
-        let hint = "save it as UTF-8 text, or convert it with pandoc, pdftotext or iconv";
-        return Err(unsupported(
-            "binary, UTF-32, or UTF-16 without a byte order mark",
-            hint,
-        ));
+    match charset::decode(bytes, media_type) {
+        Ok(text) => Ok(with_newlines(&text)),
+        Err(error @ TextError::Binary) => Err(unsupported(
+            &error.to_string(),
+            "save it as UTF-8 text, or convert it with pandoc, pdftotext or iconv",
+        )),
+        Err(error) => Err(Problem::bad_request("invalid_utf8", format!("{subject} is {error}"))
+            .hint("save it as UTF-8 (in Excel, as CSV UTF-8), or name its encoding, as in content-type: text/csv; charset=windows-1252")),
     }
-    if is_malformed {
-        return Err(Problem::bad_request("invalid_utf8", format!("{subject} is not valid {}", encoding.name()))
-            .hint("save it as UTF-8 (in Excel, as CSV UTF-8), or name its encoding, as in content-type: text/csv; charset=windows-1252"));
-    }
-    Ok(File {
-        name,
-        text: text.replace("\r\n", "\n").replace('\r', "\n"),
-        is_encoding_assumed: named.is_none() && encoding == WINDOWS_1252,
-    })
-}
-
-/// Whether bytes can be Windows-1252, and are not UTF-8 with some damage.
-fn is_windows_1252(bytes: &[u8]) -> bool {
-    const UNASSIGNED: [u8; 5] = [0x81, 0x8d, 0x8f, 0x90, 0x9d];
-    let mut valid = 0;
-    let mut invalid = 0;
-    for chunk in bytes.utf8_chunks() {
-        valid += chunk.valid().chars().filter(|it| !it.is_ascii()).count();
-        invalid += usize::from(!chunk.invalid().is_empty());
-    }
-    invalid > valid && !bytes.iter().any(|byte| UNASSIGNED.contains(byte))
 }

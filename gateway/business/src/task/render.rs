@@ -22,6 +22,9 @@ use super::{Fault, OutputFile, TaskError, TaskOutput, TaskRecord, Tasks};
 /// The characters of a document that its task record keeps as an excerpt.
 const EXCERPT_CHARACTERS: usize = 200;
 
+/// The field of a document's result that says why it has no file in the ordered format.
+const FILE_ERROR: &str = "file_error";
+
 /// What it takes to get the same file from a source again.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Rendering {
@@ -86,6 +89,7 @@ impl Rendering {
     }
 
     /// The output of a document's task: its text, a file in the format that `metadata` names, and the metadata with what describes them.
+    /// A text that the format would change is kept without the file, so that it can be corrected or downloaded in another format.
     pub(crate) async fn document(
         &self,
         mut metadata: Value,
@@ -98,10 +102,21 @@ impl Rendering {
             media_type: Format::Markdown.media_type().to_owned(),
             bytes: Bytes::copy_from_slice(text.as_bytes()),
         }];
+        let mut refusal = None;
         if let Some(format) = format_of(&metadata).filter(|it| *it != Format::Markdown.into()) {
-            let (file, losses) = self.file(source, format, OutputLanguage::English).await?;
-            files.push(file);
-            warnings.extend(losses);
+            match self.file(source, format, OutputLanguage::English).await {
+                Ok((file, losses)) => {
+                    files.push(file);
+                    warnings.extend(losses);
+                }
+                Err(fault)
+                    if matches!(&*fault.code, "figures_changed" | "pdf_characters_missing") =>
+                {
+                    warnings.push(fault.sentence());
+                    refusal = Some(fault);
+                }
+                Err(fault) => return Err(fault),
+            }
         }
         if let (Some(fields), Some(file)) = (metadata.as_object_mut(), files.last()) {
             let added = [
@@ -116,6 +131,8 @@ impl Rendering {
                 ("rendering", json!(self)),
             ];
             fields.extend(added.map(|(name, value)| (name.to_owned(), value)));
+            fields.remove(FILE_ERROR);
+            fields.extend(refusal.map(|fault| (FILE_ERROR.to_owned(), json!(fault))));
         }
         Ok(TaskOutput {
             result: metadata,
@@ -124,7 +141,12 @@ impl Rendering {
     }
 }
 
-fn format_of(result: &Value) -> Option<FileFormat> {
+/// Why a document has no file in the format of its order.
+pub(crate) fn file_error(result: &Value) -> Option<Fault> {
+    Fault::deserialize(result.get(FILE_ERROR)?).ok()
+}
+
+pub(crate) fn format_of(result: &Value) -> Option<FileFormat> {
     FileFormat::parse(result.get("format")?.as_str()?).ok()
 }
 
@@ -175,7 +197,8 @@ async fn render_stored(task: &TaskRecord, stored: &[u8]) -> Result<Bytes, TaskEr
     let is_export = task.needs_input();
     let file = off_thread(move || {
         let document = format.read(source)?.with_locale(rendering.locale);
-        format.render(&if is_export {
+        // The file was checked when it was made, and what a task has stored must open.
+        format.write(&if is_export {
             document
         } else {
             document.generated()
@@ -197,14 +220,18 @@ impl From<ultrakv_services::export::File> for OutputFile {
     }
 }
 
+impl From<ExportError> for Fault {
+    fn from(error: ExportError) -> Self {
+        Self::new(error.code(), error.to_string(), error.hint())
+    }
+}
+
 /// Runs document parsing or rendering on a blocking thread, and converts its error or panic into a [`Fault`].
 pub(crate) async fn off_thread<T: Send + 'static>(
     compute: impl FnOnce() -> Result<T, ExportError> + Send + 'static,
 ) -> Result<T, Fault> {
     match tokio::task::spawn_blocking(compute).await {
-        Ok(outcome) => {
-            outcome.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))
-        }
+        Ok(outcome) => Ok(outcome?),
         Err(panicked) => {
             tracing::error!(code = "panic", %panicked, "document rendering panicked");
             let hint = "try another format, and report this with the document";

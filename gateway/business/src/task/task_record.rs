@@ -77,6 +77,11 @@ impl Fault {
         }
     }
 
+    /// The fault as an item of a list of warnings.
+    pub(crate) fn sentence(&self) -> String {
+        format!("{}: {}; {}.", self.code, self.detail, self.hint)
+    }
+
     /// Translates the fault into the caller's language.
     #[must_use]
     pub(crate) fn localized(mut self, language: OutputLanguage) -> Self {

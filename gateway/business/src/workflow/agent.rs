@@ -34,20 +34,22 @@ pub fn find(name: &str) -> Option<&'static Agent> {
     agent(name).or_else(of_area)
 }
 
+/// As [`find`], with a fault that lists the agents.
+pub(super) fn named(name: &str) -> Result<&'static Agent, Fault> {
+    find(name).ok_or_else(|| {
+        let known: Vec<&str> = AGENTS.iter().map(|agent| agent.id).collect();
+        let detail = format!("there is no agent `{}`", cut(name));
+        let hint = format!("the agents are: {}", known.join(", "));
+        Fault::new("agent_unknown", detail, hint)
+    })
+}
+
 /// Returns the capability `name` of the agent `agent_name`.
 ///
 /// # Errors
 /// A fault that lists the valid agents or capabilities.
 pub fn capability(agent_name: &str, name: &str) -> Result<&'static Capability, Fault> {
-    let Some(agent) = find(agent_name) else {
-        let known: Vec<&str> = AGENTS.iter().map(|agent| agent.id).collect();
-        let detail = format!("there is no agent `{}`", cut(agent_name));
-        return Err(Fault::new(
-            "agent_unknown",
-            detail,
-            format!("the agents are: {}", known.join(", ")),
-        ));
-    };
+    let agent = named(agent_name)?;
     agent.capability(name).ok_or_else(|| {
         let known: Vec<&str> = agent.capabilities.iter().map(|known| known.name).collect();
         let detail = format!("`{}` has no capability `{}`", agent.id, cut(name));

@@ -22,8 +22,7 @@ use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
-use super::outbound::StepFailure;
-use super::step::{StepContext, Steps, may_repeat};
+use super::step::{StepContext, StepFailure, Steps, may_repeat};
 use crate::task::{Fault, Job, Stop, TaskError, TaskOutput, Work};
 
 /// The task kind of workflow runs.
@@ -316,7 +315,7 @@ impl Driver {
         let fault = self.run.error().map(|error| {
             let detail = format!("step `{}`: {}", error.step, error.detail);
             Fault {
-                code: error.code.clone().into(),
+                code: error.code.clone(),
                 detail,
                 hint: error.hint().to_owned(),
                 retry_after_s: None,
@@ -348,10 +347,7 @@ async fn attempt_step(
     let done = done.await.unwrap_or_else(|_panic| {
         let detail = "the step failed with an internal error";
         let hint = "report this with the workflow; the node's log has the cause";
-        Err(StepFailure {
-            fault: Fault::new("step_broke_off", detail, hint),
-            may_retry: false,
-        })
+        Err(Fault::new("step_broke_off", detail, hint).into())
     });
     if let Err(failure) = &done {
         let code = &*failure.fault.code;

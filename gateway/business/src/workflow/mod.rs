@@ -13,23 +13,23 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `driver` | the event loop, saving and pausing |
-//! | `step`, `agent` | running each kind of step |
-//! | `outbound` | the interface for calls and messages |
-//! | `calls` | its implementation over the configured targets |
+//! | `parameters`, `forecast` | checking a step's parameters, and doing so before a run |
+//! | `step`, `agent`, `calls` | running each kind of step |
 //! | `store` | stored workflow definitions |
 
 pub mod agent;
 mod calls;
 mod driver;
-pub mod outbound;
+pub(crate) mod forecast;
+mod parameters;
 mod step;
 mod store;
 
 pub use self::driver::{Order, WORKFLOW, Workflows, run_of};
-pub use self::step::{Steps, check};
+pub use self::step::Steps;
 pub use self::store::{StoredWorkflow, WORKFLOWS_MAX, WorkflowStore};
 
 pub(crate) use self::driver::{RunOptions, StoredOrder};
 #[doc(hidden)]
 #[deprecated = "earlier names; use the current ones"]
-pub use self::{StoredWorkflow as Kept, WorkflowStore as Shelf, outbound as outside};
+pub use self::{StoredWorkflow as Kept, WorkflowStore as Shelf};

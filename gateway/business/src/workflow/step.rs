@@ -1,30 +1,49 @@
 //! Runs each kind of workflow step.
 
-use std::sync::Arc;
+use std::num::NonZeroU32;
 
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_gateway_core::auth::Payer;
+use ultrakv_gateway_core::outbound::Outbound;
 use ultrakv_gateway_inference::process::CacheControl;
-use ultrakv_services::agents::OutputLanguage;
+use ultrakv_services::agents::{Capability, OutputLanguage};
 use ultrakv_services::draft::language_name;
-use ultrakv_services::export::{DocumentType, FileFormat, Format, Locale};
-use ultrakv_services::workflow::{Definition, Start, StepSource, StepType};
+use ultrakv_services::export::{Format, Locale};
+use ultrakv_services::workflow::{Resolved, Start, StepSource, long_numbers};
 
 use super::agent;
-use super::outbound::{OutboundStep, StepClient, StepFailure};
+use super::calls::Attempt;
+use super::parameters::{self, DocumentParameters, Parameters, TaskParameters};
 use crate::references::References;
 use crate::task::document::{DOCUMENT, FullOrder, Writer, Written};
+use crate::task::render::file_error;
 use crate::task::{Fault, NewTask, TaskError, TaskId, TaskOutput, Tasks};
+use crate::warning::{CUT_BY_LENGTH, CUT_BY_TIME, has_warning};
 
 /// Runs workflow steps.
 #[derive(Clone)]
 pub struct Steps {
     writer: Writer,
-    client: Arc<dyn StepClient>,
+    outbound: Outbound,
     clock: Clock,
+}
+
+/// Why a step failed.
+#[derive(Debug)]
+pub(super) struct StepFailure {
+    pub(super) fault: Fault,
+    /// Whether another attempt may succeed.
+    pub(super) may_retry: bool,
+}
+
+impl From<Fault> for StepFailure {
+    fn from(fault: Fault) -> Self {
+        Self {
+            fault,
+            may_retry: false,
+        }
+    }
 }
 
 /// What all steps of a run have in common.
@@ -42,38 +61,13 @@ pub(super) struct StepContext {
     pub(super) tasks: Tasks,
 }
 
-/// The parameters of a `task` step.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TaskParameters {
-    capability: String,
-    #[serde(default)]
-    inputs: Map<String, Value>,
-    max_length: Option<u32>,
-}
-
-/// The parameters of a `document_generation` step.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct DocumentParameters {
-    title: String,
-    #[serde(default)]
-    description: String,
-    document_type: Option<DocumentType>,
-    #[serde(default)]
-    variables: Map<String, Value>,
-    format: Option<FileFormat>,
-    language: Option<String>,
-    max_length: Option<u32>,
-}
-
 impl Steps {
-    /// Creates a step runner that generates text with `writer` and makes outbound calls with `client`.
+    /// Creates a step runner that generates text with `writer` and calls the targets of `outbound`.
     #[must_use]
-    pub fn new(writer: Writer, client: Arc<dyn StepClient>, clock: Clock) -> Self {
+    pub const fn new(writer: Writer, outbound: Outbound, clock: Clock) -> Self {
         Self {
             writer,
-            client,
+            outbound,
             clock,
         }
     }
@@ -85,23 +79,22 @@ impl Steps {
         start: &Start,
         deadline: Deadline,
     ) -> Result<Value, StepFailure> {
-        match start.step_type {
-            StepType::Task => self.task(context, start, deadline).await,
-            StepType::DocumentGeneration => self.document(context, start, deadline).await,
-            StepType::ApiCall => {
-                self.client
-                    .call(outbound_step(context, start, deadline))
-                    .await
-            }
-            StepType::Notification => {
-                self.client
-                    .notify(outbound_step(context, start, deadline))
-                    .await
-            }
-            // The state machine handles these control steps itself.
-            StepType::Condition | StepType::Parallel | StepType::Sequence | StepType::Loop => {
-                Ok(Value::Null)
-            }
+        let resolved = Resolved {
+            values: start.parameters.clone(),
+            ..Resolved::default()
+        };
+        let kind = (start.step_type, start.agent_type.as_deref());
+        let attempt = Attempt {
+            outbound: &self.outbound,
+            key: format!("{}/{}/{}", context.task, start.step, context.runs),
+            deadline,
+        };
+        match parameters::read(kind, resolved, &self.outbound)? {
+            Parameters::Task(capability, it) => self.task(context, capability, it, deadline).await,
+            Parameters::Document(it) => self.document(context, it, deadline).await,
+            Parameters::Call(method, it) => attempt.call(method, it).await,
+            Parameters::Message(it) => attempt.notify(&context.service, it).await,
+            Parameters::None => Ok(Value::Null),
         }
     }
 
@@ -124,30 +117,37 @@ impl Steps {
                 .map_err(transient)?,
             payer: context.payer.clone(),
             cache: context.cache,
+            prompt: long_numbers::unwrap(&order.prompt),
             ..order
         };
+        let is_length_chosen = order.max_length.is_some();
         let written = self
             .writer
             .write_full(&context.service, order, deadline, |_| {});
-        written.await.map_err(refused)
+        let written = written.await.map_err(refused)?;
+        let cause = if has_warning(&written.facts, CUT_BY_TIME) {
+            "the text is unfinished, because its time ran out"
+        } else if has_warning(&written.facts, CUT_BY_LENGTH) && !is_length_chosen {
+            "the text is unfinished, because it reached the default length"
+        } else {
+            return file_error(&written.facts).map_or(Ok(written), |fault| Err(fault.into()));
+        };
+        let hint = "set the step's max_length, raise its timeout, or ask for less";
+        Err(Fault::new("text_unfinished", cause, hint).into())
     }
 
     async fn task(
         &self,
         context: &StepContext,
-        start: &Start,
+        capability: &Capability,
+        parameters: TaskParameters,
         deadline: Deadline,
     ) -> Result<Value, StepFailure> {
-        let parameters: TaskParameters = read(&start.parameters)?;
-        let agent_name = start.agent_type.as_deref().unwrap_or_default();
-        let capability =
-            agent::capability(agent_name, &parameters.capability).map_err(permanent)?;
-        let order =
-            agent::order(capability, &parameters.inputs, context.language).map_err(permanent)?;
+        let order = agent::order(capability, &parameters.inputs, context.language)?;
         let order = FullOrder {
             prompt: format!("{}\n\n{}", order.system.unwrap_or_default(), order.prompt),
             title: order.title,
-            max_length: parameters.max_length,
+            max_length: parameters.max_length.map(NonZeroU32::get),
             ..FullOrder::default()
         };
         let written = self.write(context, order, deadline).await?;
@@ -166,10 +166,9 @@ impl Steps {
     async fn document(
         &self,
         context: &StepContext,
-        start: &Start,
+        parameters: DocumentParameters,
         deadline: Deadline,
     ) -> Result<Value, StepFailure> {
-        let parameters: DocumentParameters = read(&start.parameters)?;
         context
             .tasks
             .admit(&context.service, 0, deadline)
@@ -184,7 +183,7 @@ impl Steps {
             document_type: parameters.document_type,
             locale: Locale::new(parameters.language.clone(), None),
             language: parameters.language,
-            max_length: parameters.max_length,
+            max_length: parameters.max_length.map(NonZeroU32::get),
             ..FullOrder::default()
         };
         let written = self.write(context, order, deadline).await?;
@@ -220,27 +219,6 @@ impl Steps {
     }
 }
 
-/// Checks that the agents and capabilities of a workflow's steps exist. Names with expressions are checked when their step begins.
-///
-/// # Errors
-/// The first step that could never succeed.
-pub fn check(definition: &Definition) -> Result<(), (String, Fault)> {
-    for step in definition
-        .steps
-        .iter()
-        .filter(|step| step.step_type == StepType::Task.name())
-    {
-        let agent_name = step.agent_type.as_deref().unwrap_or_default();
-        let capability = match step.parameters.get("capability") {
-            Some(Value::String(name)) if name.contains("{{") => continue,
-            Some(Value::String(name)) => name.as_str(),
-            _ => "",
-        };
-        agent::capability(agent_name, capability).map_err(|fault| (step.name.clone(), fault))?;
-    }
-    Ok(())
-}
-
 /// Whether a step of unknown outcome may be repeated: steps that only compute may, and so may calls that are marked `repeatable` or
 /// have an idempotent method (RFC 9110, section 9.2.2).
 pub(super) fn may_repeat(step: &StepSource) -> bool {
@@ -253,26 +231,6 @@ pub(super) fn may_repeat(step: &StepSource) -> bool {
             .unwrap_or_else(|| ["GET", "HEAD", "PUT", "DELETE"].contains(&method.as_str())),
         _ => true,
     }
-}
-
-fn outbound_step(context: &StepContext, start: &Start, deadline: Deadline) -> OutboundStep {
-    OutboundStep {
-        service: context.service.clone(),
-        parameters: start.parameters.clone(),
-        key: format!("{}/{}/{}", context.task, start.step, context.runs),
-        deadline,
-    }
-}
-
-fn read<T: DeserializeOwned>(parameters: &Map<String, Value>) -> Result<T, StepFailure> {
-    serde_json::from_value(Value::Object(parameters.clone())).map_err(|error| {
-        let hint = "correct the step's parameters; docs/services.md lists them";
-        permanent(Fault::new(
-            "step_parameters_invalid",
-            error.to_string(),
-            hint,
-        ))
-    })
 }
 
 /// Builds the document's prompt, which follows the service's system text.
@@ -305,13 +263,6 @@ fn transient(error: TaskError) -> StepFailure {
     StepFailure {
         fault: Fault::new(error.code(), error.to_string(), error.hint()),
         may_retry: true,
-    }
-}
-
-const fn permanent(fault: Fault) -> StepFailure {
-    StepFailure {
-        fault,
-        may_retry: false,
     }
 }
 

@@ -400,7 +400,10 @@ impl Target {
     }
 
     /// Resolves a path below the target's URL to a full URL.
-    fn url_of(&self, path: &str) -> Result<Url, OutboundError> {
+    ///
+    /// # Errors
+    /// [`OutboundError::Outside`].
+    pub fn url_of(&self, path: &str) -> Result<Url, OutboundError> {
         let base = self.endpoint.url.as_str().trim_end_matches('/');
         let slash = if path.is_empty() || path.starts_with(['/', '?']) {
             ""

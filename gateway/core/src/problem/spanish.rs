@@ -149,8 +149,8 @@ mod tests {
             ),
             (
                 "expression_failed",
-                "step `check`: `amount > 1000`: the text `9 €` is not a plain number",
-                "una expresión falló: paso `check`: `amount > 1000`: el texto `9 €` no es un número simple",
+                "step `check`: `amount > 1000`: the text `9 €` is not a plain number; send one such as 2500.50",
+                "una expresión falló: paso `check`: `amount > 1000`: el texto `9 €` no es un número simple;",
             ),
             (
                 "step_failed",

@@ -115,10 +115,7 @@ impl Reader<'_> {
         match name_at(tag.trim_start_matches('/')).as_str() {
             "b" | "strong" => self.strong = nest(self.strong),
             "i" | "em" => self.emphasis = nest(self.emphasis),
-            "s" | "del" | "strike" => {
-                self.strike = nest(self.strike);
-                self.stats.struck += usize::from(is_start);
-            }
+            "s" | "del" | "strike" => self.strike = nest(self.strike),
             "br" => self.push("\n"),
             "a" => self.stats.links_dropped += usize::from(tag.contains("href=")),
             "img" if is_start => {

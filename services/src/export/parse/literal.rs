@@ -1,15 +1,18 @@
 //! Escapes the signs that CommonMark would take for markup, but that people mean as text: those of a sum, a comparison, a date or a
 //! blank to fill in. In doubt a sign stays text, because a stray asterisk is seen and a missing one is not.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use pulldown_cmark::{Event, LinkType, Parser, Tag};
 
-use super::OPTIONS;
+use super::{OPTIONS, is_address};
+use crate::export::figures::begins_with_limit;
 
 /// The content with a backslash before each sign that is text.
 pub(crate) fn escape_literal_signs(content: &str) -> String {
     let mut verbatim = verbatim_ranges(content).peekable();
+    let labels = false_definitions(content);
     let mut paragraph = Paragraph::default();
     let mut escaped = String::with_capacity(content.len());
     let mut at = 0;
@@ -25,7 +28,7 @@ pub(crate) fn escape_literal_signs(content: &str) -> String {
             paragraph = Paragraph::at(at, rest);
         }
         let (run, after) = rest.split_at(run_bytes(rest));
-        if paragraph.is_text(before, run, after) {
+        if labels.contains(&at) || paragraph.is_text(before, run, after) {
             escaped.extend(run.chars().flat_map(|sign| ['\\', sign]));
         } else {
             escaped.push_str(run);
@@ -35,8 +38,16 @@ pub(crate) fn escape_literal_signs(content: &str) -> String {
     escaped
 }
 
+/// Where the lines begin that Markdown would hide as definitions of links, although they have no address.
+fn false_definitions(content: &str) -> BTreeSet<usize> {
+    let parser = Parser::new_ext(content, OPTIONS);
+    let definitions = parser.reference_definitions().iter().map(|(_, it)| it);
+    let others = definitions.filter(|it| !is_address(&it.dest));
+    others.map(|it| it.span.start).collect()
+}
+
 /// Code, HTML and addresses in angle brackets, where a backslash would be printed.
-fn verbatim_ranges(content: &str) -> impl Iterator<Item = Range<usize>> {
+pub(super) fn verbatim_ranges(content: &str) -> impl Iterator<Item = Range<usize>> {
     let events = Parser::new_ext(content, OPTIONS).into_offset_iter();
     events.filter_map(|(event, range)| match event {
         Event::Code(_)
@@ -125,6 +136,7 @@ impl Paragraph {
                 let marks = ["- ", "* ", ". ", ") "];
                 let begins_item = marks.iter().any(|mark| before.ends_with(mark));
                 (begins_item || self.has_limits) && precedes_term()
+                    || begins_with_limit(after) && would_begin_quotation(before)
             }
             // The day of `15. 3. 2027`.
             "." => {
@@ -182,6 +194,16 @@ impl Paragraph {
         }
         true
     }
+}
+
+fn would_begin_quotation(before: &str) -> bool {
+    let before = before.trim_end_matches(' ');
+    let above = before
+        .strip_suffix('\n')
+        .and_then(|it| it.rsplit('\n').next());
+    above.map_or(before.is_empty(), |line| {
+        !line.trim_start().starts_with('>')
+    })
 }
 
 fn is_between_numbers(before: &str, after: &str) -> bool {

@@ -1,19 +1,19 @@
-//! Tests that figures arrive as they were written, or that a warning names them.
+//! Tests that figures arrive as they were written, or that the export fails and names them.
 
 use super::{document, written};
-use crate::analysis::OutputLanguage;
 use crate::export::block::flat_text;
-use crate::export::{FileFormat, Format};
+use crate::export::{ExportError, FileFormat, Format};
 
 fn shown(content: &str) -> String {
     flat_text(&document("T", &[("H", content)]).sections[0].blocks)
 }
 
-/// The figures that the warnings name.
+/// The figures for which the export fails.
 fn named(content: &str, format: FileFormat) -> Option<String> {
-    let warnings = format.warnings(&document("T", &[("H", content)]), OutputLanguage::English);
-    let warning = warnings.iter().find(|it| it.starts_with("Figures"))?;
-    Some(warning.split(['(', ')']).nth(1)?.to_owned())
+    match format.render(&document("T", &[("H", content)])) {
+        Err(ExportError::FiguresChanged { figures }) => Some(figures),
+        _ => None,
+    }
 }
 
 #[test]
@@ -29,6 +29,9 @@ fn sums_lists_and_blanks_stay_as_they_are_written() {
         ">1000 unidades\n>=5",
         "> 100 uds: 5 %\n> 500 uds: 10 %",
         "1. > 100 uds",
+        "> 1.000 €: 5 %",
+        "Descuento\n> EUR 500",
+        "[Importe]: 900\n[Factura]: F-2027-001",
         "Plazo de __días y __meses, año 20__",
         "1. OG: Büro\n1. UG: Lager",
         "Fecha: ___/___/___",
@@ -108,14 +111,9 @@ fn markup_around_figures_is_still_markup() {
 fn a_figure_that_markup_changes_is_named_in_every_format() {
     let deep = format!("{}77. a", "> ".repeat(40));
     for (content, expected) in [
-        ("> 1.000 €: 5 %", ">1.000"),
-        ("Total\n\n[Importe]: 900", "900"),
-        ("> EUR 500", ">500"),
-        ("Total\n\n[Factura]: F-2027-001", "2027-001"),
         ("<ol start=\"3\"><li>a</li></ol>", "3"),
         ("[2+3](4) = 20", "4"),
         ("~~120~~100", "120, 100"),
-        ("| a |\n|---|\n| 1 | 2,50 |", "2,50"),
         (&deep, "77"),
     ] {
         for format in FileFormat::all() {
@@ -123,9 +121,40 @@ fn a_figure_that_markup_changes_is_named_in_every_format() {
             assert_eq!(found.as_deref(), Some(expected), "{format:?} {content}");
         }
     }
-    assert_eq!(named("三 ５", Format::Pdf.into()).as_deref(), Some("５"));
-    let many = format!("| a |\n|---|\n{}", "| b | 7 |\n".repeat(100));
-    assert!(named(&many, Format::Html.into()).is_some_and(|it| it.ends_with("7, … +60")));
+    let many = "[2+3](7) ".repeat(100);
+    assert!(named(&many, Format::Html.into()).is_some_and(|it| it.ends_with("7, … +88")));
+}
+
+#[test]
+fn a_table_needs_no_blank_lines_and_keeps_every_cell() {
+    let prices = "| a | b |\n|---|--:|\n| c | 3 € |";
+    let terms = "d | e | f\n--|--|--\ng | 4 | 5";
+    let blocks = |content: String| document("T", &[("H", &content)]).sections.remove(0).blocks;
+    for parts in [
+        ["- Precios:", prices, "Sin IVA."],
+        [prices, terms, "1. Uno"],
+        [prices, "**Plazos**", prices],
+        [prices, prices, "## Tel. | Fax"],
+        ["> Nota", terms, "```\n| a |\n|---|\n```"],
+    ] {
+        assert_eq!(blocks(parts.join("\n")), blocks(parts.join("\n\n")));
+    }
+    for (content, expected) in [
+        ("| a |\n|---|\n| 1 | 2,50 |", "a | \n1 | 2,50"),
+        ("| a | b |\n|---|\n| 1 | 2 |", "a | b\n1 | 2"),
+        (
+            "|a|b|\n|-|-|\n|c|1|\n|---|---|\n|d|2|\n|-|-|",
+            "a | b\nc | 1\nd | 2\n- | -",
+        ),
+        ("- | a |\n  |---|\n  | 1 |\n- b", "a\n1\nb"),
+        ("> | a\\|b |\n> |---|\n> | 1 |\n> c", "a|b\n1\nc"),
+        (
+            "```\n| a |\n|---|\n| 1 | 2 |\n```",
+            "| a |\n|---|\n| 1 | 2 |",
+        ),
+    ] {
+        assert_eq!(shown(content), expected);
+    }
 }
 
 #[test]

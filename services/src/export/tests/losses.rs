@@ -2,7 +2,7 @@
 
 use super::{document, sample, written};
 use crate::analysis::OutputLanguage;
-use crate::export::{Format, Source, ascii_file_name, warnings};
+use crate::export::{Format, Source, ascii_file_name, render, warnings};
 
 fn warned(content: &str, format: Format) -> Vec<String> {
     warnings(
@@ -16,12 +16,6 @@ fn warned(content: &str, format: Format) -> Vec<String> {
 fn each_loss_has_one_warning() {
     let deep = format!("{}word", "> ".repeat(40));
     for (content, format, expected) in [
-        (
-            "Done ✓ 一 🦀\u{fe0f}",
-            Format::Pdf,
-            "(一 U+4E00, 🦀 U+1F980).",
-        ),
-        ("一二三四五六七八九十", Format::Pdf, ", …)."),
         (
             "![A map](a.png) ![](b.png)",
             Format::Docx,
@@ -39,13 +33,7 @@ fn each_loss_has_one_warning() {
             Format::Html,
             "Link titles",
         ),
-        (
-            "| a | b |\n|---|---|\n| 1 | 2 | c |\n| 4 |",
-            Format::Pdf,
-            "extra cells (1).",
-        ),
         (&deep, Format::Json, "flattened (1)."),
-        ("~~10~~ 8", Format::Txt, "Struck-through"),
     ] {
         let found = warned(content, format);
         assert!(
@@ -56,6 +44,23 @@ fn each_loss_has_one_warning() {
     let found = warnings(&sample(), Format::Markdown, OutputLanguage::Spanish);
     let expected = "Los metadatos que el formato no admite se omiten (keywords, subject, versión).";
     assert_eq!(found, [expected]);
+}
+
+#[test]
+fn a_pdf_names_the_characters_that_it_cannot_show() {
+    for (content, expected) in [
+        ("Done ✓ 一 🦀\u{fe0f}", "一 U+4E00, 🦀 U+1F980"),
+        ("一二三四五六七八九十", ", …"),
+    ] {
+        let error = render(&document("T", &[("H", content)]), Format::Pdf).unwrap_err();
+        assert_eq!(error.code(), "pdf_characters_missing");
+        assert!(error.to_string().ends_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn plain_text_shows_what_is_struck_through() {
+    assert!(written(&document("T", &[("H", "~~10~~ 8")]), Format::Txt).contains("~~10~~ 8"));
 }
 
 #[test]

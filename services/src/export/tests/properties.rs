@@ -1,4 +1,4 @@
-//! Property tests for arbitrary documents: Markdown round-trips, and every format is well formed.
+//! Property tests for arbitrary documents: Markdown round-trips, and every format is well formed and has the same figures.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,8 @@ use crate::analysis::OutputLanguage;
 use crate::export::parse::{self, ParseStats};
 use crate::export::picture::Pictures;
 use crate::export::{
-    Align, Block, Document, Format, Source, Span, Table, block, markdown, render, validate,
+    Align, Block, Document, FileFormat, Format, Source, Span, Table, block, markdown, render,
+    validate,
 };
 
 /// Texts that mix Markdown syntax with letters, so that missing escapes are detected.
@@ -82,15 +83,84 @@ proptest! {
         let heading: String = heading.chars().take(100).collect();
         let source = Source { title, sections: vec![section(&heading, &content), section("x", "y")], ..Source::default() };
         let Ok(document) = Document::read(&source) else { return Ok(()) };
+        prop_assume!(FileFormat::from(Format::Html).check(&document).is_ok());
         check_html(&written(&document, Format::Html));
         check_rtf(&written(&document, Format::Rtf));
         prop_assert!(roxmltree::Document::parse(&written(&document, Format::Xml)).is_ok());
         for (_, part) in parts(&render(&document, Format::Docx).expect("it can be written").bytes) {
             prop_assert!(roxmltree::Document::parse(&part).is_ok());
         }
-        prop_assert!(render(&document, Format::Pdf).expect("it can be written").bytes.starts_with(b"%PDF-"));
+        match render(&document, Format::Pdf) {
+            Ok(file) => prop_assert!(file.bytes.starts_with(b"%PDF-")),
+            Err(error) => prop_assert_eq!(error.code(), "pdf_characters_missing"),
+        }
         let scores = validate(&document, OutputLanguage::English);
         prop_assert!((0.0..=1.0).contains(&scores.overall));
+    }
+}
+
+/// An amount as an accounting program writes it in English, and its value.
+fn amounts() -> impl Strategy<Value = (String, f64)> {
+    let forms = [
+        "#", "$#", "# €", "-#", "-$#", "$ -#", "(#)", "$(#)", "($#)", "(#) €", "#-", "#- €", "−#",
+    ];
+    (
+        1..999_u32,
+        0..1000_u32,
+        0..100_u32,
+        prop::sample::select(forms.to_vec()),
+    )
+        .prop_map(|(thousands, ones, cents, form)| {
+            let digits = format!("{thousands},{ones:03}.{cents:02}");
+            let value: f64 = digits.replace(',', "").parse().unwrap();
+            let is_negative = form.contains(['-', '(', '−']);
+            (
+                form.replace('#', &digits),
+                if is_negative { -value } else { value },
+            )
+        })
+}
+
+/// What a file has as text, or as values if it is a workbook.
+fn content_of(format: FileFormat, bytes: &[u8]) -> String {
+    if !bytes.starts_with(b"PK") {
+        return String::from_utf8_lossy(bytes).replace('\\', "");
+    }
+    let mut content = String::new();
+    for (_, part) in parts(bytes) {
+        let xml = roxmltree::Document::parse(&part).unwrap();
+        let wanted = if format == FileFormat::Xlsx { "v" } else { "t" };
+        for node in xml
+            .descendants()
+            .filter(|it| it.tag_name().name() == wanted)
+        {
+            content += &format!("<{}>", node.text().unwrap_or_default());
+        }
+    }
+    content
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+    #[test]
+    fn a_table_of_amounts_has_the_same_figures_in_every_format(
+        rows in prop::collection::vec(prop::collection::vec(amounts(), 1..4), 1..6),
+        before in "|- Prices:\n|Prices\n|> Note\n",
+        after in "|Without tax\\.|\\*\\*Terms\\*\\*",
+    ) {
+        let cells = |row: &Vec<(String, f64)>| String::from_iter(row.iter().map(|(text, _)| format!(" {text} |")));
+        let lines = String::from_iter(rows.iter().map(|row| format!("| Item |{}\n", cells(row))));
+        let content = format!("{before}| Item | Amount |\n|---|---|\n{lines}{after}");
+        // `pdftotext` and `unrtf` read the other two, in the tests of `tests/programs.rs`.
+        for format in FileFormat::all().filter(|it| !["pdf", "rtf"].contains(&it.name())) {
+            let source = Source { title: "T".to_owned(), sections: vec![section("H", &content)], ..Source::default() };
+            let file = format.render(&format.read(source).unwrap()).unwrap();
+            let found = content_of(format, &file.bytes);
+            for (text, value) in rows.iter().flatten() {
+                let expected = if format == FileFormat::Xlsx { format!("<{value}>") } else { text.clone() };
+                prop_assert!(found.contains(&expected), "{:?} lacks {}: {}", format, expected, found);
+            }
+        }
     }
 }
 

@@ -38,16 +38,21 @@ pub(super) struct Amount<'a> {
 
 impl<'a> Amount<'a> {
     pub(super) fn of(text: &'a str) -> Option<Self> {
-        let bracketed = text.strip_prefix('(').and_then(|it| it.strip_suffix(')'));
-        let inner = bracketed.unwrap_or(text);
-        let (before, rest) = inner.split_at(inner.find(|it: char| it.is_ascii_digit())?);
+        let (before, rest) = text.split_at(text.find(|it: char| it.is_ascii_digit())?);
         let (digits, after) = rest.split_at(rest.rfind(|it: char| it.is_ascii_digit())? + 1);
-        let (sign, prefix) = split_sign(before);
         // As in `45.000,- €`.
         let without_cents = after
             .strip_prefix(['.', ','])
             .and_then(|it| it.strip_prefix(MINUS));
-        let suffix = without_cents.unwrap_or(after).trim_start_matches(SPACES);
+        let after = without_cents.unwrap_or(after).trim_start_matches(SPACES);
+        let bracketed = without(before, &['(']).zip(without(after, &[')']));
+        let (before, after) = bracketed.unwrap_or((before, after));
+        let (leading, prefix) = split_sign(before);
+        let (trailing, suffix) = split_sign(after);
+        let suffix = suffix.trim_end_matches(SPACES);
+        let sign = leading.or(trailing);
+        // `65+` and `18-` are open ranges.
+        let may_trail = digits.contains(['.', ',']) || !prefix.is_empty() || !suffix.is_empty();
         // As in `MXN $`.
         let code = prefix.trim_suffix('$').trim_end_matches(SPACES);
         let is_known = |unit: &str| {
@@ -60,6 +65,7 @@ impl<'a> Amount<'a> {
             && (is_known(suffix) || suffix == "%" && prefix.is_empty())
             // `PEN-100` is the code of a product.
             && !before.strip_suffix('-').is_some_and(|it| it.ends_with(char::is_alphabetic))
+            && (trailing.is_none() || trailing == Some('-') && leading.is_none() && may_trail)
             && (bracketed.is_none() || sign.is_none());
         is_sound.then_some(Self {
             text,
@@ -150,17 +156,18 @@ impl<'a> Amount<'a> {
     }
 }
 
-/// Splits what precedes the digits into the sign, which is at either end, and the currency.
+/// Splits what stands beside the digits into the sign and the unit.
 fn split_sign(text: &str) -> (Option<char>, &str) {
-    for (sign, marks) in [('-', MINUS.as_slice()), ('+', &['+'])] {
-        if let Some(rest) = text
-            .strip_prefix(marks)
-            .or_else(|| text.strip_suffix(marks))
-        {
-            return (Some(sign), rest.trim_start_matches(SPACES));
-        }
-    }
-    (None, text.trim_start_matches(SPACES))
+    let mut signs = [('-', MINUS.as_slice()), ('+', &['+'])].into_iter();
+    let signed = signs.find_map(|(sign, marks)| Some((Some(sign), without(text, marks)?)));
+    signed.unwrap_or((None, text.trim_start_matches(SPACES)))
+}
+
+/// The rest of a text that has one of these marks at either end.
+fn without<'a>(text: &'a str, marks: &[char]) -> Option<&'a str> {
+    let at_end = || text.trim_end_matches(SPACES).strip_suffix(marks);
+    let rest = text.strip_prefix(marks).or_else(at_end)?;
+    Some(rest.trim_start_matches(SPACES))
 }
 
 #[cfg(test)]
@@ -175,6 +182,16 @@ mod tests {
             ("-$5", '.', "-5", "\"$\"0"),
             ("12.5 %", '.', "0.125", "0.0%"),
             ("(1 200)", ',', "-1200", "#,##0;\\(#,##0\\)"),
+            (
+                "$(1,234.50)",
+                '.',
+                "-1234.5",
+                "\"$\"#,##0.00;\\(\"$\"#,##0.00\\)",
+            ),
+            ("(5) €", ',', "-5", "0\" €\";\\(0\" €\"\\)"),
+            ("1.234,50-", ',', "-1234.5", "#,##0.00"),
+            ("1.234,50- €", ',', "-1234.5", "#,##0.00\" €\""),
+            ("45.000,- €", ',', "45000", "#,##0\" €\""),
             ("+5", '.', "5", "\\+0;\\-0"),
             ("$3,500 MXN", '.', "3500", "\"$\"#,##0\" MXN\""),
             ("S/ 1,200.00", '.', "1200", "\"S/ \"#,##0.00"),
@@ -199,6 +216,10 @@ mod tests {
             ".5",
             "$5 M",
             "PEN-100",
+            "18-",
+            "1,000+",
+            "-1.50-",
+            "$(5",
             "=1+1",
             "1e5",
             "NaN",

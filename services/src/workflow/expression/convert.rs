@@ -1,17 +1,17 @@
 //! The rules by which operands become numbers, truth values and text, and by which they are compared.
 //!
-//! A text that is a plain decimal number counts as that number. Any other mix of types is a [`Doubt`] or an error.
+//! A text that is a plain decimal number counts as that number. Whatever a reader could take in two ways is an error.
 
 use std::cmp::Ordering;
 
 use minijinja::value::Value as Jinja;
 
-use super::evaluate::{Evaluator, Outcome};
+use super::evaluate::{Outcome, Stop};
 use super::number::Number;
-use super::operand::{Operand, items};
-use crate::workflow::warnings::Doubt;
+use super::operand::{Absence, Operand, items};
+use crate::workflow::long_numbers;
 
-/// Texts that a form sends for "false", in lower case. As texts that are not empty, they are true.
+/// Texts that a form sends for "false", in lower case. Jinja would count them as true.
 const FALSE_WORDS: [&str; 6] = ["false", "falso", "no", "off", "null", "none"];
 /// What may stand before or after the digits of an amount.
 const UNITS: [&str; 6] = ["€", "$", "£", "%", "EUR", "USD"];
@@ -22,174 +22,190 @@ const SORTABLE_SHAPES: [&str; 3] = [
     "00:00:00",
 ];
 
-impl Evaluator<'_> {
-    pub(super) fn number(&mut self, operand: &Operand) -> Outcome<Number> {
-        match operand {
-            Operand::Number { value, .. } => Ok(*value),
-            Operand::Bool(value) => {
-                self.doubt(Doubt::MixedTypes);
-                Ok(Number::integer((*value).into()))
+impl Operand {
+    pub(super) fn number(&self) -> Outcome<Number> {
+        let text = match self.require()? {
+            Self::Number { value, .. } => return Ok(*value),
+            Self::Long(digits) => digits,
+            Self::Text(text) => text.as_str().unwrap_or_default(),
+            other => {
+                let kind = other.type_name();
+                return Err(format!("a number is needed, not this type: {kind}").into());
             }
-            Operand::Text(text) => {
-                let text = text.as_str().unwrap_or_default();
-                if has_two_readings(text) {
-                    return Err(format!(
-                        "the point in `{text}` may separate thousands or decimals; send a number"
-                    ));
-                }
-                Number::parse(text)
-                    .ok_or_else(|| format!("the text `{text:.40}` is not a plain number"))
+        };
+        let reason = match Number::parse(text) {
+            _ if has_two_readings(text) => {
+                format!("the point in `{text}` may separate thousands or decimals; send a number")
             }
-            Operand::Absent { path, .. } if !path.is_empty() => {
-                Err(format!("`{path}` has no value"))
+            Some(Number::Float(_)) => format!(
+                "`{text:.40}` has too many digits to compute with; compare it with `==`, or print it"
+            ),
+            Some(number) => return Ok(number),
+            None => {
+                format!("the text `{text:.40}` is not a plain number; send one such as 2500.50")
             }
-            _ => Err(format!(
-                "a number is needed, not this type: {}",
-                operand.type_name()
-            )),
-        }
+        };
+        Err(reason.into())
     }
 
-    pub(super) fn is_true(&mut self, operand: &Operand) -> bool {
-        match operand {
-            Operand::Absent { .. } => {
-                self.note_undefined(operand);
-                false
-            }
-            Operand::Bool(value) => *value,
-            Operand::Number { value, .. } => value.compare(Number::integer(0)).is_ne(),
-            Operand::Text(text) => {
+    /// A condition may ask whether a step has run, and whether a list has an item.
+    pub(super) fn is_true(&self) -> Outcome<bool> {
+        Ok(match self {
+            Self::Absent {
+                why: Absence::Undefined,
+                ..
+            } => self.require().map(|_| false)?,
+            Self::Absent { .. } => false,
+            Self::Bool(value) => *value,
+            Self::Number { value, .. } => value.compare(Number::integer(0)).is_ne(),
+            Self::Long(_) => true,
+            Self::Text(text) => {
                 let word = text.as_str().unwrap_or_default().trim();
                 let is_zero = is_amount(word) && !word.contains(|it| matches!(it, '1'..='9'));
                 if is_zero || FALSE_WORDS.iter().any(|it| it.eq_ignore_ascii_case(word)) {
-                    self.doubt(Doubt::TextIsTrue);
+                    return Err(format!(
+                        "the text `{word:.40}` would count as true; send true or false, or compare the text with `==`"
+                    )
+                    .into());
                 }
                 text.is_true()
             }
-            Operand::List(value) | Operand::Map(value) => value.is_true(),
+            Self::List(value) | Self::Map(value) => value.is_true(),
+        })
+    }
+
+    /// Fails for a value that a text or a list could not hold as it is.
+    pub(super) fn require_finite(&self) -> Outcome<&Self> {
+        match self.require()? {
+            Self::Number { value, .. } if value.is_recurring() => {
+                Err("the number has endless decimals; round it with `|round(2)`".into())
+            }
+            other => Ok(other),
         }
     }
 
     /// The operand as it appears in a text.
-    pub(super) fn print(&mut self, operand: &Operand) -> String {
-        match operand {
-            Operand::Absent { .. } => {
-                self.note_absent(operand);
-                String::new()
-            }
-            Operand::Number { value, decimals } => {
-                if value.is_recurring() {
-                    self.doubt(Doubt::NotRounded);
-                }
-                with_decimals(value.to_string(), *decimals)
-            }
-            _ => operand.clone().into_value().to_string(),
-        }
+    pub(super) fn print(&self) -> Outcome<String> {
+        Ok(match self.require_finite()? {
+            Self::Absent { .. } => String::new(),
+            Self::Number { value, decimals } => with_decimals(value.to_string(), *decimals),
+            Self::Long(digits) => digits.clone(),
+            Self::List(all) | Self::Map(all) => long_numbers::unwrap_printed(&all.to_string()),
+            other => other.clone().into_value().to_string(),
+        })
     }
 
-    pub(super) fn equals(&mut self, left: &Operand, right: &Operand) -> bool {
-        use Operand::{Absent, Bool, List, Map, Text};
+    /// Null is an ordinary value here.
+    pub(super) fn equals(&self, other: &Self) -> Outcome<bool> {
+        use Operand::{Absent, Bool, List, Long, Map, Text};
 
-        match (left, right) {
-            (Absent { is_null: one, .. }, Absent { is_null: other, .. }) => {
-                self.note_undefined(left);
-                self.note_undefined(right);
-                one == other
-            }
-            (absent @ Absent { .. }, _) | (_, absent @ Absent { .. }) => {
-                self.note_undefined(absent);
-                false
-            }
-            (Bool(one), Bool(other)) => one == other,
-            (Text(one), Text(other)) => {
-                let texts = [left, right].map(|it| it.as_text().unwrap_or_default());
-                if one != other && spell_one_number(texts) {
-                    self.doubt(Doubt::TwoSpellings);
+        match (self, other) {
+            (Absent { .. }, _) | (_, Absent { .. }) => {
+                for operand in [self, other] {
+                    if operand.absence() != Some(Absence::Null) {
+                        operand.require()?;
+                    }
                 }
-                one == other
+                Ok(self.absence() == other.absence())
+            }
+            (Bool(one), Bool(other)) => Ok(one == other),
+            (Long(one), Long(other))
+                if one == other || !one.contains('.') && !other.contains('.') =>
+            {
+                Ok(one == other)
+            }
+            (Text(_), Text(_)) => {
+                let [one, other] = [self, other].map(|it| it.as_text().unwrap_or_default());
+                if one != other && spell_one_number([one, other]) {
+                    return Err(format!(
+                        "the texts `{one:.40}` and `{other:.40}` may be the same number; send numbers, or convert both with `|float`"
+                    )
+                    .into());
+                }
+                Ok(one == other)
             }
             // `x != ''` asks whether a value of any type was given.
-            (Text(text), _) | (_, Text(text)) if !text.is_true() => false,
+            (Text(text), _) | (_, Text(text)) if !text.is_true() => Ok(false),
             (List(one), List(other)) => {
-                let mut pairs = items(one).zip(items(other));
-                one.len() == other.len() && pairs.all(|(one, other)| self.items_equal(one, other))
+                Ok(one.len() == other.len() && all_equal(items(one).zip(items(other)))?)
             }
             (Map(one), Map(other)) => {
                 let field = |map: &Jinja, key: &Jinja| map.get_item(key).unwrap_or_default();
-                one.len() == other.len()
-                    && items(one).all(|key| self.items_equal(field(one, &key), field(other, &key)))
+                let pairs = items(one).map(|key| (field(one, &key), field(other, &key)));
+                Ok(one.len() == other.len() && all_equal(pairs)?)
             }
-            _ => match (self.number(left), self.number(right)) {
-                (Ok(one), Ok(other)) => one.compare(other).is_eq(),
-                _ => {
-                    self.doubt(Doubt::MixedTypes);
-                    false
-                }
-            },
+            (Bool(_) | List(_) | Map(_), _) | (_, Bool(_) | List(_) | Map(_)) => {
+                Err(unlike_types())
+            }
+            _ => Ok(self.number()?.compare(other.number()?).is_eq()),
         }
     }
 
-    fn items_equal(&mut self, one: Jinja, other: Jinja) -> bool {
-        self.equals(&Operand::new(one, ""), &Operand::new(other, ""))
-    }
-
-    /// Orders two operands. An absent one comes first, so that a loop can ask about a step that has not run yet.
-    pub(super) fn order(&mut self, left: &Operand, right: &Operand) -> Outcome<Ordering> {
-        let is_present = |it: &Operand| !matches!(it, Operand::Absent { .. });
-        if !is_present(left) || !is_present(right) {
-            self.note_absent(left);
-            self.note_absent(right);
-            return Ok(is_present(left).cmp(&is_present(right)));
-        }
-        if let (Some(one), Some(other)) = (left.as_text(), right.as_text()) {
-            if let (Ok(one), Ok(other)) = (self.number(left), self.number(right)) {
+    pub(super) fn order(&self, other: &Self) -> Outcome<Ordering> {
+        if let (Some(first), Some(second)) = (self.as_text(), other.as_text()) {
+            if let (Ok(one), Ok(other)) = (self.number(), other.number()) {
                 return Ok(one.compare(other));
             }
-            if !sort_as_texts(one, other) {
-                self.doubt(Doubt::TextOrder);
+            if !sort_as_texts(first, second) {
+                return Err(format!(
+                    "the order of the texts `{first:.40}` and `{second:.40}` is unclear; send numbers, or dates such as 2027-03-15"
+                )
+                .into());
             }
-            return Ok(one.cmp(other));
+            return Ok(first.cmp(second));
         }
-        if let (Operand::List(one), Operand::List(other)) = (left, right) {
+        if let (Self::List(one), Self::List(other)) = (self, other) {
             for (one, other) in items(one).zip(items(other)) {
-                let order = self.order(&self.item(one), &self.item(other))?;
+                let order = Self::new(one, "").order(&Self::new(other, ""))?;
                 if order.is_ne() {
                     return Ok(order);
                 }
             }
             return Ok(one.len().cmp(&other.len()));
         }
-        Ok(self.number(left)?.compare(self.number(right)?))
+        Ok(self.number()?.compare(other.number()?))
     }
 
-    pub(super) fn contains(&mut self, container: &Operand, wanted: &Operand) -> Outcome<bool> {
-        self.note_undefined(wanted);
-        match container {
-            Operand::Absent { .. } => {
-                self.note_absent(container);
-                Ok(false)
+    pub(super) fn contains(&self, wanted: &Self) -> Outcome<bool> {
+        if wanted.absence() != Some(Absence::Null) {
+            wanted.require()?;
+        }
+        match self.require()? {
+            Self::Text(text) => {
+                let part = wanted.require()?.as_text().ok_or_else(unlike_types)?;
+                Ok(text.as_str().unwrap_or_default().contains(part))
             }
-            Operand::Text(text) => {
-                if wanted.as_text().is_none() {
-                    self.doubt(Doubt::MixedTypes);
+            Self::List(all) | Self::Map(all) => {
+                // An equal item settles the doubts about the others.
+                let mut found = Ok(false);
+                for item in items(all) {
+                    match wanted.equals(&Self::new(item, "")) {
+                        Ok(true) => return Ok(true),
+                        outcome => found = found.and(outcome),
+                    }
                 }
-                let part = self.print(wanted);
-                let is_absent = matches!(wanted, Operand::Absent { .. });
-                Ok(!is_absent && text.as_str().unwrap_or_default().contains(&part))
+                found
             }
-            Operand::List(all) | Operand::Map(all) => {
-                Ok(items(all).any(|item| self.equals(wanted, &Operand::new(item, ""))))
-            }
-            _ => Err(format!(
-                "`in` cannot search this type: {}",
-                container.type_name()
-            )),
+            other => Err(format!("`in` cannot search this type: {}", other.type_name()).into()),
         }
     }
 }
 
+fn all_equal(pairs: impl Iterator<Item = (Jinja, Jinja)>) -> Outcome<bool> {
+    for (one, other) in pairs {
+        if !Operand::new(one, "").equals(&Operand::new(other, ""))? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn unlike_types() -> Stop {
+    "the values are of different types; send or write both as the same type".into()
+}
+
 /// Whether a text is like `1.500`, which is 1 500 in Spanish and 1.5 in English.
-pub(super) fn has_two_readings(text: &str) -> bool {
+fn has_two_readings(text: &str) -> bool {
     let unsigned = text.trim().trim_start_matches(['+', '-']);
     let Some((whole, decimals)) = unsigned.split_once('.') else {
         return false;
@@ -223,7 +239,7 @@ pub(super) fn has_digit(text: &str) -> bool {
 /// Whether two texts may be one number, as `900.50` and `900,5` are.
 fn spell_one_number(texts: [&str; 2]) -> bool {
     let plain = texts.map(|text| Number::parse(text).filter(|_| !has_two_readings(text)));
-    if let [Some(one), Some(other)] = plain {
+    if let [Some(one @ Number::Exact(_)), Some(other @ Number::Exact(_))] = plain {
         return one.compare(other).is_eq();
     }
     let [one, other] = texts.map(|text| text.replace(|it: char| !it.is_ascii_digit(), ""));

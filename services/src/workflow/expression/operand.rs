@@ -2,15 +2,28 @@
 
 use minijinja::value::{Value as Jinja, ValueKind};
 
+use super::evaluate::Outcome;
 use super::number::Number;
+use crate::workflow::long_numbers;
+
+/// Why there is no value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Absence {
+    Null,
+    Undefined,
+    /// A list has no item of that number.
+    PastEnd,
+    /// The value is part of the output of a step that has not run.
+    NotRun,
+}
 
 /// The result of an expression, or of a part of one.
 #[derive(Clone, Debug)]
 pub(super) enum Operand {
-    /// An undefined value or null. `path` is its name, such as `order.total`, and is empty for one that the expression itself gives.
+    /// `path` is the value's name, such as `order.total`. It is empty if the author wrote `none`, or an `if` without `else`.
     Absent {
         path: String,
-        is_null: bool,
+        why: Absence,
     },
     Bool(bool),
     /// A number, with the decimals that `round` has fixed for printing it.
@@ -18,6 +31,8 @@ pub(super) enum Operand {
         value: Number,
         decimals: usize,
     },
+    /// The digits of a number that a float would round.
+    Long(String),
     Text(Jinja),
     List(Jinja),
     Map(Jinja),
@@ -26,18 +41,41 @@ pub(super) enum Operand {
 impl Operand {
     /// Classifies a value. `path` names it, in case it is absent.
     pub(super) fn new(value: Jinja, path: &str) -> Self {
-        let absent = |is_null| Self::Absent {
+        let absent = |why| Self::Absent {
             path: path.to_owned(),
-            is_null,
+            why,
         };
         match value.kind() {
-            ValueKind::None => absent(true),
+            ValueKind::None => absent(Absence::Null),
             ValueKind::Bool => Self::Bool(value.is_true()),
-            ValueKind::Number => number_of(value).map_or_else(|| absent(true), Self::from),
+            ValueKind::Number => number_of(value).map_or_else(|| absent(Absence::Null), Self::from),
             ValueKind::String => Self::Text(value),
             ValueKind::Seq | ValueKind::Iterable => Self::List(value),
-            ValueKind::Map => Self::Map(value),
-            _ => absent(false),
+            ValueKind::Map => long_digits(&value).map_or(Self::Map(value), Self::Long),
+            _ => absent(Absence::Undefined),
+        }
+    }
+
+    /// Fails for a value that is absent, unless the author wrote it so.
+    pub(super) fn require(&self) -> Outcome<&Self> {
+        match self {
+            Self::Absent { path, why } if !path.is_empty() => Err(match why {
+                Absence::NotRun => format!(
+                    "`{path}` has no value, because its step has not run; ask `is defined` first, or add `|default(…)`"
+                ),
+                _ => format!(
+                    "`{path}` has no value; correct the name, send a value, or add `|default(…)`"
+                ),
+            }
+            .into()),
+            _ => Ok(self),
+        }
+    }
+
+    pub(super) const fn absence(&self) -> Option<Absence> {
+        match self {
+            Self::Absent { why, .. } => Some(*why),
+            _ => None,
         }
     }
 
@@ -63,10 +101,12 @@ impl Operand {
     /// The operand's type, as error messages name it.
     pub(super) const fn type_name(&self) -> &'static str {
         match self {
-            Self::Absent { is_null: true, .. } => "null",
+            Self::Absent {
+                why: Absence::Null, ..
+            } => "null",
             Self::Absent { .. } => "an undefined value",
             Self::Bool(_) => "true or false",
-            Self::Number { .. } => "a number",
+            Self::Number { .. } | Self::Long(_) => "a number",
             Self::Text(_) => "a text",
             Self::List(_) => "a list",
             Self::Map(_) => "an object",
@@ -75,7 +115,9 @@ impl Operand {
 
     pub(super) fn into_value(self) -> Jinja {
         match self {
-            Self::Absent { is_null: true, .. } => Jinja::from(()),
+            Self::Absent {
+                why: Absence::Null, ..
+            } => Jinja::from(()),
             Self::Absent { .. } => Jinja::UNDEFINED,
             Self::Bool(value) => value.into(),
             Self::Number { value, .. } => {
@@ -84,10 +126,13 @@ impl Operand {
                     signed.into()
                 } else if let Some(unsigned) = integer.and_then(|it| u64::try_from(it).ok()) {
                     unsigned.into()
+                } else if long_numbers::is_long(&value.to_string()) {
+                    Self::Long(value.to_string()).into_value()
                 } else {
                     value.to_f64().into()
                 }
             }
+            Self::Long(digits) => Jinja::from_pairs([(long_numbers::FIELD, digits)]),
             Self::Text(value) | Self::List(value) | Self::Map(value) => value,
         }
     }
@@ -97,6 +142,12 @@ impl From<Number> for Operand {
     fn from(value: Number) -> Self {
         Self::Number { value, decimals: 0 }
     }
+}
+
+fn long_digits(object: &Jinja) -> Option<String> {
+    let field = object.get_attr(long_numbers::FIELD).ok()?;
+    let digits = field.as_str().filter(|it| long_numbers::is_long(it))?;
+    Some(digits.to_owned())
 }
 
 fn number_of(value: Jinja) -> Option<Number> {

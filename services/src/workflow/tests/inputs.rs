@@ -65,26 +65,21 @@ fn a_joining_step_runs_once_after_all_its_branches() {
 }
 
 #[test]
-fn unknown_inputs_and_undefined_values_are_named() {
-    let text = "{{ custmer|upper }} {{ town }} {{ note|default('') }} {{ steps.a.output.txt }} {{ steps['z'].output }}";
+fn an_undefined_value_fails_its_step_and_an_unused_input_is_named() {
+    let text = "{{ town }} {{ note|default('') }} {{ steps.a.output.txt }}";
     let definition = json!({"name": "w", "steps": [
         task("a", &["b"]),
-        {"name": "b", "step_type": "task", "parameters": {"text": text}, "conditions": ["not steps.b.output", "not urgnt"]},
+        {"name": "b", "step_type": "task", "parameters": {"text": text}, "conditions": ["not steps.b.output"]},
     ]});
     let inputs = serde_json::from_value(json!({"customer": "Ana", "town": "Vigo"})).unwrap();
     let mut run = Run::new(workflow(definition), inputs).unwrap();
-    drive(&mut run, |_, _| Ok(json!({"text": "x"})));
-    let warnings = run.warnings(OutputLanguage::English);
-    let named = Vec::from_iter(warnings.iter().filter_map(|it| it.rsplit('`').nth(1)));
+    assert_eq!(drive(&mut run, |_, _| Ok(json!({"text": "x"}))), ["a"]);
+    let error = run.error().unwrap();
+    assert_eq!((&*error.code, &*error.step), ("expression_failed", "b"));
+    assert!(error.detail.contains("`steps.a.output.txt` has no value"));
     assert_eq!(
-        named,
-        [
-            "customer",
-            "custmer",
-            "steps.a.output.txt",
-            "steps['z'].output",
-            "urgnt"
-        ]
+        run.warnings(OutputLanguage::English),
+        ["The input `customer` has no effect: no step uses it."]
     );
 }
 

@@ -1,4 +1,4 @@
-//! Tests that a loop does all of its work, or that the run says what it left.
+//! Tests that a loop does all of its work, or fails.
 
 use super::*;
 use crate::analysis::OutputLanguage;
@@ -19,29 +19,29 @@ fn echo(start: &Start, _now_ms: u64) -> Result<Value, String> {
 }
 
 #[test]
-fn a_loop_that_stops_with_work_left_warns() {
+fn a_loop_does_all_of_its_work_or_fails() {
     let three = || json!({"max_iterations": 3});
-    let rows: [(&[&str], _, _); 7] = [
-        (&["loop.index < 25"], json!({}), Some(10)),
-        (&["loop.index < 4"], three(), Some(3)),
-        (&[], json!({}), Some(10)),
-        (&["loop.index < 10"], json!({}), None),
-        (&["names[loop.index]"], three(), None),
-        (&["steps.a.output.round < 2"], three(), None),
-        (&[], three(), None),
+    let rows: [(&[&str], _, _, _); _] = [
+        (&["loop.index < 25"], json!({}), 25, None),
+        (&["loop.index < 4"], three(), 3, Some("loop_unfinished")),
+        (&[], json!({}), 0, Some("loop_unfinished")),
+        (&["names[loop.index]"], three(), 3, None),
+        (&["steps.a.output.round < 2"], three(), 2, None),
+        (&["steps.a.output.round != 2"], three(), 2, None),
+        (
+            &["steps.a.output.round > 0"],
+            three(),
+            0,
+            Some("expression_failed"),
+        ),
+        (&[], three(), 3, None),
     ];
-    for (conditions, parameters, limit) in rows {
+    for (conditions, parameters, rounds, code) in rows {
         let mut run = looping(conditions, parameters, "");
-        drive(&mut run, echo);
-        let expected = limit.map(|limit| {
-            format!("Step `each` stopped at its limit of {limit} iterations, and work may be left. Raise `max_iterations`.")
-        });
-        assert_eq!(run.status(), Status::Completed);
-        assert_eq!(
-            run.warnings(OutputLanguage::English),
-            Vec::from_iter(expected),
-            "{conditions:?}"
-        );
+        let mut expected = vec!["a"; rounds];
+        expected.extend(code.is_none().then_some("end"));
+        assert_eq!(drive(&mut run, echo), expected, "{conditions:?}");
+        assert_eq!(run.error().map(|error| &*error.code), code);
     }
 }
 
@@ -61,31 +61,27 @@ fn earlier_outputs_take_space_only_if_they_are_read() {
     ] {
         let mut run = looping(&[], json!({"max_iterations": 20}), summary);
         drive(&mut run, |_, _| Ok(json!("x".repeat(60_000))));
-        assert_eq!(run.error().map(|error| error.code.as_str()), code);
+        assert_eq!(run.error().map(|error| &*error.code), code);
     }
 }
 
-/// A run in which `discount` is skipped in the second iteration.
-fn with_skipped_round(order: [&str; 2]) -> Run {
+/// What the letters get if `discount` is skipped in the second iteration.
+fn discounts(order: [&str; 2]) -> Value {
+    let all = "{{ steps.letter.outputs|map(attribute='discount') }}";
     let mut run = run(json!({"name": "w", "steps": [
-        {"name": "each", "step_type": "loop", "parallel_steps": order, "parameters": {"max_iterations": 3}},
-        {"name": "discount", "step_type": "api_call", "conditions": ["loop.index != 2"]},
-        {"name": "letter", "step_type": "api_call", "parameters": {
-            "discount": "{{ steps.discount.output|default(0) }}", "before": "{{ steps.letter.outputs|default([])|length }}",
-        }},
+        {"name": "each", "step_type": "loop", "parallel_steps": order, "parameters": {"max_iterations": 3}, "next_steps": ["end"]},
+        {"name": "discount", "step_type": "api_call", "conditions": ["loop.index != 2"], "parameters": {"round": "{{ loop.index }}"}},
+        {"name": "letter", "step_type": "api_call", "parameters": {"discount": "{{ steps.discount.output.round|default(0) }}"}},
+        {"name": "end", "step_type": "api_call", "parameters": {"all": all}},
     ]}));
     drive(&mut run, echo);
-    run
+    run.outputs()["end"]["all"].clone()
 }
 
 #[test]
-fn an_output_that_outlasts_a_skip_is_reported() {
-    let warnings = |order| with_skipped_round(order).warnings(OutputLanguage::English);
-    assert_eq!(
-        warnings(["discount", "letter"]),
-        ["Step `letter` uses the output that `discount` gave in an earlier iteration."]
-    );
-    assert!(warnings(["letter", "discount"]).is_empty());
+fn a_step_that_was_skipped_has_no_output_in_that_iteration() {
+    assert_eq!(discounts(["discount", "letter"]), json!([1, 0, 3]));
+    assert_eq!(discounts(["letter", "discount"]), json!([0, 1, 1]));
 }
 
 #[test]

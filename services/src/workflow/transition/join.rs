@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{RunFailure, Transition};
+use super::Transition;
 use crate::workflow::check::StepType;
-use crate::workflow::run::{Frame, Iteration, Run, Wait};
+use crate::workflow::run::{Frame, Iteration, Run, RunError, Wait};
 
 /// The cost of following one link between steps, in the units of an expression's effort.
 pub(super) const LINK_EFFORT: usize = 256;
@@ -17,7 +17,7 @@ impl Transition<'_> {
     }
 
     /// Takes a joining step of the branch's iteration that has nothing left to wait for.
-    pub(super) fn take_joined(&mut self, id: u32) -> Result<Option<String>, RunFailure> {
+    pub(super) fn take_joined(&mut self, id: u32) -> Result<Option<String>, RunError> {
         let iteration = self.run.iteration_of(id);
         let Some(first) = self.run.joining_in(iteration).next().map(str::to_owned) else {
             return Ok(None);

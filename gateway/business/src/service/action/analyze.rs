@@ -26,7 +26,7 @@ use crate::service::store::{PutOptions, ServiceStore};
 use crate::warning::{Warning, in_language};
 
 /// The version in cache keys. Changes when an analysis of the same text would give a different result.
-const RESULT_VERSION: u32 = 3;
+const RESULT_VERSION: u32 = 4;
 
 /// The random seed of the word hash tables, so that callers cannot craft collisions. It does not affect results.
 static TABLE_SEED: LazyLock<u64> = LazyLock::new(|| Uuid::new_v4().as_u64_pair().0);

@@ -12,9 +12,9 @@ use ultrakv_services::export::{Document, DocumentType, Source, validate};
 
 use super::{Action, ActionSignature, Call, Reply, view};
 use crate::service::language::tag;
-use crate::task::NewTask;
 use crate::task::export::{EXPORT, Order, Quality, StoredOrder};
 use crate::task::render::off_thread;
+use crate::task::{Fault, NewTask};
 
 /// The `export` action: converts a document to a file, as a background task.
 pub(super) struct Export;
@@ -163,10 +163,11 @@ impl Action for Validate {
             document.language = Some(document.language_or(tag(language)).to_owned());
             let (scores, warnings) = off_thread(move || {
                 let document = format.read(document)?.with_locale(locale);
-                Ok((
-                    validate(&document, language),
-                    format.warnings(&document, language),
-                ))
+                let refusal = format.check(&document).err();
+                let refusal = refusal.map(|it| Fault::from(it).localized(language).sentence());
+                let mut warnings = Vec::from_iter(refusal);
+                warnings.extend(format.warnings(&document, language));
+                Ok((validate(&document, language), warnings))
             })
             .await?;
             let scores = serde_json::to_value(scores);

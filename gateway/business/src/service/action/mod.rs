@@ -68,6 +68,11 @@ pub(crate) trait Action: Send + Sync {
         false
     }
 
+    /// Whether the route's JSON is wrapped and unwrapped by [`ultrakv_services::workflow::long_numbers`].
+    fn keeps_long_numbers(&self) -> bool {
+        false
+    }
+
     /// Returns the kind of response on success, given the profile's unevaluated `with`.
     fn reply_kind(&self, _with: &Value) -> ReplyKind {
         ReplyKind::Data

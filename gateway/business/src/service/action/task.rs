@@ -14,7 +14,7 @@ use ultrakv_services::export::FileFormat;
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
 use crate::task::document::DOCUMENT;
 use crate::task::export::EXPORT;
-use crate::task::render::Rendering;
+use crate::task::render::{Rendering, file_error, format_of};
 use crate::task::{TaskError, TaskFilter, TaskRecord};
 use crate::warning::{stored_warnings, text_warnings};
 use crate::workflow::WORKFLOW;
@@ -176,11 +176,10 @@ async fn download(
     record: TaskRecord,
     parameters: &Parameters,
 ) -> Result<Response, Problem> {
-    // Only a workbook depends on the locale.
-    let is_workbook = record.result.get("format").is_some_and(|it| it == "xlsx");
-    let format = parameters
-        .format
-        .or(is_workbook.then_some(FileFormat::Xlsx));
+    // Only a workbook depends on the locale. A file that was refused is refused again, by name.
+    let is_made_anew = |it: &_| *it == FileFormat::Xlsx || file_error(&record.result).is_some();
+    let ordered = format_of(&record.result).filter(is_made_anew);
+    let format = parameters.format.or(ordered);
     let Some(format) = format.filter(|_| record.kind == DOCUMENT) else {
         let (record, bytes) = call
             .state

@@ -15,7 +15,7 @@ use super::{Action, ActionSignature, Call, Reply, view};
 use crate::service::response::put;
 use crate::task::{Fault, NewTask, TaskError, TaskId, TaskRecord};
 use crate::warning::{PLACEHOLDER, translate};
-use crate::workflow::{Order, RunOptions, StoredOrder, StoredWorkflow, WORKFLOW, check, run_of};
+use crate::workflow::{Order, RunOptions, StoredOrder, StoredWorkflow, WORKFLOW, forecast, run_of};
 
 /// The maximum number of a definition's problems that one error reports.
 const PROBLEMS_REPORTED_MAX: usize = 8;
@@ -65,6 +65,10 @@ impl Action for Workflow {
         }
     }
 
+    fn keeps_long_numbers(&self) -> bool {
+        true
+    }
+
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let parameters: Parameters = call.parameters()?;
@@ -72,6 +76,7 @@ impl Action for Workflow {
                 Operation::Create => {
                     create(&call, parameters.definition.unwrap_or_default()).await?
                 }
+                Operation::Execute => execute(&call, parameters).await?,
                 _ => perform(&call, parameters).await?,
             };
             Ok(Reply::Data(result))
@@ -107,9 +112,8 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
             None => problem.param("steps"),
         }
     })?;
-    check(checked.definition())
-        .map_err(|(step, fault)| Problem::from(fault).param(format!("steps.{step}")))?;
     let definition = checked.definition().clone();
+    forecast::of_workflow(checked, call.state.outbound.clone()).await?;
     call.state
         .tasks
         .admit(&call.caller.service, 0, call.deadline)
@@ -135,12 +139,8 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
             .collect();
         return Ok(json!({ "total": all.len(), "workflows": all }));
     }
-    let id = parameters.id.as_deref().and_then(TaskId::parse);
-    let stored = store
-        .get(service, id.ok_or(TaskError::WorkflowMissing)?, deadline)
-        .await?;
+    let stored = find(call, &parameters).await?;
     match parameters.r#do {
-        Operation::Execute => execute(call, &stored, parameters.inputs.unwrap_or_default()).await,
         Operation::Pause => {
             let record = for_each_run(call, &stored, |run| tasks.pause(service, run, deadline));
             Ok(workflow_json(call, &stored, Some(&record.await?)))
@@ -157,10 +157,17 @@ async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError
             Ok(workflow_json(call, &stored, None))
         }
         Operation::Status => status(call, &stored, parameters.run.as_deref()).await,
-        Operation::Create | Operation::List | Operation::Read => {
+        Operation::Create | Operation::Execute | Operation::List | Operation::Read => {
             Ok(workflow_json(call, &stored, None))
         }
     }
+}
+
+async fn find(call: &Call, parameters: &Parameters) -> Result<StoredWorkflow, TaskError> {
+    let id = parameters.id.as_deref().and_then(TaskId::parse);
+    let id = id.ok_or(TaskError::WorkflowMissing)?;
+    let store = call.state.workflows();
+    store.get(&call.caller.service, id, call.deadline).await
 }
 
 async fn status(
@@ -254,11 +261,9 @@ async fn cancel_runs(call: &Call, stored: &StoredWorkflow) -> Result<(), TaskErr
     }
 }
 
-async fn execute(
-    call: &Call,
-    stored: &StoredWorkflow,
-    inputs: Map<String, Value>,
-) -> Result<Value, TaskError> {
+async fn execute(call: &Call, parameters: Parameters) -> Result<Value, Problem> {
+    let stored = &find(call, &parameters).await?;
+    let inputs = parameters.inputs.unwrap_or_default();
     let tasks = &call.state.tasks;
     let service = &call.caller.service;
     let deadline = call.deadline;
@@ -266,8 +271,10 @@ async fn execute(
     // A step's own text may be the English of a template, so Spanish inputs decide for the whole run.
     let given = Vec::from_iter(inputs.values().filter_map(Value::as_str)).join("\n");
     let in_spanish = language_name(&given, call.preferred_language()) == "Spanish";
-    let warnings =
-        Run::new(workflow.clone(), inputs.clone()).map(|run| run.warnings(call.language));
+    let run = Run::new(workflow.clone(), inputs.clone())
+        .map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
+    let warnings = run.warnings(call.language);
+    forecast::of_run(run, call.state.outbound.clone(), &call.state.settings).await?;
     let order = Order {
         workflow,
         inputs,
@@ -300,7 +307,7 @@ async fn execute(
     }
     recorded?;
     let mut result = workflow_json(call, stored, Some(&record));
-    put(&mut result, "warnings", warnings.unwrap_or_default().into());
+    put(&mut result, "warnings", warnings.into());
     Ok(result)
 }
 

@@ -17,6 +17,24 @@ const STATES = {
   cancelled: local("Cancelled", "Cancelado"),
 };
 const UNSAVED = local("Not saved yet.", "Aún sin guardar.");
+// The code pages in which Excel saves a plain CSV.
+const ENCODINGS = {
+  "windows-1252": local("Western European", "Europa occidental"),
+  "windows-1250": local("Central European", "Europa central"),
+  "windows-1251": local("Cyrillic", "Cirílico"),
+  "windows-1253": local("Greek", "Griego"),
+  "windows-1254": local("Turkish", "Turco"),
+  "windows-1255": local("Hebrew", "Hebreo"),
+  "windows-1256": local("Arabic", "Árabe"),
+  "windows-1257": local("Baltic", "Báltico"),
+  "windows-1258": local("Vietnamese", "Vietnamita"),
+  "windows-874": local("Thai", "Tailandés"),
+  macintosh: "Macintosh",
+  gbk: local("Simplified Chinese", "Chino simplificado"),
+  big5: local("Traditional Chinese", "Chino tradicional"),
+  shift_jis: local("Japanese", "Japonés"),
+  "euc-kr": local("Korean", "Coreano"),
+};
 // The open document: its `id`, and its `saved` text once it is written.
 let opened = {};
 let bearer = "";
@@ -26,12 +44,12 @@ function say(text) {
   byId("status").textContent = text;
 }
 
-function warn(warnings, list = "warnings") {
-  byId(list).replaceChildren(...warnings.map((text) => make("li", { textContent: text })));
+function warn(warnings) {
+  byId("warnings").replaceChildren(...warnings.map((text) => make("li", { textContent: text })));
 }
 
-function fail({ detail, hint }) {
-  throw new Error(hint ? `${detail} (${hint})` : detail);
+function fail({ code, detail, hint }) {
+  throw new Error(hint ? `${detail} (${hint})` : detail, { cause: code });
 }
 
 const unreachable = () => Response.json({ detail: local("The node does not respond.", "El nodo no responde.") }, { status: 503 });
@@ -42,10 +60,10 @@ function askForToken() {
 }
 
 // A request waits for a token if it needs one, and reads are repeated while the service is busy. Every order asks for a new draft.
-async function call(path, method = "GET", content = undefined) {
+async function call(path, method = "GET", content = undefined, charset = "utf-8") {
   const isFile = content instanceof File;
   const body = isFile ? content : JSON.stringify(content);
-  const headers = { "cache-control": "no-cache", "content-type": isFile ? "text/plain" : "application/json" };
+  const headers = { "cache-control": "no-cache", "content-type": isFile ? `text/plain; charset=${charset}` : "application/json" };
   for (let attempt = 1; ; attempt++) {
     const sent = bearer;
     if (sent) headers.authorization = `Bearer ${sent}`;
@@ -184,14 +202,32 @@ async function listReferences() {
   byId("references").replaceChildren(...references.map(referenceRow));
 }
 
+// Shows a line of the file as each encoding reads it, and returns the one that the user chooses; nothing if the file is skipped.
+async function askForEncoding(chosen, refusal) {
+  const bytes = await chosen.arrayBuffer();
+  const options = Object.entries(ENCODINGS).flatMap(([value, name]) => {
+    const text = new TextDecoder(value).decode(bytes);
+    const sample = text.match(/.{0,20}[^\0-\x7f].{0,30}/u)?.[0];
+    return text.includes("\ufffd") ? [] : [make("option", { value, textContent: `${sample} (${name})` })];
+  });
+  byId("encoding").replaceChildren(make("option", { value: "" }), ...options);
+  byId("refusal").textContent = refusal;
+  byId("recode").hidden = false;
+  const { submitter } = await new Promise((resolve) => byId("recode").addEventListener("submit", resolve, { once: true }));
+  byId("recode").hidden = true;
+  return submitter === byId("skip") ? "" : byId("encoding").value;
+}
+
 async function upload() {
   const files = [...byId("upload").files];
   byId("upload").value = "";
-  const warnings = [];
   for (const chosen of files) {
-    const response = await call(`/references/${encodeURIComponent(chosen.name)}`, "PUT", chosen);
-    warnings.push(...warningsOf(response).map((text) => `${chosen.name}: ${text}`));
-    warn(warnings, "upload-warnings");
+    const put = (charset) => call(`/references/${encodeURIComponent(chosen.name)}`, "PUT", chosen, charset);
+    await put().catch(async (error) => {
+      if (error.cause !== "invalid_utf8") throw error;
+      const charset = await askForEncoding(chosen, error.message);
+      if (charset) await put(charset);
+    });
     await listReferences();
   }
 }
@@ -224,6 +260,7 @@ on(byId("search"), "submit", () => listDocuments(1));
 on(byId("newer"), "click", () => listDocuments(listPage - 1));
 on(byId("older"), "click", () => listDocuments(listPage + 1));
 on(byId("upload"), "change", upload);
+byId("recode").addEventListener("submit", (event) => event.preventDefault());
 byId("query").addEventListener("input", () => sessionStorage.setItem("query", byId("query").value));
 byId("editor").addEventListener("input", () => {
   say(UNSAVED);
