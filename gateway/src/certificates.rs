@@ -15,9 +15,8 @@ const DAY_SECONDS: u64 = 86_400;
 /// Warnings begin this long before a certificate expires.
 const WARN_FROM_SECONDS: u64 = 30 * DAY_SECONDS;
 
-const RENEW_MEMBER: &str =
-    "run `ultrakv certs renew --ca CA_FOLDER --out NODE_FOLDER`; the node reloads the files";
-const RENEW_LISTENER: &str = "replace the certificate and key files; the listener reloads them";
+const RENEW_MEMBER: &str = "run `ultrakv certs renew --ca CA_FOLDER --out NODE_FOLDER`; the node reloads the files. In Kubernetes, delete its pod";
+const RENEW_LISTENER: &str = "replace the certificate and key files; the listener reloads them. In Kubernetes, delete its pod";
 
 /// The component that holds a certificate. Its expiry is queried each time, because certificates are reloaded.
 enum Holder {

@@ -87,6 +87,11 @@ def test_every_protocol_takes_tls_and_plain_only_if_that_is_allowed(binary, conn
         for flags in [], ["--tcp"]:
             common.output(binary, "bench", f"--url=https://{node.http}", f"--ca={ca}", "--tokens=64", "--prompts=1", "--timeout=1m", *flags)
         assert testbed.metric(node, "ultrakv_tls_skipped_total") == 0
+        if allows_plain:
+            with resp.Raw(resp.port(node)) as client:
+                client.call("PING")
+                assert testbed.metric(node, "ultrakv_tls_skipped_open") == 1
+            testbed.wait_until(lambda: testbed.metric(node, "ultrakv_tls_skipped_open") == 0, "the connection to end")
 
         cache = connect(node, transport="tcp").namespace("m")
         assert works(lambda: cache.store(testbed.chain(1), [b"a"])) == allows_plain

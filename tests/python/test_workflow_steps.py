@@ -114,6 +114,12 @@ def test_a_reply_is_read_in_its_charset_or_fails_its_step(run):
     assert run(post("/latin"), greet)[1][1] == ("/greetings", "Dear Muñoz")
     error, requests = run(post("/unnamed"), greet)
     assert "reply_unreadable" in error and "UTF-8" in error and len(requests) == 1
+    assert run(post("/unnamed"), post("/log", "{{ steps.s0.output.status }}"))[0] is None
+
+
+def test_a_link_to_the_next_page_stays_a_path(run, shop):
+    for origin in "", f"http://127.0.0.1:{shop.server_port}":
+        assert run(post("{{ link }}"), link=f"{origin}/orders/new?page=2&q=a%20b") == (None, [("/orders/new?page=2&q=a%20b", None)])
 
 
 def test_a_cut_text_is_sent_only_if_the_author_chose_its_length(run, model):

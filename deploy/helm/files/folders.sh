@@ -8,7 +8,7 @@ open 775 /run/ultrakv/host/sockets
 open 770 /var/lib/ultrakv
 for folder in /mnt/ultrakv/*; do
     case $folder in
-        */memory-* | */shared-*) open 770 "$folder" ;;
+        */memory-*) open 770 "$folder" ;;
         # The node runs without a disk that fails.
         */disk-*) open 770 "$folder/$SUBFOLDER" || true ;;
     esac

@@ -36,7 +36,6 @@ if [ "$ROLE" = blocks ]; then
     set -- "$@" "--set=node.name=$name" "--address=$host:$PORT_CLUSTER" "--join=$SEEDS"
     # One certificate for all pods cannot name their addresses, but it can name what the cluster's DNS makes of those.
     [ "$SHARES_CERTIFICATE" != true ] || set -- "$@" "--set=binary.advertise=$(printf %s "$POD_IP" | tr .: --).$DOMAIN:$PORT_HTTP"
-    rm -rf /mnt/ultrakv/shared-*/node
     if [ "$KEEP_MEMORY" = true ]; then
         folder=$(memory_folder)
         [ -z "$folder" ] || set -- "$@" "--set=cache.memory_path=$folder"

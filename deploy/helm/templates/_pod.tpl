@@ -69,6 +69,18 @@ initContainers:
       - {name: issuer, mountPath: /etc/ultrakv/issuer, readOnly: true}
       - {name: node, mountPath: /run/ultrakv/node}
   {{- if $isBlocks }}
+  # Other pods can put links into /dev/shm, so only a container that mounts nothing else goes there.
+  - name: free
+    {{- include "ultrakv.image" . | nindent 4 }}
+    securityContext: {{- include "ultrakv.securityContext" . | nindent 6 }}
+    command: [/bin/sh, -c, 'rm -rf "$@" || true', free]
+    args:
+      {{- range .Member.blocks.sharedFolders }}
+      - {{ printf "/mnt/shared%s/%s/node" (trimPrefix "/dev/shm" (clean .)) (include "ultrakv.hostName" $) | quote }}
+      {{- end }}
+    resources: {{ toJson .Member.resources }}
+    volumeMounts:
+      - {name: shared, mountPath: /mnt/shared}
   {{- if .Member.blocks.mountsMemory }}
   - name: memory
     {{- include "ultrakv.image" . | nindent 4 }}
@@ -121,9 +133,7 @@ volumes:
   {{- if .Member.blocks.mountsMemory }}
   - {name: mounts, hostPath: {path: {{ first .Member.blocks.memoryFolders }}, type: DirectoryOrCreate}}
   {{- end }}
-  {{- range $index, $path := .Member.blocks.sharedFolders }}
-  - {name: shared-{{ $index }}, hostPath: {path: "{{ $path }}/{{ include "ultrakv.hostName" $ }}", type: DirectoryOrCreate}}
-  {{- end }}
+  - {name: shared, hostPath: {path: /dev/shm}}
   {{- range $index, $path := .Member.blocks.disks }}
   - {name: disk-{{ $index }}, hostPath: {path: {{ quote $path }}, type: Directory}}
   {{- end }}
@@ -259,9 +269,6 @@ volumeMounts:
 {{- define "ultrakv.folderMounts" }}
 {{- range $index, $_ := .Member.blocks.memoryFolders }}
 - {name: memory-{{ $index }}, mountPath: /mnt/ultrakv/memory-{{ $index }}}
-{{- end }}
-{{- range $index, $_ := .Member.blocks.sharedFolders }}
-- {name: shared-{{ $index }}, mountPath: /mnt/ultrakv/shared-{{ $index }}}
 {{- end }}
 {{- range $index, $_ := .Member.blocks.disks }}
 - {name: disk-{{ $index }}, mountPath: /mnt/ultrakv/disk-{{ $index }}}

@@ -6,7 +6,5 @@ metadata:
 spec:
   maxUnavailable: 1
   # A pod that has not joined must not hold up the drain of its machine.
-  {{- if semverCompare ">=1.27.0-0" .Capabilities.KubeVersion.Version }}
   unhealthyPodEvictionPolicy: AlwaysAllow
-  {{- end }}
   selector: {{- include "ultrakv.fullMemberSelector" . | nindent 4 }}

@@ -1,7 +1,17 @@
 {{- $name := include "ultrakv.name" . }}
-{{- /* It runs where the full members do, and so not on the GPU machines of `gpu.shared`. */}}
+{{- /* It runs where the full members may, and avoids the GPU machines of `gpu.shared`. */}}
 {{- $member := include "ultrakv.fullMember" . | fromYaml }}
 {{- $context := merge (dict "Member" $member) . }}
+{{- $member = mergeOverwrite $member (pick ($member.extraPodSpec | default dict) "imagePullSecrets") }}
+{{- $affinity := ($member.affinity | default dict).nodeAffinity | default dict }}
+{{- if .Values.gpu.shared }}
+{{- $preferred := $affinity.preferredDuringSchedulingIgnoredDuringExecution | default list }}
+{{- range $key, $value := .Values.nodeSelector }}
+{{- $other := dict "matchExpressions" (list (dict "key" $key "operator" "NotIn" "values" (list (toString $value)))) }}
+{{- $preferred = append $preferred (dict "weight" 100 "preference" $other) }}
+{{- end }}
+{{- $_ := set $affinity "preferredDuringSchedulingIgnoredDuringExecution" $preferred }}
+{{- end }}
 # The issuer puts ca.pem here, for the members and their clients.
 apiVersion: v1
 kind: ConfigMap
@@ -54,7 +64,8 @@ spec:
     matchLabels: {{- include "ultrakv.issuerLabels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "ultrakv.issuerLabels" . | nindent 8 }}
+      labels: {{- merge (include "ultrakv.issuerLabels" . | fromYaml) ($member.podLabels | default dict) | toYaml | nindent 8 }}
+      annotations: {{ $member.podAnnotations | default dict | toJson }}
     spec:
       serviceAccountName: {{ $name }}-issuer
       enableServiceLinks: false
@@ -63,7 +74,7 @@ spec:
       {{ $field }}: {{ toJson . }}
       {{- end }}
       {{- end }}
-      {{- with ($member.affinity | default dict).nodeAffinity }}
+      {{- with $affinity }}
       affinity: {nodeAffinity: {{ toJson . }}}
       {{- end }}
       securityContext: {{- include "ultrakv.podSecurityContext" $context | nindent 8 }}

@@ -47,6 +47,7 @@ pub(super) struct Token {
 pub(super) fn of(text: &str) -> Vec<Token> {
     let plain = |letter| match letter {
         '−' | '–' => '-',
+        '\u{a0}' | '\u{202f}' | '\u{2009}' => ' ',
         other => other,
     };
     let letters = Vec::from_iter(text.chars().map(plain));
@@ -90,7 +91,7 @@ fn divide(letters: &[char]) -> Vec<Token> {
         let is_between_letters = previous.is_alphabetic() && next.is_alphabetic();
         let belongs = match letter {
             '-' | JOINT if is_between_letters => {
-                word.push(JOINT);
+                word.extend((!word.is_empty()).then_some(JOINT));
                 continue;
             }
             '\'' => is_between_letters,
@@ -136,6 +137,18 @@ fn figure(
     let (mut unit, mut taken) = unit_after(after);
     let mut rest = before.trim_end_matches(' ');
     let mut sign = "";
+    let has_cents = digits
+        .rsplit_once(['.', ','])
+        .is_some_and(|(_, it)| it.len() == 2);
+    // Accounting programs write a negative amount in brackets.
+    if has_cents
+        && unit != Some('%')
+        && after.chars().nth(taken) == Some(')')
+        && rest.trim_end_matches(UNITS).ends_with('(')
+    {
+        rest = rest.trim_suffix('(');
+        sign = "-";
+    }
     // The currency and the sign come in either order.
     for _ in 0..2 {
         if let Some(symbol) = rest.chars().next_back().filter(|it| UNITS.contains(it)) {
@@ -175,7 +188,7 @@ fn figure(
 
 /// The unit that follows a figure, and the characters up to its end if it is a symbol.
 fn unit_after(after: &str) -> (Option<char>, usize) {
-    let rest = after.trim_prefix([' ', '\u{a0}', '\u{202f}']);
+    let rest = after.trim_prefix(' ');
     let is_spaced = rest.len() < after.len();
     let mut letters = rest.chars();
     if let Some(symbol) = letters.next().filter(|it| UNITS.contains(it)) {
@@ -217,6 +230,11 @@ mod tests {
             ),
             ("- 5 desks\n- 3 $4 pens -> 7", "5 desks 3 4$ pens 7"),
             ("- 5 % in C++", "-5% in C++"),
+            (
+                "$(1,234.50), (2.50 €), (3) or -\u{a0}4",
+                "-1,234.50$ -2.50€ 3 or -4",
+            ),
+            ("师-C++", "师 C++"),
         ] {
             let words = Vec::from_iter(of(text).into_iter().map(|it| it.word));
             assert_eq!(words.join(" "), expected);

@@ -9,17 +9,40 @@ use std::collections::BTreeMap;
 const MARKS: [char; 10] = ['.', ',', '\'', '’', '/', ':', '-', '+', '*', '~'];
 /// The shortest blank. Fewer underscores may be emphasis, and so may these beside a word.
 const BLANK: &str = "___";
+const CURRENCIES: &str = "$ € £ ¥ ₹ ₡ ₲ ₽ ₺ ₩ ₪ US$ U$S U$D MX$ AR$ COL$ RD$ R$ C$ S/ S/. Bs Bs. Fr. Kč kr zł ARS AUD BOB BRL CAD CHF CLP \
+    CNY COP CRC CZK DKK DOP EUR GBP GTQ HUF INR JPY MXN NOK PEN PLN PYG RUB SEK USD UYU Euro euros pesos dólares dollars M.N. M/CTE";
 
-/// The figures of a text, in their order.
+/// Whether a text is a currency, or empty.
+pub(super) fn may_be_currency(unit: &str) -> bool {
+    let mut known = CURRENCIES.split(' ');
+    unit.is_empty() || known.any(|it| it.eq_ignore_ascii_case(unit))
+}
+
+/// The figures of a source, in their order.
 pub(super) fn of(text: &str) -> Vec<String> {
+    read(text, true)
+}
+
+/// The figures of a text without markup, which has no quotations.
+pub(super) fn of_shown(text: &str) -> Vec<String> {
+    read(text, false)
+}
+
+fn read(text: &str, has_quotations: bool) -> Vec<String> {
     let mut figures = Vec::new();
     let mut was_quoted = false;
-    for line in text.lines() {
-        // Such a line is a rule.
-        if line.trim() != BLANK {
-            add_line(line, was_quoted, &mut figures);
+    // Such a line is a rule.
+    for line in text.lines().filter(|line| line.trim() != BLANK) {
+        let mut own = Vec::new();
+        add_line(line, was_quoted, &mut own);
+        // One asterisk between figures may end an emphasis, as in `*Q1* 2027`.
+        if let [only] =
+            Vec::from_iter(own.iter_mut().filter(|it| it.starts_with('*'))).as_mut_slice()
+        {
+            only.remove(0);
         }
-        was_quoted = line.trim_start().starts_with('>');
+        figures.append(&mut own);
+        was_quoted = has_quotations && line.trim_start().starts_with('>');
     }
     figures
 }
@@ -57,12 +80,13 @@ fn add_line(line: &str, was_quoted: bool, figures: &mut Vec<String>) {
 /// Whether what follows a `>` makes that a comparison: a number, with at most a currency or a minus, that is not an item's.
 pub(super) fn begins_with_limit(text: &str) -> bool {
     let text = text.trim_start_matches(' ');
-    let mut units = ["-", "€", "$", "£", "EUR", "USD"].into_iter();
-    let number = units.find_map(|unit| text.strip_prefix(unit));
-    let number = number.map_or(text, |it| it.trim_prefix(' '));
+    let Some((start, _)) = text.char_indices().take(12).find(|(_, it)| it.is_numeric()) else {
+        return false;
+    };
+    let (unit, number) = text.split_at(start);
     let after = &number[figure_bytes(number)..];
-    let is_item = text.starts_with("- ") || after.starts_with(". ") || after.starts_with(") ");
-    number.starts_with(char::is_numeric) && !is_item
+    let is_item = unit.starts_with("- ") || after.starts_with(". ") || after.starts_with(") ");
+    may_be_currency(unit.trim_matches([' ', '-', '−'])) && !is_item
 }
 
 /// The length of the number or the run of underscores with which a text begins.

@@ -135,7 +135,7 @@ fn changed_figures(document: &Document, format: FileFormat) -> Option<String> {
         written.extend(figures::of(line));
     }
     written.extend_from_slice(&document.parse_stats.figures);
-    let shown = figures::of(&shown_text(document, format)?);
+    let shown = figures::of_shown(&shown_text(document, format)?);
     let changed = figures::missing(&written, &shown);
     let named = changed.iter().take(FIGURES_MAX);
     let named = named.map(|figure| format!("{figure:.40}"));

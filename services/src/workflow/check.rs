@@ -214,6 +214,17 @@ impl Workflow {
         members.flat_map(|step| self.reach(step)).collect()
     }
 
+    /// Whether an expression may read the body of a step's reply.
+    #[must_use]
+    pub fn reads_reply_of(&self, step: &str) -> bool {
+        let mut expressions = self
+            .definition
+            .steps
+            .iter()
+            .flat_map(StepSource::expressions);
+        expressions.any(|it| it.contains(step) && (it.contains("body") || !it.contains("status")))
+    }
+
     /// The number of steps.
     #[must_use]
     pub const fn len(&self) -> usize {

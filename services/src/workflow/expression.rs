@@ -232,8 +232,9 @@ fn resolve_text(
 ) -> Result<Option<Value>, ExpressionError> {
     let parts = parts(text)?;
     if let [Part::Expression(expression)] = parts.as_slice() {
-        return evaluate(expression, scope, |evaluator, tree| {
-            whole(evaluator.evaluate(tree)?, usage)
+        return evaluate(expression, scope, |evaluator, tree| match usage {
+            Usage::Path => Ok(evaluator.path(tree)?.into()),
+            _ => whole(evaluator.evaluate(tree)?, usage),
         });
     }
     let mut out = String::new();
@@ -262,7 +263,6 @@ fn resolve_text(
 /// The value of an expression that is a whole string.
 fn whole(operand: Operand, usage: Usage) -> Outcome<Value> {
     match (usage, operand.require()?) {
-        (Usage::Path, _) => Ok(path::whole(&operand)?.into()),
         (Usage::Text, Operand::Number { .. } | Operand::Long(_)) => Ok(operand.print()?.into()),
         _ => serde_json::to_value(operand.into_value()).map_err(|it| it.to_string().into()),
     }

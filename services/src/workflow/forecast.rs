@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use minijinja::value::Value as Jinja;
-use serde_json::Map;
+use serde_json::{Map, Value};
 
 use super::check::{StepType, Workflow};
 use super::definition::{Condition, StepSource};
@@ -17,42 +17,39 @@ use super::transition::{EFFORT_MAX, sizes, variables};
 
 /// A forecast gives up after so many steps.
 const VISITS_MAX: u32 = 4 * EXECUTIONS_MAX;
-/// An input whose name is this similar to a variable's is meant for it.
-const MISSPELT_SIMILARITY: f64 = 0.75;
+/// An input whose name is this similar to a variable's is meant for it; `date` is not for `rate`.
+const MISSPELT_SIMILARITY: f64 = 0.79;
 
 /// The executor's check of a step that acts, with its parameters as far as they are known.
 pub type StepCheck<'a, E> = dyn FnMut(&StepSource, StepType, Resolved) -> Result<(), E> + 'a;
 
 impl Workflow {
-    /// Checks what does not depend on a run's inputs.
+    /// Checks all that does not depend on what steps return; without `inputs`, all that does not depend on those either.
     ///
     /// # Errors
     /// The first failure that a run may meet, or that `check` reports.
-    pub fn forecast<E: From<RunError>>(&self, check: &mut StepCheck<'_, E>) -> Result<(), E> {
-        let mut run = Run::with_inputs(self.clone(), Map::new());
-        // An input may replace any variable.
-        run.variables.clear();
-        forecast(&run, true, check)
+    pub fn forecast<E: From<RunError>>(
+        &self,
+        inputs: Option<&Map<String, Value>>,
+        check: &mut StepCheck<'_, E>,
+    ) -> Result<(), E> {
+        let mut run = Run::with_inputs(self.clone(), inputs.cloned().unwrap_or_default());
+        match inputs {
+            Some(inputs) => run.check_input_names(inputs)?,
+            // An input may replace any variable.
+            None => run.variables.clear(),
+        }
+        forecast(&run, inputs.is_none(), check)
     }
 }
 
 impl Run {
-    /// Checks what depends only on the workflow and the inputs.
-    ///
-    /// # Errors
-    /// As [`Workflow::forecast`], or if an input misses its variable by a slip.
-    pub fn forecast<E: From<RunError>>(&self, check: &mut StepCheck<'_, E>) -> Result<(), E> {
-        self.check_input_names()?;
-        forecast(self, false, check)
-    }
-
-    /// The variable's default would silently take the place of such an input.
-    fn check_input_names(&self) -> Result<(), RunError> {
-        let declared = &self.workflow.definition().variables;
-        let defaults = declared.iter();
-        let defaults = defaults.filter(|(name, value)| self.variables.get(*name) == Some(value));
+    /// Refuses an input that misses its variable by a slip, since the variable's default would silently take its place.
+    fn check_input_names(&self, inputs: &Map<String, Value>) -> Result<(), RunError> {
+        let declared = self.workflow.definition().variables.keys();
+        let defaults = declared.filter(|name| !inputs.contains_key(*name));
         let short = |name: &str| format!("{name:.64}").to_lowercase();
-        let defaults = Vec::from_iter(defaults.map(|(name, _)| (name, short(name))).take(256));
+        let defaults = Vec::from_iter(defaults.map(|name| (name, short(name))).take(256));
         for input in self.unknown_inputs().into_iter().take(256) {
             let given = short(input);
             let is_meant = |name: &str| {

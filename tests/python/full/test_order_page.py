@@ -106,7 +106,7 @@ def test_excels_plain_spanish_csv_goes_from_its_refusal_to_a_document(binary, se
         page.call("DOM.setFileInputFiles", objectId=field, files=[str(tmp_path / "precios.csv")])
         page.await_text("`precios.csv` is not valid UTF-8")
         assert "CSV UTF-8" in page.text() and Services.of(node).json(f"{BUL}/references")["references"] == []
-        page.evaluate("encoding.value = [...encoding.options].find((it) => it.text.startsWith('Piña;2,40 €')).value; recoded.click()")
+        page.evaluate("encoding.value = [...encoding.options].find((it) => it.text.startsWith('Piña €')).value; recoded.click()")
         page.await_text("precios.csv Piña;2,40 €")
         page.evaluate("query.value = 'Una oferta de fruta'; document.getElementById('write').click()")
         page.await_text("Done.")

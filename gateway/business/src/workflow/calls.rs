@@ -4,7 +4,7 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError};
-use ultrakv_services::workflow::long_numbers;
+use ultrakv_services::workflow::{Workflow, long_numbers};
 
 use super::parameters::{CallParameters, MessageParameters};
 use super::step::StepFailure;
@@ -20,6 +20,8 @@ pub(super) struct Attempt<'a> {
     /// The idempotency key, which is equal for every attempt at the step.
     pub(super) key: String,
     pub(super) deadline: Deadline,
+    pub(super) workflow: &'a Workflow,
+    pub(super) step: &'a str,
 }
 
 impl Attempt<'_> {
@@ -79,13 +81,18 @@ impl Attempt<'_> {
             });
         }
         let media_type = media_type.as_ref().and_then(|it| it.to_str().ok());
-        let text = charset::decode(&bytes, media_type.unwrap_or_default()).map_err(|error| {
-            let detail = format!("`{target}` took the call, but its reply is {error}");
-            let hint = "have the server send UTF-8, or state its charset in content-type";
-            Fault::new("reply_unreadable", detail, hint)
-        })?;
-        let json = serde_json::from_slice(&long_numbers::wrap(text.as_bytes()));
-        Ok(json!({ "status": status.as_u16(), "body": json.unwrap_or(Value::String(text)) }))
+        let body = match charset::decode(&bytes, media_type.unwrap_or_default()) {
+            Ok(text) => serde_json::from_slice(&long_numbers::wrap(text.as_bytes()))
+                .unwrap_or(Value::String(text)),
+            Err(error) if self.workflow.reads_reply_of(self.step) => {
+                let detail = format!("`{target}` took the call, but its reply is {error}");
+                let hint = "have the server send UTF-8, or state its charset in content-type";
+                return Err(Fault::new("reply_unreadable", detail, hint).into());
+            }
+            // No step needs it, so it may be a file.
+            Err(_) => Value::Null,
+        };
+        Ok(json!({ "status": status.as_u16(), "body": body }))
     }
 }
 

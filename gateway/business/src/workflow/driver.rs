@@ -166,6 +166,7 @@ impl Driver {
             context: StepContext {
                 service: job.service.clone(),
                 task: job.card.id,
+                workflow: Arc::new(run.workflow().clone()),
                 runs: 0,
                 system: order.system,
                 language: order

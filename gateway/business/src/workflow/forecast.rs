@@ -1,12 +1,13 @@
 //! Refuses a workflow, or its inputs, if a step would fail on them.
 
-use ultrakv_config::Settings;
-use ultrakv_gateway_core::outbound::Outbound;
+use serde_json::{Map, Value};
+use tokio::task::spawn_blocking;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::ProcessError;
-use ultrakv_services::workflow::{Resolved, Run, RunError, StepSource, StepType, Workflow};
+use ultrakv_services::workflow::{RunError, StepSource, StepType, Workflow};
 
 use super::parameters;
+use crate::BusinessState;
 use crate::draft::DraftError;
 use crate::task::Fault;
 
@@ -35,48 +36,25 @@ impl From<Refusal> for Problem {
     }
 }
 
-/// Checks a workflow that is to be stored.
-pub(crate) async fn of_workflow(workflow: Workflow, outbound: Outbound) -> Result<(), Problem> {
-    off_thread(move || {
-        workflow.forecast(&mut |step, kind, resolved| check(step, kind, resolved, &outbound))
-    })
-    .await
-}
-
-/// Checks a run that is to begin.
-pub(crate) async fn of_run(
-    run: Run,
-    outbound: Outbound,
-    settings: &Settings,
+/// Checks a workflow that is to be stored, or with `inputs` a run that is to begin.
+pub(crate) async fn check(
+    workflow: Workflow,
+    inputs: Option<Map<String, Value>>,
+    state: &BusinessState,
 ) -> Result<(), Problem> {
-    let has_model = settings.model.is_named();
-    off_thread(move || {
-        run.forecast(&mut |step, kind, resolved| {
-            if !has_model && matches!(kind, StepType::Task | StepType::DocumentGeneration) {
-                let fault = DraftError::Process(ProcessError::ModelUnnamed).into();
-                return Err(Refusal(step.name.clone(), fault));
-            }
-            check(step, kind, resolved, &outbound)
-        })
-    })
-    .await
-}
-
-fn check(
-    step: &StepSource,
-    kind: StepType,
-    resolved: Resolved,
-    outbound: &Outbound,
-) -> Result<(), Refusal> {
-    let read = parameters::read((kind, step.agent_type.as_deref()), resolved, outbound);
-    read.map(drop)
-        .map_err(|fault| Refusal(step.name.clone(), fault))
-}
-
-/// Callers write the expressions, so a forecast may take seconds.
-async fn off_thread(
-    forecast: impl FnOnce() -> Result<(), Refusal> + Send + 'static,
-) -> Result<(), Problem> {
-    let ended = tokio::task::spawn_blocking(forecast).await;
+    let outbound = state.outbound.clone();
+    let lacks_model = inputs.is_some() && !state.settings.model.is_named();
+    let mut check_step = move |step: &StepSource, kind, resolved| {
+        let refusal = |fault| Refusal(step.name.clone(), fault);
+        if lacks_model && matches!(kind, StepType::Task | StepType::DocumentGeneration) {
+            return Err(refusal(
+                DraftError::Process(ProcessError::ModelUnnamed).into(),
+            ));
+        }
+        let read = parameters::read((kind, step.agent_type.as_deref()), resolved, &outbound);
+        read.map(drop).map_err(refusal)
+    };
+    // Callers write the expressions, so a forecast may take seconds.
+    let ended = spawn_blocking(move || workflow.forecast(inputs.as_ref(), &mut check_step)).await;
     Ok(ended.map_err(|_panicked| Problem::internal("workflow_failed"))??)
 }

@@ -91,16 +91,9 @@ pub(super) fn read(
         resolved.values.insert(name.clone(), stand_in(name));
     }
     let is_known = |name: &str| !resolved.unknown.contains(name);
-    let check_address = |target: &str, path: &str| {
-        if path.contains('#') {
-            return Err(invalid(
-                "a path has `#`, after which nothing is sent; write %23",
-            ));
-        }
-        match is_known("target") {
-            true => Ok(outbound.system(target)?.url_of(path).map(drop)?),
-            false => Ok(()),
-        }
+    let path_at = |target: &str, path: &str| match is_known("target") {
+        true => path_below(outbound, target, path),
+        false => Ok(path.to_owned()),
     };
     match step_type {
         StepType::Task => {
@@ -121,19 +114,35 @@ pub(super) fn read(
             Ok(Parameters::Document(parameters))
         }
         StepType::ApiCall => {
-            let parameters: CallParameters = parse(resolved.values)?;
-            check_address(&parameters.target, &parameters.path)?;
+            let mut parameters: CallParameters = parse(resolved.values)?;
+            parameters.path = path_at(&parameters.target, &parameters.path)?;
             Ok(Parameters::Call(method(&parameters)?, parameters))
         }
         StepType::Notification => {
-            let parameters: MessageParameters = parse(resolved.values)?;
-            check_address(&parameters.target, &parameters.path)?;
+            let mut parameters: MessageParameters = parse(resolved.values)?;
+            parameters.path = path_at(&parameters.target, &parameters.path)?;
             Ok(Parameters::Message(parameters))
         }
         StepType::Condition | StepType::Parallel | StepType::Sequence | StepType::Loop => {
             Ok(Parameters::None)
         }
     }
+}
+
+/// Checks a target and a path. A link to a next page may be a whole URL below that target.
+fn path_below(outbound: &Outbound, target: &str, path: &str) -> Result<String, Fault> {
+    let target = outbound.system(target)?;
+    if path.contains('#') {
+        return Err(invalid(
+            "a path has `#`, after which nothing is sent; write %23",
+        ));
+    }
+    let path = match outbound.locate(path) {
+        Ok((own, below)) if own.name() == target.name() => below,
+        _ => path.to_owned(),
+    };
+    target.url_of(&path)?;
+    Ok(path)
 }
 
 /// A valid value for a parameter that a forecast does not know.

@@ -1,6 +1,7 @@
 //! Runs each kind of workflow step.
 
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use ultrakv_actors::clock::{Clock, Deadline};
@@ -10,7 +11,7 @@ use ultrakv_gateway_inference::process::CacheControl;
 use ultrakv_services::agents::{Capability, OutputLanguage};
 use ultrakv_services::draft::language_name;
 use ultrakv_services::export::{Format, Locale};
-use ultrakv_services::workflow::{Resolved, Start, StepSource, long_numbers};
+use ultrakv_services::workflow::{Resolved, Start, StepSource, Workflow, long_numbers};
 
 use super::agent;
 use super::calls::Attempt;
@@ -51,6 +52,7 @@ impl From<Fault> for StepFailure {
 pub(super) struct StepContext {
     pub(super) service: String,
     pub(super) task: TaskId,
+    pub(super) workflow: Arc<Workflow>,
     /// How often the step began, retries not counted.
     pub(super) runs: u32,
     pub(super) system: Option<String>,
@@ -86,6 +88,8 @@ impl Steps {
         let kind = (start.step_type, start.agent_type.as_deref());
         let attempt = Attempt {
             outbound: &self.outbound,
+            workflow: &context.workflow,
+            step: &start.step,
             key: format!("{}/{}/{}", context.task, start.step, context.runs),
             deadline,
         };

@@ -65,6 +65,24 @@ pub(crate) struct ConnectionPlan {
     pub(crate) dropping: CancellationToken,
 }
 
+/// Counts a plain connection to a listener that has TLS, for as long as it is open.
+struct WithoutTls(metrics::Gauge);
+
+impl WithoutTls {
+    fn count(door: &'static str) -> Self {
+        metrics::counter!("ultrakv_tls_skipped_total", "door" => door).increment(1);
+        let open = metrics::gauge!("ultrakv_tls_skipped_open", "door" => door);
+        open.increment(1);
+        Self(open)
+    }
+}
+
+impl Drop for WithoutTls {
+    fn drop(&mut self) {
+        self.0.decrement(1);
+    }
+}
+
 /// Serves a connection to its end.
 pub(crate) async fn serve(
     stream: TcpStream,
@@ -83,9 +101,7 @@ pub(crate) async fn serve(
     }
     let [first] = first;
     let Some(tls) = plan.tls.clone().filter(|tls| tls.applies_to(first)) else {
-        if plan.tls.is_some() {
-            metrics::counter!("ultrakv_tls_skipped_total", "door" => plan.name).increment(1);
-        }
+        let _counted = plan.tls.as_ref().map(|_| WithoutTls::count(plan.name));
         if !plan.serves_http || first == MAGIC {
             let transport = Transport::Network(Box::new(stream));
             return binary::serve(transport, peer.ip(), &plan, activity, header_deadline).await;

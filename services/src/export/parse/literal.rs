@@ -105,8 +105,9 @@ impl Paragraph {
             !first.starts_with(['-', ' ']) && first.trim_end_matches([' ', '€']).ends_with(is_digit)
         });
         let are_bare = after("- ").all(|term| !term.contains(char::is_alphabetic));
-        let is_limit = |rest: &&str| starts_with_figure(rest) && !starts_with_list_number(rest);
-        let limits = after("> ").chain(after("< ")).filter(is_limit);
+        let limits = after("> ")
+            .chain(after("< "))
+            .filter(|it| begins_with_limit(it));
         let pieces = Vec::from_iter(text.split('*'));
         let around_asterisks = pieces.iter().zip(pieces.iter().skip(1));
         let products = around_asterisks.filter(|(before, after)| is_between_numbers(before, after));
@@ -135,8 +136,8 @@ impl Paragraph {
             ">" => {
                 let marks = ["- ", "* ", ". ", ") "];
                 let begins_item = marks.iter().any(|mark| before.ends_with(mark));
-                (begins_item || self.has_limits) && precedes_term()
-                    || begins_with_limit(after) && would_begin_quotation(before)
+                begins_with_limit(after)
+                    && (begins_item || self.has_limits || would_begin_quotation(before))
             }
             // The day of `15. 3. 2027`.
             "." => {

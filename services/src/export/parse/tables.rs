@@ -116,7 +116,11 @@ impl<'a> Table<'a> {
 
     /// Whether a row above a second delimiter row is the head of another table.
     fn is_followed_by(&self, row: &[&str]) -> bool {
-        let has_figure = row.iter().any(|cell| cell.contains(char::is_numeric));
+        let is_year = |it: &str| it.parse().is_ok_and(|year| (1900..2100).contains(&year));
+        let mut values = row
+            .iter()
+            .map(|it| it.trim_matches(|it: char| !it.is_alphanumeric()));
+        let has_figure = values.any(|it| it.starts_with(char::is_numeric) && !is_year(it));
         row.len() != self.head.len() || row.first() == self.head.first() || !has_figure
     }
 

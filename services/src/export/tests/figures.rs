@@ -30,6 +30,7 @@ fn sums_lists_and_blanks_stay_as_they_are_written() {
         "> 100 uds: 5 %\n> 500 uds: 10 %",
         "1. > 100 uds",
         "> 1.000 €: 5 %",
+        "> EUR 1.000: 5 %\n> CHF 5.000: 7 %\n> -5 °C",
         "Descuento\n> EUR 500",
         "[Importe]: 900\n[Factura]: F-2027-001",
         "Plazo de __días y __meses, año 20__",
@@ -69,6 +70,7 @@ fn markup_around_figures_is_still_markup() {
             "1. May we?\n1. May [I](https://a.es/___/5)?",
             "1. May we?\n2. May I?",
         ),
+        ("*Q1* 2027\n\n> 1 €\n\n> 2 €", "Q1 2027\n> 1 €\n> 2 €"),
         ("*2*150* y **3*200**", "2*150 y 3*200"),
         (
             "_900 €_, __15/03__ y _el __día__ 5_.",
@@ -134,6 +136,7 @@ fn a_table_needs_no_blank_lines_and_keeps_every_cell() {
         ["- Precios:", prices, "Sin IVA."],
         [prices, terms, "1. Uno"],
         [prices, "**Plazos**", prices],
+        [prices, "| Q1 | 2027 |\n|---|---|\n| e | 4 |", "Fin"],
         [prices, prices, "## Tel. | Fax"],
         ["> Nota", terms, "```\n| a |\n|---|\n```"],
     ] {

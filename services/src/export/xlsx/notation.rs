@@ -132,6 +132,8 @@ impl<'a> Notation<'a> {
                 |mark| amount.read(mark),
                 || self.decimal_mark(&amount, column),
             ),
+            // A credit is positive on a bank's statement, and negative on an invoice.
+            (Reading::Text, None) if has_side(text) => Reading::Ambiguous,
             (reading, _) => reading,
         }
     }
@@ -229,6 +231,13 @@ fn choose<T: Copy + Ord>(
         Some(given) => document.contains(&given).then_some(given),
         None => only(document),
     }
+}
+
+/// Whether a text is an amount with `CR` or `DR` in place of a sign.
+fn has_side(text: &str) -> bool {
+    let mut sides = ["CR", "DR", "Cr", "Dr"].into_iter();
+    let amount = sides.find_map(|side| text.strip_suffix(side));
+    amount.is_some_and(|it| Amount::of(it.trim_end()).is_some())
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Recognizes the numbers in a table's cells, with their currency or percent sign. What a number would change stays text: a leading
 //! zero, a telephone number, and more digits than a spreadsheet keeps.
 
+use crate::export::figures::may_be_currency;
+
 const DIGITS_MAX: usize = 15;
 /// More digits after a plus sign are a telephone number.
 const PLUS_DIGITS_MAX: usize = 7;
 pub(super) const SPACES: [char; 4] = [' ', '\u{a0}', '\u{202f}', '\u{2009}'];
 const MINUS: [char; 3] = ['-', '−', '–'];
-const CURRENCIES: &str = "$ € £ ¥ ₹ ₡ ₲ US$ U$S U$D MX$ AR$ COL$ RD$ R$ C$ S/ S/. Bs Bs. ARS AUD BOB BRL CAD CHF CLP CNY COP CRC DOP EUR GBP \
-    GTQ INR JPY MXN PEN PYG USD UYU Euro euros pesos dólares dollars M.N. M/CTE";
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Number {
@@ -51,21 +51,13 @@ impl<'a> Amount<'a> {
         let (trailing, suffix) = split_sign(after);
         let suffix = suffix.trim_end_matches(SPACES);
         let sign = leading.or(trailing);
-        // `65+` and `18-` are open ranges.
-        let may_trail = digits.contains(['.', ',']) || !prefix.is_empty() || !suffix.is_empty();
         // As in `MXN $`.
         let code = prefix.trim_suffix('$').trim_end_matches(SPACES);
-        let is_known = |unit: &str| {
-            unit.is_empty()
-                || CURRENCIES
-                    .split(' ')
-                    .any(|it| it.eq_ignore_ascii_case(unit))
-        };
-        let is_sound = (is_known(prefix.trim_end_matches(SPACES)) || is_known(code))
-            && (is_known(suffix) || suffix == "%" && prefix.is_empty())
+        let is_sound = (may_be_currency(prefix.trim_end_matches(SPACES)) || may_be_currency(code))
+            && (may_be_currency(suffix) || suffix == "%" && prefix.is_empty())
             // `PEN-100` is the code of a product.
-            && !before.strip_suffix('-').is_some_and(|it| it.ends_with(char::is_alphabetic))
-            && (trailing.is_none() || trailing == Some('-') && leading.is_none() && may_trail)
+            && (digits.contains(['.', ',']) || !before.strip_suffix('-').is_some_and(|it| it.ends_with(char::is_alphabetic)))
+            && (trailing.is_none() || trailing == Some('-') && leading.is_none())
             && (bracketed.is_none() || sign.is_none());
         is_sound.then_some(Self {
             text,
@@ -216,7 +208,6 @@ mod tests {
             ".5",
             "$5 M",
             "PEN-100",
-            "18-",
             "1,000+",
             "-1.50-",
             "$(5",

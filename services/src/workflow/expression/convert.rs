@@ -52,7 +52,7 @@ impl Operand {
     pub(super) fn is_true(&self) -> Outcome<bool> {
         Ok(match self {
             Self::Absent {
-                why: Absence::Undefined,
+                why: Absence::Undefined | Absence::PartOfNotRun,
                 ..
             } => self.require().map(|_| false)?,
             Self::Absent { .. } => false,
@@ -256,7 +256,12 @@ fn sort_as_texts(one: &str, other: &str) -> bool {
             return false;
         };
         let is_day = |text: &str| text.len() <= "0000-00-00".len() && shape.contains('-');
-        zone == other_zone || is_day(one) || is_day(other)
+        // A day is neither before nor after an hour of that day.
+        let fields = [one.trim_suffix(zone), other.trim_suffix(other_zone)];
+        let is_within =
+            |[outer, inner]: [&str; 2]| inner.len() > outer.len() && inner.starts_with(outer);
+        let overlap = is_within(fields) || is_within([fields[1], fields[0]]);
+        (zone == other_zone || is_day(one) || is_day(other)) && !overlap
     })
 }
 

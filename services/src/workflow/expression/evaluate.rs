@@ -63,7 +63,24 @@ impl Evaluator<'_> {
     pub(super) fn truth(&self, expression: &Expr<'_>) -> Outcome<bool> {
         match expression {
             Expr::UnaryOp(operation) if matches!(operation.op, UnaryOpKind::Not) => {
-                Ok(!self.truth(&operation.expr)?)
+                // `not steps.poll.output.body.done` begins a loop.
+                let is_field = matches!(operation.expr, Expr::GetAttr(_) | Expr::GetItem(_));
+                let begins_loop = self.scope.is_for_loop
+                    && is_field
+                    && self.evaluate(&operation.expr)?.awaits_step();
+                Ok(begins_loop || !self.truth(&operation.expr)?)
+            }
+            Expr::GetItem(item)
+                if self.scope.is_for_loop && !matches!(item.subscript_expr, Expr::Const(_)) =>
+            {
+                let operand = self.evaluate(expression)?;
+                match operand.is_true()? {
+                    false if operand.absence() != Some(Absence::PastEnd) => Err(
+                        "an empty item would end the loop early; write `loop.index < items|length`"
+                            .into(),
+                    ),
+                    holds => Ok(holds),
+                }
             }
             Expr::BinOp(operation) if let Some(deciding) = deciding_truth(operation.op) => {
                 match self.truth(&operation.left) {
@@ -120,6 +137,18 @@ impl Evaluator<'_> {
             };
         }
         let (left, right) = both(left, self.evaluate(&operation.right))?;
+        // `x != ''` asks whether a value was given, but a form's blank field is neither 0 nor false.
+        let is_blank = |it: &Operand, side: &Expr<'_>| {
+            it.as_text() == Some("") && !matches!(side, Expr::Const(_))
+        };
+        for (one, side, other) in [
+            (&left, &operation.left, &right),
+            (&right, &operation.right, &left),
+        ] {
+            if is_blank(one, side) && matches!(other, Operand::Bool(_) | Operand::Number { .. }) {
+                one.number()?;
+            }
+        }
         let comparison = match operation.op {
             BinOpKind::Add => return add(&left, &right),
             BinOpKind::Sub => return compute(&left, &right, Number::minus),
@@ -166,8 +195,8 @@ impl Evaluator<'_> {
         use CompareOpKind::{Eq, Gt, Gte, In, Lt, Lte, Ne, NotIn};
 
         let is_left = match (left.absence(), right.absence()) {
-            (Some(Absence::NotRun), None) => true,
-            (None, Some(Absence::NotRun)) => false,
+            (_, None) if left.awaits_step() => true,
+            (None, _) if right.awaits_step() => false,
             _ => return None,
         };
         let holds = match operator {

@@ -7,7 +7,7 @@ use minijinja::value::Value as Jinja;
 use super::convert::has_digit;
 use super::evaluate::{Evaluator, Outcome, both, compute};
 use super::number::{Number, Rounding};
-use super::operand::{Absence, Operand, items};
+use super::operand::{Operand, items};
 use super::{ExpressionError, RESULT_BYTES_MAX};
 
 /// Each filter, with the names of its parameters.
@@ -71,7 +71,7 @@ impl Evaluator<'_> {
         match (name, value.absence(), first) {
             ("int" | "float", Some(_), Some(default)) => Ok(default),
             // The comparison that follows decides whether it may be absent.
-            (_, Some(Absence::NotRun), _) => Ok(value),
+            _ if value.awaits_step() => Ok(value),
             (_, _, first) => self.apply_filter(name, value.require()?, first, second.transpose()?),
         }
     }

@@ -203,23 +203,14 @@ fn decimal(fraction: Fraction) -> String {
     text
 }
 
-/// Writes 15 significant digits, as a spreadsheet does, and never an exponent. An integer, an amount that would lose its cents, and a
-/// number that fits a float as it was sent are written in full.
+/// Writes every digit of a number whose decimals end, and never an exponent.
 impl fmt::Display for Number {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(integer) = self.to_integer() {
-            return write!(formatter, "{integer}");
-        }
-        let value = self.to_f64();
-        if let Self::Exact(fraction) = self
-            && !self.is_recurring()
-        {
-            let exact = decimal(*fraction);
-            if value.abs() >= 1e13 || exact == value.to_string() {
-                return formatter.write_str(&exact);
+        match self {
+            Self::Exact(fraction) if !self.is_recurring() => {
+                formatter.write_str(decimal(*fraction).trim_suffix('.'))
             }
+            _ => write!(formatter, "{}", self.to_f64()),
         }
-        let shortened = format!("{value:.14e}").parse().unwrap_or(value);
-        write!(formatter, "{shortened}")
     }
 }

@@ -13,8 +13,10 @@ pub(super) enum Absence {
     Undefined,
     /// A list has no item of that number.
     PastEnd,
-    /// The value is part of the output of a step that has not run.
+    /// A step has not run, and the value is that step or its output.
     NotRun,
+    /// The value is a part of such an output.
+    PartOfNotRun,
 }
 
 /// The result of an expression, or of a part of one.
@@ -60,7 +62,7 @@ impl Operand {
     pub(super) fn require(&self) -> Outcome<&Self> {
         match self {
             Self::Absent { path, why } if !path.is_empty() => Err(match why {
-                Absence::NotRun => format!(
+                Absence::NotRun | Absence::PartOfNotRun => format!(
                     "`{path}` has no value, because its step has not run; ask `is defined` first, or add `|default(…)`"
                 ),
                 _ => format!(
@@ -77,6 +79,13 @@ impl Operand {
             Self::Absent { why, .. } => Some(*why),
             _ => None,
         }
+    }
+
+    pub(super) const fn awaits_step(&self) -> bool {
+        matches!(
+            self.absence(),
+            Some(Absence::NotRun | Absence::PartOfNotRun)
+        )
     }
 
     pub(super) fn text(text: String) -> Self {

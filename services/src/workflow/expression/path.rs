@@ -1,8 +1,9 @@
 //! Builds the path and query of a call, in which a value is never more or less than that value.
 
+use minijinja::machinery::ast::{BinOpKind, Expr};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::evaluate::Outcome;
+use super::evaluate::{Evaluator, Outcome};
 use super::operand::Operand;
 
 /// All but the unreserved characters of RFC 3986.
@@ -12,8 +13,42 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
-/// A path that is one whole expression, such as a link to the next page.
-pub(super) fn whole(value: &Operand) -> Outcome<String> {
+impl Evaluator<'_> {
+    /// A path that is one whole expression, such as a link to the next page. What `+` appends to it is a value like any other.
+    pub(super) fn path(&self, expression: &Expr<'_>) -> Outcome<String> {
+        let whole = self.evaluate(expression)?;
+        if whole.as_text().is_none() {
+            return beginning(&whole);
+        }
+        let mut path = String::new();
+        let mut open = vec![expression];
+        while let Some(part) = open.pop() {
+            let piece = match part {
+                Expr::BinOp(it) if matches!(it.op, BinOpKind::Add) => {
+                    open.extend([&it.right, &it.left]);
+                    continue;
+                }
+                Expr::IfExpr(it) => {
+                    let holds = self.truth(&it.test_expr)?;
+                    open.extend(holds.then_some(&it.true_expr).or(it.false_expr.as_ref()));
+                    continue;
+                }
+                Expr::Const(it) => literal(it.value.as_str().unwrap_or_default()),
+                _ if !path.is_empty() => value(&path, &self.evaluate(part)?)?,
+                Expr::Filter(it) if it.name == "join" => {
+                    return Err(
+                        "`join` would paste values into the path; write it as `/a/{{ b }}`".into(),
+                    );
+                }
+                _ => beginning(&self.evaluate(part)?)?,
+            };
+            path.push_str(&piece);
+        }
+        beginning(&Operand::text(path))
+    }
+}
+
+fn beginning(value: &Operand) -> Outcome<String> {
     let path = text_of(value)?;
     if path.trim().is_empty() {
         return Err("the path is empty; send a value, or give the step a condition".into());

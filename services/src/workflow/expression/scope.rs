@@ -118,7 +118,6 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Any part of an undefined value is undefined, for the same cause.
     fn part(&self, parent: Found, key: &Jinja, suffix: &str) -> Found {
         let value = parent.value.get_item(key).unwrap_or_default();
         let mut part = Found::new(value, format!("{}{suffix}", parent.path));
@@ -134,7 +133,10 @@ impl Evaluator<'_> {
         } else if part.value.is_undefined() && has_not_run(&part.step) {
             part.why = Absence::NotRun;
         } else if parent.value.is_undefined() {
-            part.why = parent.why;
+            part.why = match parent.why {
+                Absence::NotRun | Absence::PartOfNotRun => Absence::PartOfNotRun,
+                _ => Absence::Undefined,
+            };
         } else if parent.value.kind() == ValueKind::Seq && key.is_integer() {
             part.why = Absence::PastEnd;
         }

@@ -79,7 +79,7 @@ fn conditions_hold_or_not() {
         ("'x' in tags", true),
         ("empty", false),
         ("tags[1]", false),
-        ("steps.later.output.deeper", false),
+        ("steps.later.output", false),
         ("steps.later.output.status == 200", false),
         ("missing is defined", false),
         ("tags|length == 1", true),
@@ -172,6 +172,8 @@ fn unlike_types_follow_one_rule_or_fail() {
         true == 1 => ! the values are of different types
         1 in '10,11' => ! the values are of different types
         price != '' => True
+        text[:0] != 0 => ! the text `` is not a plain number
+        '2027-03-15T10:00' <= '2027-03-15' => ! the order of the texts `2027-03-15T10:00` and `2027-03-15` is unclear
         text == '900.00' => ! the texts `900` and `900.00` may be the same number
         text == '90' => False
         '1.500'|float => ! the point in `1.500` may separate thousands or decimals
@@ -205,6 +207,8 @@ fn an_absent_value_can_be_asked_for_but_not_used() {
         rows|map(attribute='total') => ! an item has no `total`
         steps.later.output.risk > 5 => ! `steps.later.output.risk` has no value, because its step has not run
         steps.later.output.risk != 5 => ! `steps.later.output.risk` has no value, because its step has not run
+        not steps.later.output.fraud => ! `steps.later.output.fraud` has no value, because its step has not run
+        not ids[2].blocked => ! `ids[2].blocked` has no value
         not steps.latre.output => ! `steps.latre.output` has no value
         nothing == none and not nothing => True
         nothing|default('Ana') + name|default => Ana
@@ -218,6 +222,7 @@ fn long_numbers_keep_every_digit() {
     check_rows(
         "long[0] => 123456789012345678901234
         long[0] == long[1] => False
+        '1.123456789012345678'|float + 1 => 2.123456789012345678
         long[0] + 1 == long[1] and long[0] == '123456789012345678901234' => True
         [long[0] + 2, long[2]] => [123456789012345678901236, 1234567890123456789012345678901234567890]
         long[2] + 1 => ! `1234567890123456789012345678901234567890` has too many digits to compute with",
@@ -237,6 +242,7 @@ proptest! {
         let (_, query) = sent.as_str().unwrap().split_once('?').unwrap();
         let fields = Vec::from_iter(query.replace('+', " ").split(['&', '=', '#', ';']).map(decoded));
         prop_assert_eq!(fields, ["rate", "5%", "name", &value, "limit", "1"]);
+        prop_assert_eq!(path("{{ '/orders/' + v + '/items' }}").ok(), path("/orders/{{ v }}/items").ok());
         match path("/orders/{{ v }}/items") {
             Ok(sent) => {
                 let sent = sent.as_str().unwrap();

@@ -15,11 +15,12 @@ fn refused(steps: &[Value], inputs: &Value) -> &'static str {
     let steps = [&[call("a", "", &[], &["b"])], steps].concat();
     let workflow = workflow(json!({"name": "w", "steps": steps, "variables": {"amount": 1}}));
     let check = &mut |_: &StepSource, _, _| Ok::<_, RunError>(());
-    if workflow.forecast(check).is_err() {
+    if workflow.forecast(None, check).is_err() {
         return "stored";
     }
-    let run = Run::new(workflow, serde_json::from_value(inputs.clone()).unwrap()).unwrap();
-    run.forecast(check).map_or("run", |()| "never")
+    workflow
+        .forecast(inputs.as_object(), check)
+        .map_or("run", |()| "never")
 }
 
 #[test]

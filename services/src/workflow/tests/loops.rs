@@ -26,6 +26,19 @@ fn a_loop_does_all_of_its_work_or_fails() {
         (&["loop.index < 4"], three(), 3, Some("loop_unfinished")),
         (&[], json!({}), 0, Some("loop_unfinished")),
         (&["names[loop.index]"], three(), 3, None),
+        (
+            &["[7, 0, 9][loop.index]"],
+            three(),
+            1,
+            Some("expression_failed"),
+        ),
+        (&["not steps.a.output.round"], three(), 1, None),
+        (
+            &["steps.a.output.round"],
+            three(),
+            0,
+            Some("expression_failed"),
+        ),
         (&["steps.a.output.round < 2"], three(), 2, None),
         (&["steps.a.output.round != 2"], three(), 2, None),
         (

@@ -84,6 +84,8 @@ def test_the_memory_folder_is_never_in_dev_shm(value, folder, is_privileged):
     spec = pods(*LARGE, value)[1]["spec"]
     assert [it["hostPath"]["path"] for it in spec["volumes"] if it["name"].startswith("memory")] == [f"{folder}/ns.kv"]
     assert any(it["securityContext"].get("privileged") for it in spec["initContainers"]) == is_privileged
+    users = [it["name"] for it in spec["initContainers"] + spec["containers"] if any(m["name"] == "shared" for m in it["volumeMounts"])]
+    assert users == ["free"]
 
 
 def test_voters_keep_the_budgets_of_entries_and_disks():

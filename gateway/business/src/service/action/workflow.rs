@@ -113,7 +113,7 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
         }
     })?;
     let definition = checked.definition().clone();
-    forecast::of_workflow(checked, call.state.outbound.clone()).await?;
+    forecast::check(checked, None, &call.state).await?;
     call.state
         .tasks
         .admit(&call.caller.service, 0, call.deadline)
@@ -274,7 +274,7 @@ async fn execute(call: &Call, parameters: Parameters) -> Result<Value, Problem> 
     let run = Run::new(workflow.clone(), inputs.clone())
         .map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
     let warnings = run.warnings(call.language);
-    forecast::of_run(run, call.state.outbound.clone(), &call.state.settings).await?;
+    forecast::check(workflow.clone(), Some(inputs.clone()), &call.state).await?;
     let order = Order {
         workflow,
         inputs,

@@ -202,13 +202,21 @@ async function listReferences() {
   byId("references").replaceChildren(...references.map(referenceRow));
 }
 
-// Shows a line of the file as each encoding reads it, and returns the one that the user chooses; nothing if the file is skipped.
+// The first word with each letter that is not ASCII, since code pages share many of those.
+function sample(text) {
+  const seen = new Set();
+  const hasNew = (word) => (word.match(/[^\0-\x7f]/gu) ?? []).filter((letter) => seen.size < seen.add(letter).size).length;
+  return text.split(/[\s;,"]+/).filter(hasNew).join(" ").slice(0, 120);
+}
+
+// Shows some words of the file as each encoding reads it, and returns the one that the user chooses; nothing if the file is skipped.
 async function askForEncoding(chosen, refusal) {
   const bytes = await chosen.arrayBuffer();
+  const texts = new Set();
   const options = Object.entries(ENCODINGS).flatMap(([value, name]) => {
     const text = new TextDecoder(value).decode(bytes);
-    const sample = text.match(/.{0,20}[^\0-\x7f].{0,30}/u)?.[0];
-    return text.includes("\ufffd") ? [] : [make("option", { value, textContent: `${sample} (${name})` })];
+    const isNew = texts.size < texts.add(text).size && !text.includes("\ufffd");
+    return isNew ? [make("option", { value, textContent: `${sample(text)} (${name})` })] : [];
   });
   byId("encoding").replaceChildren(make("option", { value: "" }), ...options);
   byId("refusal").textContent = refusal;
