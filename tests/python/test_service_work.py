@@ -264,7 +264,7 @@ def test_text_files_are_stored_as_people_save_them_and_others_name_a_converter(s
         assert curl(reference, *arguments)["total"] == 1
         assert services.json(f"{GAMMA}/references")["references"][0]["content"] == PRICES
         services.json(reference, method="DELETE")
-    for charset, cause in [("", "`prices` no es UTF-8 válido en la línea 1"), ("; charset=ansi", "desconocida `ansi`")]:
+    for charset, cause in [("", "`prices`: no es UTF-8 válido en la línea 1"), ("; charset=ansi", "desconocida `ansi`")]:
         refusal = services.send(reference, PRICES.encode("cp1252"), "PUT", content_type=f"text/csv{charset}", accept_language="es").json()
         assert cause in refusal["detail"] and "CSV UTF-8" in refusal["hint"]
     for damaged in (PRICES.encode() + "ñ".encode()[:1], "Müller".encode("cp850"), "Товар".encode("cp1251"), "商品".encode("gbk")):

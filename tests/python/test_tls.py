@@ -130,7 +130,7 @@ class ApiServer(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(json.dumps(reply).encode())
 
-    do_GET = do_PUT = do_POST = respond  # noqa: N815
+    do_GET = do_PUT = do_POST = respond
 
 
 @pytest.fixture

@@ -94,7 +94,11 @@ def test_a_value_arrives_as_one_segment_or_field(run, value):
         (write(max_length="short"), {}, "`max_length`"),
         (write(format="{{ format }}"), {"format": "wrod"}, "`wrod`"),
         (write(title="{{ name }}", format="pdf"), {"name": "商品"}, "pdf_characters_missing"),
-        ({"step_type": "task", "agent_type": "marketing_001", "parameters": {"capability": "campaign_planning"}}, {}, "agent_inputs_missing"),
+        (
+            {"step_type": "task", "agent_type": "marketing_001", "parameters": {"capability": "campaign_planning"}},
+            {},
+            "agent_inputs_missing",
+        ),
     ],
 )
 def test_what_a_later_step_would_fail_on_is_found_before_the_payment(run, step, inputs, cause):

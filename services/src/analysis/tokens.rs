@@ -34,7 +34,8 @@ const UNIT_WORDS: [(char, &[&str]); 4] = [
 ];
 
 pub(super) struct Token {
-    /// The word. A figure has its relation and sign before it, and its unit after it, wherever they were written.
+    /// The word. A figure has its relation and sign before it, and its unit after it, wherever they were written. It is empty
+    /// for a sign alone.
     pub(super) word: String,
     /// The word with only a `+` or `-` that touches its figure. Stored indexes hold hashes of these, so they must not change.
     pub(super) indexed: String,
@@ -56,6 +57,11 @@ pub(super) fn of(text: &str) -> Vec<Token> {
     let mut follows_figure = false;
     for token in &mut tokens {
         let digits = token.indexed.trim_start_matches(['+', '-']);
+        if digits.is_empty() {
+            // The sign of `-€ 5` goes to the figure that follows.
+            token.word.clear();
+            continue;
+        }
         let is_figure = digits.starts_with(|it: char| it.is_ascii_digit());
         let mut end = token.place.end;
         if is_figure {
@@ -236,7 +242,12 @@ mod tests {
             ),
             ("师-C++", "师 C++"),
         ] {
-            let words = Vec::from_iter(of(text).into_iter().map(|it| it.word));
+            let words = Vec::from_iter(
+                of(text)
+                    .into_iter()
+                    .map(|it| it.word)
+                    .filter(|it| !it.is_empty()),
+            );
             assert_eq!(words.join(" "), expected);
         }
     }

@@ -56,10 +56,10 @@ impl Wording {
                 }
             }
             sentence_starts.extend(token.begins_sentence.then_some(words.len()));
-            words.push(token.word.replace(JOINT, ""));
+            words.extend(Some(token.word.replace(JOINT, "")).filter(|it| !it.is_empty()));
             indexed.push(token.indexed);
         }
-        if words.is_empty() {
+        if indexed.is_empty() {
             words.extend(folded.split_whitespace().map(str::to_owned));
             indexed.clone_from(&words);
         }

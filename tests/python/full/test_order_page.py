@@ -104,7 +104,7 @@ def test_excels_plain_spanish_csv_goes_from_its_refusal_to_a_document(binary, se
         testbed.wait_until(lambda: page.evaluate("document.readyState") == "complete", "the page's script")
         field = page.call("Runtime.evaluate", expression="document.getElementById('upload')")["result"]["objectId"]
         page.call("DOM.setFileInputFiles", objectId=field, files=[str(tmp_path / "precios.csv")])
-        page.await_text("`precios.csv` is not valid UTF-8")
+        page.await_text("`precios.csv` cannot be read: not valid UTF-8")
         assert "CSV UTF-8" in page.text() and Services.of(node).json(f"{BUL}/references")["references"] == []
         page.evaluate("encoding.value = [...encoding.options].find((it) => it.text.startsWith('Piña €')).value; recoded.click()")
         page.await_text("precios.csv Piña;2,40 €")

@@ -1,6 +1,7 @@
 """A real Kubernetes whose machines are Docker containers, linked only to each other. Their files are in tests/kubernetes.
 
-Needs root, Docker on cgroup v1, Debian's containerd, iproute2, nftables, tcpdump and python3, and the programs of `.ci/full kubernetes` on the PATH.
+Needs root, Docker on cgroup v1, Debian's containerd, iproute2, nftables, tcpdump and python3,
+and the programs of `.ci/full kubernetes` on the PATH.
 """
 
 import contextlib

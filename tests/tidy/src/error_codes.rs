@@ -133,7 +133,7 @@ fn error_codes_are_documented_and_translated() {
 fn spanish_details_translate_existing_messages() {
     let file = root().join("gateway/core/src/problem/spanish_details.txt");
     let details = fs::read_to_string(file).expect("the file is readable");
-    let sources = sources(&["gateway", "services"]);
+    let sources = sources(&["config", "gateway", "services"]);
     let patterns = details.lines().filter_map(|line| line.split(" | ").next());
     let literals = patterns.flat_map(|pattern| pattern.trim_end_matches("{*}").split("{}"));
     let missing = Vec::from_iter(literals.filter(|literal| !sources.contains(literal)));

@@ -38,7 +38,7 @@ fn is_metric(text: &str) -> bool {
     is_name
         && prefixes.any(|it| {
             text.strip_prefix(it)
-                .is_some_and(|rest| !OTHER_NAMES.contains(&rest))
+                .is_some_and(|rest| !rest.is_empty() && !OTHER_NAMES.contains(&rest))
         })
 }
 

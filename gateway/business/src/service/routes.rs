@@ -110,9 +110,10 @@ async fn read_body(
         return Ok((json, Some(body)));
     }
     let Document(json) = if is_json && endpoint.route.action.keeps_long_numbers() {
-        match RawJson::from_request(request, &()).await? {
-            RawJson(bytes) if bytes.is_empty() => Document::default(),
-            RawJson(bytes) => parse_json(&long_numbers::wrap(&bytes))?,
+        let RawJson(bytes) = RawJson::from_request(request, &()).await?;
+        match bytes.is_empty() {
+            true => Document::default(),
+            false => parse_json(&long_numbers::wrap(&bytes))?,
         }
     } else {
         JsonOrDefault::from_request(request, &()).await?.0

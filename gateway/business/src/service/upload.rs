@@ -139,9 +139,8 @@ async fn read_form(media_type: &str, body: Bytes) -> Result<Vec<File>, Problem> 
 
 /// Reads a file's text, with `\n` at the ends of its lines.
 fn decode(name: &str, media_type: &str, bytes: &[u8]) -> Result<String, Problem> {
-    let subject = format!("`{name:.80}`");
     let unsupported = |kind: &str, hint: &'static str| {
-        let detail = format!("{subject} is {kind}; only text, Markdown and CSV are read");
+        let detail = format!("`{name:.80}` is {kind}; only text, Markdown and CSV are read");
         Problem::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "file_type_unsupported",
@@ -163,7 +162,7 @@ fn decode(name: &str, media_type: &str, bytes: &[u8]) -> Result<String, Problem>
             &error.to_string(),
             "save it as UTF-8 text, or convert it with pandoc, pdftotext or iconv",
         )),
-        Err(error) => Err(Problem::bad_request("invalid_utf8", format!("{subject} is {error}"))
+        Err(error) => Err(Problem::bad_request("invalid_utf8", format!("`{name:.80}` cannot be read: {error}"))
             .hint("save it as UTF-8 (in Excel, as CSV UTF-8), or name its encoding, as in content-type: text/csv; charset=windows-1252")),
     }
 }

@@ -85,7 +85,8 @@ impl Attempt<'_> {
             Ok(text) => serde_json::from_slice(&long_numbers::wrap(text.as_bytes()))
                 .unwrap_or(Value::String(text)),
             Err(error) if self.workflow.reads_reply_of(self.step) => {
-                let detail = format!("`{target}` took the call, but its reply is {error}");
+                let detail =
+                    format!("`{target}` took the call, but its reply cannot be read: {error}");
                 let hint = "have the server send UTF-8, or state its charset in content-type";
                 return Err(Fault::new("reply_unreadable", detail, hint).into());
             }

@@ -12,9 +12,9 @@ use crate::draft::DraftError;
 use crate::task::Fault;
 
 /// A fault, and the step that has it; no name if the inputs have.
-struct Refusal(String, Fault);
+struct StepFault(String, Fault);
 
-impl From<RunError> for Refusal {
+impl From<RunError> for StepFault {
     fn from(error: RunError) -> Self {
         let fault = Fault {
             hint: error.hint().to_owned(),
@@ -26,8 +26,8 @@ impl From<RunError> for Refusal {
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(Refusal(step, mut fault): Refusal) -> Self {
+impl From<StepFault> for Problem {
+    fn from(StepFault(step, mut fault): StepFault) -> Self {
         if step.is_empty() {
             return Self::from(fault).param("inputs");
         }
@@ -45,7 +45,7 @@ pub(crate) async fn check(
     let outbound = state.outbound.clone();
     let lacks_model = inputs.is_some() && !state.settings.model.is_named();
     let mut check_step = move |step: &StepSource, kind, resolved| {
-        let refusal = |fault| Refusal(step.name.clone(), fault);
+        let refusal = |fault| StepFault(step.name.clone(), fault);
         if lacks_model && matches!(kind, StepType::Task | StepType::DocumentGeneration) {
             return Err(refusal(
                 DraftError::Process(ProcessError::ModelUnnamed).into(),
@@ -56,5 +56,11 @@ pub(crate) async fn check(
     };
     // Callers write the expressions, so a forecast may take seconds.
     let ended = spawn_blocking(move || workflow.forecast(inputs.as_ref(), &mut check_step)).await;
-    Ok(ended.map_err(|_panicked| Problem::internal("workflow_failed"))??)
+    Ok(ended.map_err(|_panicked| {
+        Fault::new(
+            "task_broke_off",
+            "the workflow could not be checked",
+            "report this with the workflow",
+        )
+    })??)
 }

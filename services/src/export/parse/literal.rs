@@ -108,6 +108,8 @@ impl Paragraph {
         let limits = after("> ")
             .chain(after("< "))
             .filter(|it| begins_with_limit(it));
+        let is_quotation = after(">").any(|it| it.trim_matches(['>', ' ']).is_empty())
+            && !after(">").next().is_some_and(begins_with_limit);
         let pieces = Vec::from_iter(text.split('*'));
         let around_asterisks = pieces.iter().zip(pieces.iter().skip(1));
         let products = around_asterisks.filter(|(before, after)| is_between_numbers(before, after));
@@ -115,7 +117,7 @@ impl Paragraph {
             end: start + text.len(),
             is_sum: has_operator && !has_plus_bullets || follows_figure && are_bare,
             has_plus_bullets,
-            has_limits: limits.count() > 1,
+            has_limits: limits.count() > 1 && !is_quotation,
             has_products: products.count() > 1,
             ..Self::default()
         }

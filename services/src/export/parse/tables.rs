@@ -171,7 +171,10 @@ fn is_long_delimiter(line: &Line<'_>) -> bool {
 /// Whether a line is a heading, an item or a quoted row, although it has a `|`.
 fn begins_block(line: &str) -> bool {
     let (mark, _) = line.split_once(' ').unwrap_or_default();
-    matches!(mark, "-" | "*" | "#" | "##" | "###" | "####") || line.starts_with("> |")
+    let is_number = mark
+        .strip_suffix(['.', ')'])
+        .is_some_and(|it| it.parse::<u32>().is_ok());
+    is_number || matches!(mark, "-" | "*" | "#" | "##" | "###" | "####") || line.starts_with("> |")
 }
 
 /// The cells of a row, which has them between the pipes that are not escaped.

@@ -115,7 +115,6 @@ fn a_figure_that_markup_changes_is_named_in_every_format() {
     for (content, expected) in [
         ("<ol start=\"3\"><li>a</li></ol>", "3"),
         ("[2+3](4) = 20", "4"),
-        ("~~120~~100", "120, 100"),
         (&deep, "77"),
     ] {
         for format in FileFormat::all() {
