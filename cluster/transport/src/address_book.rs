@@ -9,7 +9,7 @@ pub trait AddressBook: Send + Sync + 'static {
     /// The addresses of a node's transport, the most likely first. Empty if none is known.
     fn addresses(&self, node: NodeId) -> Vec<SocketAddr>;
 
-    /// Reports that a dial found the node at none of its addresses.
+    /// Reports that the node may be at none of its addresses.
     fn report_unreachable(&self, _node: NodeId) {}
 }
 

@@ -49,6 +49,8 @@ struct Slot {
     backoff: Backoff,
     /// The address of the last connection, which is tried first.
     last_address: Option<SocketAddr>,
+    /// The address from which the peer last dialled this node.
+    source: Option<SocketAddr>,
 }
 
 #[derive(Default)]
@@ -83,6 +85,7 @@ impl Peer {
                 link: Link::Idle,
                 backoff: Backoff::new(limits.backoff_min, limits.backoff_max),
                 last_address: None,
+                source: None,
             }),
         }
     }
@@ -90,6 +93,15 @@ impl Peer {
     /// Records that something was received from the peer.
     pub(super) fn last_received(&self, now: Now) {
         self.last_received.fetch_max(now.0, Ordering::Relaxed);
+    }
+
+    /// Records where the peer has dialled from. If it used to be reached where it dialled from, it has moved there.
+    pub(super) fn dialled_from(&self, source: SocketAddr) {
+        let mut slot = self.slot.lock();
+        let before = slot.source.replace(source);
+        if before.is_some() && before == slot.last_address {
+            slot.last_address = Some(source);
+        }
     }
 
     pub(super) fn state(&self, now: Now) -> PeerState {
@@ -180,8 +192,9 @@ impl Peer {
         let shared = Arc::clone(shared);
         let sender = posts.clone();
         let last_address = slot.last_address;
+        let source = slot.source;
         shared.runtime.clone().spawn(async move {
-            let dialled = dial(&shared, peer.node, last_address).await;
+            let dialled = dial(&shared, peer.node, last_address, source).await;
             peer.dialled(&shared, dialled, sender, queue);
             drop(done);
         });
@@ -336,9 +349,18 @@ async fn dial(
     shared: &Arc<Shared>,
     node: NodeId,
     last_address: Option<SocketAddr>,
+    source: Option<SocketAddr>,
 ) -> Result<(Connection, Hello), String> {
     let mut addresses = shared.book.addresses(node);
-    // Try the last working address first, if the address book still lists it.
+    // A restarted container has a new address, while DNS caches keep the old one for half a minute. Another port means a proxy.
+    if let Some(source) = source
+        && addresses.iter().any(|it| it.port() == source.port())
+        && !addresses.contains(&source)
+    {
+        addresses.push(source);
+        shared.book.report_unreachable(node);
+    }
+    // Try the last working address first, if it is still among them.
     if let Some(at) = addresses
         .iter()
         .position(|address| Some(*address) == last_address)

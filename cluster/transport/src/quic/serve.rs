@@ -170,6 +170,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
 async fn serve(shared: Arc<Shared>, connection: Connection, node: NodeId) {
     let peer = shared.peer(node);
     peer.last_received(shared.clock.now());
+    peer.dialled_from(connection.remote_address());
     peer.inbound.fetch_add(1, Ordering::Relaxed);
     shared.inbound.enter(node, &connection);
     shared.meters.connections_in.increment(1.0);

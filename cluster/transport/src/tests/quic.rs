@@ -297,6 +297,27 @@ async fn restarted_peer_is_reconnected() {
 }
 
 #[tokio::test]
+async fn moved_peer_is_reached_while_its_name_has_the_old_address() {
+    let ca = Ca::new("blue");
+    let limits = QuicLimits::default();
+    let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
+    one.add_peer(&two);
+    one.is_served_by(&two).await;
+    let elsewhere = ([127, 0, 0, 2], two.address().port()).into();
+    two.transport.close(two.deadline()).await;
+
+    let moved = Node::start_at(&ca, 2, limits, elsewhere);
+    moved.add_peer(&one);
+    moved.is_served_by(&one).await;
+    let again = async {
+        while one.call(moved.id, Instruction::Echo, "").await.is_err() {
+            tokio::time::sleep(limits.backoff_min).await;
+        }
+    };
+    timeout(WAIT, again).await.unwrap();
+}
+
+#[tokio::test]
 async fn dial_from_a_new_incarnation_closes_the_connection_to_the_old_one() {
     let ca = Ca::new("blue");
     // Silence alone would not be noticed in the time of this test.
