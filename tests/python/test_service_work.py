@@ -235,9 +235,10 @@ def test_each_run_passes_whole_texts_and_names_what_it_lacked(services, model):
     path = workflow(services, writing("draft", "To {{ customer }}", next_steps=["copy"]), writing("copy", "{{ steps.draft.output.text }}"))
     contract = "A clause. " * 2000 + "The last one."
     model.play(stream({"content": contract}))
-    first = services.json(f"{path}/execute", {"inputs": {"custmer": "Ana"}})
-    assert "`custmer`" in first["warnings"][0]
-    assert "`customer`" in services.ended(f"{path}/status")["warnings"][1]
+    assert "`customer` has no value" in services.send(f"{path}/execute", {"inputs": {"custmer": "Ana"}}).json()["detail"]
+    first = services.json(f"{path}/execute", {"inputs": {"customer": "Eva", "source": "form"}})
+    assert "`source`" in first["warnings"][0]
+    assert services.ended(f"{path}/status")["status"] == "completed"
     assert contract in json.loads(model.bodies[-1])["messages"][-1]["content"]
 
     model.play(stream({"content": contract * 4}))

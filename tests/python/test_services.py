@@ -72,7 +72,8 @@ def test_a_cut_text_is_marked_and_has_no_score(services, model):
     status = services.document({"query": "Please write a plan for the new shop. Keep it short."})
     assert status["result"]["title"] == "Plan for the new shop"
     download = services.send(status["download_url"] + "?format=pdf")
-    for result in (written, status, services.campaign(), {"warnings": download.warnings}):
+    assert "text_unfinished" in services.campaign()["error"]["detail"]
+    for result in (written, status, {"warnings": download.warnings}):
         assert ["unfinished" in warning for warning in result["warnings"]] == [True]
     assert min(request["max_tokens"] for request in requests(model)) > 1500
 

@@ -482,7 +482,15 @@ async fn an_export_warns_of_its_losses_before_and_after() {
     let (_, queued) = post(&fixture, "export_ia", "/export", &order).await;
     let path = format!("/export/{}/status", text(&queued, "task_id"));
     let done = poll_until(&fixture, "export_ia", &path, has_ended).await;
-    assert_eq!(done["warnings"], scores["warnings"], "{done}");
+    assert_eq!(done["error"]["code"], "pdf_characters_missing", "{done}");
+
+    let order = json!({"content": content, "format": "docx", "quality_level": "basic"});
+    let (_, scores) = post(&fixture, "export_ia", "/validate", &order).await;
+    let (_, queued) = post(&fixture, "export_ia", "/export", &order).await;
+    let path = format!("/export/{}/status", text(&queued, "task_id"));
+    let done = poll_until(&fixture, "export_ia", &path, has_ended).await;
+    assert!(done["warnings"].to_string().contains("Pictures"), "{done}");
+    assert_eq!(done["warnings"], scores["warnings"]);
 
     let order = json!({"content": content, "output_format": "html"});
     let page = send(|| {
