@@ -121,16 +121,6 @@ impl TestCluster {
         Ok(at)
     }
 
-    /// The earlier name of [`Self::prepare`], which creates the next node's files.
-    ///
-    /// # Errors
-    /// As that method.
-    #[doc(hidden)]
-    #[deprecated = "use `prepare`"]
-    pub fn place(&mut self) -> Result<usize> {
-        self.prepare()
-    }
-
     /// Adds a node and waits until it is ready. It receives its slots afterwards.
     ///
     /// # Errors

@@ -10,10 +10,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Result, bail};
 
-#[doc(hidden)]
-#[deprecated = "use `NodeEndpoint`"]
-pub use self::NodeEndpoint as Seat;
-
 /// The port of a test node's main HTTP listener.
 pub const HTTP_PORT: u16 = 7800;
 /// The port of a test node's admin listener.
@@ -67,13 +63,6 @@ impl NodeEndpoint {
     #[must_use]
     pub fn address(&self, port: u16) -> SocketAddr {
         (self.address, port).into()
-    }
-
-    /// The earlier name of [`Self::address`].
-    #[doc(hidden)]
-    #[deprecated = "use `address`"]
-    pub fn door(&self, port: u16) -> SocketAddr {
-        self.address(port)
     }
 
     /// A command that runs `program` at this endpoint, through its launcher prefix.

@@ -10,10 +10,6 @@ use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 use thiserror::Error;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{HttpClient as Door, HttpResponse as Answer};
-
 /// The maximum size of a response.
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 
@@ -118,16 +114,6 @@ impl HttpClient {
             );
         }
         Ok(parsed)
-    }
-
-    /// The earlier name of [`Self::call_json`].
-    ///
-    /// # Errors
-    /// As [`Self::call_json`].
-    #[doc(hidden)]
-    #[deprecated = "use `call_json`"]
-    pub fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
-        self.call_json(method, path, body)
     }
 
     fn head(&self, method: &str, path: &str, headers: &[(&str, &str)], length: usize) -> String {

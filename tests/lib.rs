@@ -26,13 +26,6 @@ use anyhow::{Context, Result, bail};
 
 use self::launch::{LOG, Launched};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    CommandOutput as Said, endpoint as seat, external_program as peer,
-    report_skipped as say_skipped,
-};
-
 /// How long a node may take from its start until it announces itself.
 pub const READY_WITHIN: Duration = Duration::from_secs(300);
 /// How long a node may take to exit after SIGTERM.

@@ -18,10 +18,6 @@ use crate::http::HttpClient;
 use crate::launch::{LOG, Launched, log_end};
 use crate::{STOPPED_WITHIN, binary};
 
-#[doc(hidden)]
-#[deprecated = "use `REQUEST_TIMEOUT`"]
-pub use self::REQUEST_TIMEOUT as ANSWER_WITHIN;
-
 /// The service token of every test node.
 pub const TOKEN: &str = "chaos-service-token-0001";
 /// The admin token of every test node.
@@ -96,13 +92,6 @@ impl Process {
     #[must_use]
     pub fn endpoint(&self) -> &NodeEndpoint {
         &self.endpoint
-    }
-
-    /// The earlier name of [`Self::endpoint`].
-    #[doc(hidden)]
-    #[deprecated = "use `endpoint`"]
-    pub fn seat(&self) -> &NodeEndpoint {
-        self.endpoint()
     }
 
     /// The folder of the node process's files.

@@ -4,7 +4,6 @@
 //! the node, so that took more than half of the gateway's build time. An explicit implementation ends the search at the handle.
 
 /// Implements `Send` and `Sync` for a struct. Fails to compile unless all its fields are listed and have both traits.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! impl_send_sync {
     ($name:ident: $($field:ident),+) => {

@@ -50,7 +50,6 @@ impl Domain {
     }
 
     /// Returns this domain for a late save, which must not change a block that its engine may have loaded from this node.
-    #[doc(hidden)]
     #[must_use]
     pub const fn for_late_save(self) -> Self {
         Self {

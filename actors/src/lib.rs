@@ -84,17 +84,4 @@ pub use ultrakv_disk::{
 pub use ultrakv_wire::{BootId, DomainTag, Entropy, EntropyError, hex_id};
 pub use watcher::BlockWatcher;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    ExtensionContext as GuestWorld, ExtensionFactory as GuestFactory,
-    ExtensionMessage as GuestMessage, ExtensionPermit as GuestPermit, ExtensionPort as GuestPort,
-    PrefetchLocation as Whereabouts, ProgressTimeout as Patience,
-    ProgressTimeoutError as OutOfPatience, ShardExtension as ShardGuest,
-};
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::handle::{LossReason, LostCache, LostStore};
-}
+pub use self::handle::{LossReason, LostCache, LostStore};

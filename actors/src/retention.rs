@@ -17,7 +17,6 @@ pub(crate) use self::table::{Account, Block};
 
 /// A prompt that a client asks the cache to retain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RetainedPrompt {
     /// The id under which operators see the prompt. All its chains have the same.
     pub id: u64,
@@ -33,7 +32,6 @@ pub struct RetainedPrompt {
 
 /// A retained chain on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RetainedChain {
     /// The prompt that the chain belongs to.
     pub prompt: RetainedPrompt,
@@ -45,7 +43,6 @@ pub struct RetainedChain {
 
 /// How much of a chain is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RetainedPrefix {
     /// The number of leading blocks.
     pub blocks: usize,
@@ -75,7 +72,6 @@ impl RetainedPrefix {
 
 /// Why blocks are not retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 pub enum RetainError {
     /// The service's quota is used up.
     #[error("the service retains as many bytes as its quota allows")]

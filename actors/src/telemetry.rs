@@ -3,10 +3,6 @@
 //! A handle is looked up once, and each update is then one atomic operation. Metrics never influence decisions: a node without a
 //! recorder behaves the same.
 
-#[doc(hidden)]
-#[deprecated = "use `REPLICATION_MESSAGES_DROPPED`"]
-pub use self::REPLICATION_MESSAGES_DROPPED as NOTES_LOST;
-
 /// Counter: block lookups that hit. Labels: `shard`.
 pub const BLOCK_HITS: &str = "ultrakv_block_hits_total";
 /// Counter: block lookups that missed. Labels: `shard`.

@@ -207,7 +207,6 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 
 /// Why bytes are not a valid block header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum HeaderError {
     /// The input does not have the fixed length of a header.
     #[error("a block header has {HEADER_BYTES} bytes, not {bytes}")]

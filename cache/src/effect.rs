@@ -78,7 +78,6 @@ pub enum PinOutcome {
 
 /// Why a block was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum PutRefusal {
     /// The block would not fit even into an empty shard.
     #[error("the block is larger than the whole budget")]

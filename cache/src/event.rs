@@ -6,10 +6,6 @@ use crate::key::BlockKey;
 use crate::policy::PolicyKind;
 use crate::quota::{DomainLocation, Quota};
 
-#[doc(hidden)]
-#[deprecated = "use `ContractId`"]
-pub use self::ContractId as Leeway;
-
 /// The time to live of a block that never expires, and that no policy declines. Unlike a pin, it does not delay the block's eviction.
 pub const TTL_ADMITTED: u64 = u64::MAX - 1;
 

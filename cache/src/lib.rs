@@ -143,18 +143,6 @@ pub use time::Now;
 pub use tips::{Tip, Tips};
 pub use user::{SALT_BYTES_MAX, UserId, UserKeys, UserMark};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    BlockInfo as Facts, BlockStatus as Standing, ClassStats as ClassFigures, ContractId as Leeway,
-    DomainLocation as DomainPlace, IncomingBlock as Newcomer, PolicyDescriptor as Recipe,
-    PolicyStats as Figures,
-};
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::sample::Sample;
-    pub use super::shard::chunks::CHUNK_BYTES;
-    pub use super::shard::holds::{Hold, Holder};
-}
+pub use self::sample::Sample;
+pub use self::shard::chunks::CHUNK_BYTES;
+pub use self::shard::holds::{Hold, Holder};

@@ -4,10 +4,6 @@
     reason = "the processor's own instruction is reached through a raw pointer only"
 )]
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{prefetch as ask, prefetch_all as ask_all};
-
 /// Prefetches the cache line in which `value` begins. It affects only timing.
 ///
 /// A load would do the same, but the processor cannot pass a lock until earlier loads have completed.

@@ -34,7 +34,6 @@ const FORGET: f64 = 0.25;
 
 /// How near a node is to the writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Affinity {
     /// The node is on another machine than the writer, so the blocks would cross the network.
     #[default]
@@ -47,7 +46,6 @@ pub enum Affinity {
 
 /// A node that could take the new blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Candidate {
     /// The node's turnover: the bytes offered to it so far, divided by its capacity.
     pub turnover: f64,

@@ -59,14 +59,6 @@ pub use registry::{PolicyDescriptor, PolicyKind, Setup};
 pub use s3_fifo::S3Fifo;
 pub use sieve::Sieve;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    Adaptive as Selector, BlockInfo as Facts, ClassStats as ClassFigures,
-    IncomingBlock as Newcomer, PolicyDescriptor as Recipe, PolicyStats as Figures,
-    victim_excluding as victim_sparing,
-};
-
 /// A block's eviction rank. No soft-pinned block is evicted while a normal one can be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rank {
@@ -128,7 +120,6 @@ impl IncomingBlock<'_> {
 }
 
 /// Consecutive blocks of a chain that an engine has, and the shard lacks.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct AbsentBlocks<'a> {
@@ -156,7 +147,6 @@ pub trait Policy: fmt::Debug + Send {
     fn admit(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo);
 
     /// Adds a new attachment of a block, such as a recurrent state. The default treats it as the next block of the chain.
-    #[doc(hidden)]
     fn admit_attachment(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo) {
         self.admit(forest, id, info);
     }
@@ -177,13 +167,11 @@ pub trait Policy: fmt::Debug + Send {
     fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>);
 
     /// Drops a block that was evicted because an engine holds it. The default forgets it, so that its return does not look like a use.
-    #[doc(hidden)]
     fn evict_held(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         self.forget(forest, id, parent);
     }
 
     /// Updates the history of blocks that only an engine has. The default keeps none.
-    #[doc(hidden)]
     fn remember(&mut self, _absent: &AbsentBlocks<'_>) {}
 
     /// Returns the next block to evict, among leaves that are not suspended. `incoming` is the block that needs the space, if any.
@@ -202,16 +190,12 @@ pub trait Policy: fmt::Debug + Send {
 
     /// Returns a block's expected saving per byte, in any consistent unit, or `None` if the policy has no such estimate. It decides
     /// which blocks are re-encoded to avoid evictions; with `None`, no block is.
-    #[expect(deprecated, reason = "released policies implement the earlier name")]
-    fn expected_value(&self, id: BlockId) -> Option<f64> {
-        self.worth(id)
+    fn expected_value(&self, _id: BlockId) -> Option<f64> {
+        None
     }
 
     /// Updates a block's size and cost after it was re-encoded.
-    #[expect(deprecated, reason = "released policies implement the earlier name")]
-    fn update_info(&mut self, id: BlockId, info: &BlockInfo) {
-        self.revise(id, info);
-    }
+    fn update_info(&mut self, _id: BlockId, _info: &BlockInfo) {}
 
     /// Hints that a client expects to use the block again in about `ms`. The block may still be evicted. The default ignores the
     /// hint; [`Adaptive`] uses it.
@@ -223,7 +207,6 @@ pub trait Policy: fmt::Debug + Send {
     }
 
     /// Whether [`Policy::uses`] has each block's true age.
-    #[doc(hidden)]
     fn tracks_uses(&self) -> bool {
         false
     }
@@ -237,70 +220,15 @@ pub trait Policy: fmt::Debug + Send {
     /// Previews up to `limit` leaves in eviction order, from the first [`explain::PREVIEW_SCAN_MAX`] blocks of the policy's order.
     /// Unlike [`Policy::victim`] it changes no state, so inspection cannot affect eviction. Blocks that only become leaves after
     /// other evictions are not included. The default returns none.
-    #[expect(deprecated, reason = "released policies implement the earlier name")]
-    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
-        self.outlook(forest, limit)
-    }
-
-    /// Returns the policy's statistics. The default is empty.
-    #[expect(deprecated, reason = "released policies implement the earlier name")]
-    fn stats(&self) -> PolicyStats {
-        self.figures()
-    }
-
-    /// The earlier name of [`Policy::expected_value`], which calls it by default.
-    #[doc(hidden)]
-    #[deprecated = "use `expected_value`"]
-    fn worth(&self, _id: BlockId) -> Option<f64> {
-        None
-    }
-
-    /// The earlier name of [`Policy::update_info`], which calls it by default.
-    #[doc(hidden)]
-    #[deprecated = "use `update_info`"]
-    fn revise(&mut self, _id: BlockId, _info: &BlockInfo) {}
-
-    /// The earlier name of [`Policy::next_victims`], which calls it by default.
-    #[doc(hidden)]
-    #[deprecated = "use `next_victims`"]
-    fn outlook(&self, _forest: &Forest, _limit: usize) -> Vec<BlockId> {
+    fn next_victims(&self, _forest: &Forest, _limit: usize) -> Vec<BlockId> {
         Vec::new()
     }
 
-    /// The earlier name of [`Policy::stats`], which calls it by default.
-    #[doc(hidden)]
-    #[deprecated = "use `stats`"]
-    fn figures(&self) -> PolicyStats {
+    /// Returns the policy's statistics. The default is empty.
+    fn stats(&self) -> PolicyStats {
         PolicyStats::default()
     }
 }
-
-/// Lets released programs call a built-in policy by the earlier method names. List only methods that the policy implements,
-/// because the default of a current name calls the earlier one.
-macro_rules! earlier_names {
-    ($($method:ident),+) => { $(super::earlier_names!(@ $method);)+ };
-    (@ expected_value) => {
-        fn worth(&self, id: BlockId) -> Option<f64> {
-            self.expected_value(id)
-        }
-    };
-    (@ update_info) => {
-        fn revise(&mut self, id: BlockId, info: &BlockInfo) {
-            self.update_info(id, info);
-        }
-    };
-    (@ next_victims) => {
-        fn outlook(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
-            self.next_victims(forest, limit)
-        }
-    };
-    (@ stats) => {
-        fn figures(&self) -> PolicyStats {
-            self.stats()
-        }
-    };
-}
-use earlier_names;
 
 /// Iterates over a block and its present ancestors, towards the root.
 pub(crate) fn path(forest: &Forest, id: BlockId) -> impl Iterator<Item = BlockId> {

@@ -55,10 +55,6 @@ use crate::key::{BlockAddress, BlockKey};
 use crate::policy::rng::SplitMix64;
 use crate::time::Now;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{BlockLocation as Held, FetchOutcome as Landing, PrefetchStats as Figures};
-
 /// Maximum pending location queries.
 const QUERIES_MAX: usize = 1_024;
 
@@ -197,13 +193,6 @@ impl Prefetcher {
     /// Returns the prefetch statistics.
     pub const fn stats(&self) -> &PrefetchStats {
         &self.ledger.stats
-    }
-
-    /// The earlier name of [`Self::stats`].
-    #[doc(hidden)]
-    #[deprecated = "use `stats`"]
-    pub const fn figures(&self) -> &PrefetchStats {
-        self.stats()
     }
 
     /// The bytes that all prefetch sources together have in flight.

@@ -5,10 +5,6 @@ use std::collections::BTreeMap;
 use crate::event::ArenaId;
 use crate::policy::{Policy, PolicyKind};
 
-#[doc(hidden)]
-#[deprecated = "use `DomainLocation`"]
-pub use self::DomainLocation as DomainPlace;
-
 /// A domain's limits in one shard. Blocks (in whole pages) and entries (as charged) count together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {

@@ -62,10 +62,6 @@ pub use ranking::RankedBlock;
 pub use restart::SavedBlock;
 pub use status::BlockStatus;
 
-#[doc(hidden)]
-#[deprecated = "use `BlockStatus`"]
-pub use self::BlockStatus as Standing;
-
 /// Maximum blocks of a shard. Ghosts can double the vertices, whose ids have 31 bits.
 pub const BLOCKS_MAX: u32 = 1 << 30;
 

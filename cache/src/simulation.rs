@@ -20,7 +20,6 @@ pub struct Simulation {
 
 /// Why a [`Simulation`] did not store a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NotStored {
     /// The policy prefers its victim.
     Declined,

@@ -164,14 +164,6 @@ impl<C: Clone> Consensus<C> {
         self.leader
     }
 
-    /// The highest log index known to be committed.
-    #[must_use]
-    #[doc(hidden)]
-    #[deprecated = "nothing in UltraKV uses it"]
-    pub const fn commit_index(&self) -> u64 {
-        self.commit
-    }
-
     /// The highest log index that has been applied.
     #[must_use]
     pub const fn applied_index(&self) -> u64 {

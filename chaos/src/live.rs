@@ -24,7 +24,3 @@ pub mod testbed;
 pub mod tools;
 
 pub use ultrakv_tests::{http, process};
-
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{inject as blow, testbed as stage};

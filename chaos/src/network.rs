@@ -8,10 +8,6 @@ use crate::rng::Rng;
 
 pub use ultrakv_checker::history::Us;
 
-#[doc(hidden)]
-#[deprecated = "use `NodeIndex`"]
-pub use self::NodeIndex as Place;
-
 /// The index of a simulated node or client.
 pub type NodeIndex = u8;
 

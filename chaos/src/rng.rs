@@ -48,13 +48,6 @@ impl Rng {
         self.below(u64::from(PPM)) < u64::from(ppm)
     }
 
-    /// The earlier name of [`Self::bernoulli_ppm`].
-    #[doc(hidden)]
-    #[deprecated = "use `bernoulli_ppm`"]
-    pub fn chance_ppm(&mut self, ppm: u32) -> bool {
-        self.bernoulli_ppm(ppm)
-    }
-
     /// Picks one of `choices` at random.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> Option<&'a T> {
         let at = self.below(to_u64(choices.len()));

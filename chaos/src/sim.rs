@@ -11,7 +11,6 @@ mod client;
 mod clock;
 pub mod copies;
 mod coverage;
-#[doc(hidden)]
 pub mod deletions;
 mod disk;
 mod messages;
@@ -45,10 +44,6 @@ use scheduler::{FaultRates, FaultScheduler};
 use trace::Trace;
 use ultrakv_base::DebugUnwrap as _;
 use world::World;
-
-#[doc(hidden)]
-#[deprecated = "use `CoverageEvent`"]
-pub use self::CoverageEvent as Seen;
 
 /// The number of spare machines that can join later.
 const SPARES: u8 = 3;

@@ -74,7 +74,3 @@ pub use router::{BlockParts, BlockRouter};
 pub use serve::BlockService;
 pub(crate) use serve::domain_of;
 pub use shortfall::Shortfall;
-
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{NodeAvailability as Standing, Shortfall as Lacks};

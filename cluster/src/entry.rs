@@ -29,16 +29,3 @@ pub use ultrakv_cluster_protocol::replica::{
     Record, Refusal, Replica, Request, Seq, SlotResponse, SlotTarget, Step, Store, Stored, Tenure,
     Timing, Urgency, Value, Version, World, next_action,
 };
-
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    LiveMembers as Roll, PeerCapacities as Rooms, PlanAction as Wanted, ProposalReason as Why,
-    SlotResponse as Answer, SlotState as SlotWord, SlotTarget as Wish, TenureCheck as Tenured,
-    Urgency as Haste, next_action as wanted,
-};
-
-#[cfg(feature = "sabotage")]
-#[doc(hidden)]
-#[deprecated = "use `InjectedFaults`"]
-pub use self::InjectedFaults as Sabotage;

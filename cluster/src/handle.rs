@@ -505,7 +505,6 @@ impl ClusterHandle {
     }
 
     /// Seals the memory folder, if there is one, and returns `false` if that fails. Requests for blocks fail from then on.
-    #[doc(hidden)]
     pub async fn seal_memory(&self, deadline: Deadline) -> bool {
         self.inner.stores.seal_memory(deadline).await
     }

@@ -71,10 +71,3 @@ pub use rate::{Allowance, ClientKey, crowd};
 pub use start::plan::{ClusterPlan, MemberPlan};
 pub use start::{ClusterStartError, block_reports, block_reports_with_gpus};
 pub use throttle::Throttle;
-
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    NodeReportResult as NodeAnswer, TokenStatus as TokenStanding, rebalance as steward,
-    transport as lane,
-};

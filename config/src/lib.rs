@@ -56,10 +56,3 @@ pub use shown_url::ShownUrl;
 pub use source::{FlagValue, Sources};
 pub use suggest::closest;
 pub use value::{Rate, RateError};
-
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    CodecLevel as Rung, ListenerSettings as DoorSettings, LocalizedText as Words,
-    ServiceListenerSettings as ServiceDoorSettings,
-};

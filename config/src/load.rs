@@ -32,7 +32,6 @@ pub fn load_within(
 }
 
 /// The settings that result from the valid values alone. They are unchecked, and serve only to log why [`load`] failed.
-#[doc(hidden)]
 #[must_use]
 pub fn load_unchecked(sources: &Sources) -> Settings {
     settle(&mut collect(sources, None)).settings

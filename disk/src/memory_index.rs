@@ -25,7 +25,6 @@ const ROW_POSITION: Position = Position { segment: 0, row: 0 };
 
 /// Why an index cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum IndexError {
     /// It is cut short, or fails a checksum.
     #[error("the index is damaged")]

@@ -19,7 +19,6 @@ type Items = BTreeSet<[u8; 8]>;
 
 /// The blocks that a deletion covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Deletion {
     /// Those with these keys.
     Blocks(BTreeSet<BlockKey>),
@@ -28,10 +27,8 @@ pub enum Deletion {
     /// Every block.
     All,
     /// Those whose keys begin with these bytes, with their domain if that is known.
-    #[doc(hidden)]
     Prefixes(Option<DomainTag>, Items),
     /// Those of a domain.
-    #[doc(hidden)]
     Domain(DomainTag),
 }
 
@@ -43,7 +40,6 @@ impl Deletion {
     }
 
     /// As [`Self::of`], with the blocks' domain if that is known.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_domain(domain: Option<DomainTag>, keys: &[BlockKey]) -> Self {
         Self::Prefixes(domain, keys.iter().map(key_prefix).collect())
@@ -62,7 +58,6 @@ impl Deletion {
     }
 
     /// Whether the block with this key and domain is deleted.
-    #[doc(hidden)]
     #[must_use]
     pub fn covers_in(&self, key: &BlockKey, domain: Option<DomainTag>) -> bool {
         match self {

@@ -53,7 +53,6 @@ pub trait Observer: Debug + Send + Sync {
 /// The disk tier's operating state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Status {
     /// The disk tier's index is being read; no block is visible yet.
     #[default]
@@ -66,7 +65,6 @@ pub enum Status {
 
 /// The disk tier's statistics. Counters start at zero with the process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Report {
     /// The disk tier's operating state.
     pub status: Status,

@@ -25,7 +25,6 @@ use crate::store::{Report, Status, Store, Trust};
 
 /// How a tier uses its block folders.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct TierPlan {
     /// The budget of all folders together. They share it in proportion to their available space.
     pub bytes_max: u64,

@@ -29,10 +29,6 @@ pub use gateway::{Gateway, GatewayParts, ReservedListeners, StartError, hold, op
 pub use problem::Problem;
 pub use state::AppState;
 
-#[doc(hidden)]
-#[deprecated = "use `ReservedListeners`"]
-pub use self::ReservedListeners as HeldDoors;
-
 pub mod backend {
     //! Model backends: the embedded engine, and external servers.
 

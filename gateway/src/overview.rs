@@ -15,7 +15,6 @@ use crate::history::History;
 /// The overview of the whole cluster, as gathered by one node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Overview {
     /// The cluster's name; none for a standalone node.
     pub cluster: Option<String>,
@@ -42,7 +41,6 @@ pub struct Overview {
 /// One node's row in the cluster overview.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NodeOverview {
     /// The node's id.
     pub node_id: String,
@@ -65,7 +63,6 @@ pub struct NodeOverview {
 /// The statistics that a node reports about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NodeStats {
     /// The id of this run of the node. It changes when the node restarts, which also resets the counters.
     pub boot_id: String,
@@ -107,7 +104,6 @@ pub type Histogram = BTreeMap<u64, u64>;
 /// Counts since a node started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Counters {
     /// Inference requests with a response or prefix hit.
     pub request_hits: u64,
@@ -140,7 +136,6 @@ pub struct Counters {
 /// The usage of one tier.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct TierUsage {
     /// The storage tier's name: `gpu`, `host` or `disk`.
     pub name: String,
@@ -155,7 +150,6 @@ pub struct TierUsage {
 /// The cache usage of one GPU.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct GpuUsage {
     /// The GPU's number on its node, and its product name.
     pub name: String,
@@ -172,7 +166,6 @@ pub struct GpuUsage {
 /// The host memory usage of a service, or of a share group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ServiceUsage {
     /// The name of the service, or the names of a share group's services.
     pub name: String,
@@ -187,7 +180,6 @@ pub struct ServiceUsage {
 /// What a business service has done since its nodes started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ServiceActivity {
     /// The service's name.
     pub name: String,
@@ -206,7 +198,6 @@ pub struct ServiceActivity {
 /// The number of a service's tasks in each state.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct TaskCounts {
     /// Queued, running or paused tasks.
     pub open: usize,
@@ -219,7 +210,6 @@ pub struct TaskCounts {
 /// One result of the diagnosis.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Finding {
     /// The finding's stable code.
     pub code: String,

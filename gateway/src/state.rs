@@ -15,7 +15,7 @@ use ultrakv_gateway_core::outbound::Outbound;
 use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::StatsSources;
 use ultrakv_gateway_kv::Fallbacks;
-use ultrakv_gateway_kv::internal::RefusedCommands;
+use ultrakv_gateway_kv::RefusedCommands;
 use ultrakv_model::Engine;
 
 use crate::backup::operation::Backups;

@@ -19,7 +19,7 @@ use rustix::mm::{Advice, madvise};
 use thiserror::Error;
 use ultrakv_base::{to_u64, to_usize};
 
-use crate::internal::Fallback;
+use crate::Fallback;
 use crate::rectangle::{Direction, Rectangle};
 use crate::step::Move;
 use crate::{GpuInfo, Unavailable, Uuid};

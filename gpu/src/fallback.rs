@@ -2,7 +2,6 @@
 
 /// A feature that the driver has refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Fallback {
     /// Host memory was not pinned, so its copies are staged.
     Pinning,

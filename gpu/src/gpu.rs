@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use ultrakv_base::to_usize;
 
+use crate::Fallback;
 use crate::NearCores;
 use crate::driver::{Context, Failure};
 use crate::host::{self, Span, Target};
-use crate::internal::Fallback;
 use crate::pinner::Pinner;
 use crate::pool::Taken;
 use crate::step::{self, Step};
@@ -113,19 +113,16 @@ impl Gpu {
     }
 
     /// The features that the GPU does without, each with the reason.
-    #[doc(hidden)]
     pub fn fallbacks(&self) -> Vec<(Fallback, String)> {
         self.shared().fallbacks.lock().clone().into_iter().collect()
     }
 
     /// Says how much of the GPU's free memory its engine has yet to use. Buffers and pins take none of that.
-    #[doc(hidden)]
     pub fn leave_to_engine(&self, bytes: u64) {
         self.shared().engine_bytes.store(bytes, Relaxed);
     }
 
     /// The bytes that have crossed the bus through a staging buffer, because their host memory was not pinned.
-    #[doc(hidden)]
     pub fn staged_bytes(&self) -> u64 {
         self.shared().staged_bytes.load(Relaxed)
     }
@@ -254,7 +251,6 @@ impl Gpu {
     ///
     /// # Errors
     /// [`GpuError::Import`] if the driver cannot do that, or [`GpuError::Lost`].
-    #[doc(hidden)]
     pub async fn export_descriptor(&self, len: u64) -> Result<(Import, OwnedFd), GpuError> {
         self.call(move |gpu, context| match context.export_descriptor(len) {
             Ok((range, descriptor)) => Ok(Ok((Import::new(gpu, range, None), descriptor))),
@@ -286,7 +282,6 @@ impl Gpu {
     ///
     /// # Errors
     /// [`GpuError::Range`] for lengths that the GPU's allocations cannot have, [`GpuError::Import`] or [`GpuError::Lost`].
-    #[doc(hidden)]
     pub async fn import_descriptors(
         &self,
         allocations: Vec<(OwnedFd, u64)>,

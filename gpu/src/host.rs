@@ -25,15 +25,15 @@ use ultrakv_base::to_u64;
 
 use self::ahead::Ahead;
 pub use self::ahead::Pinning;
+use crate::Fallback;
 use crate::Gpu;
 use crate::driver::Context;
-use crate::internal::Fallback;
 use crate::rectangle::Row;
 use crate::step::Copies;
 use crate::worker::Shared;
 
 /// Arenas are pinned in chunks of this size.
-pub const PIN_BYTES: usize = ultrakv_cache::internal::CHUNK_BYTES;
+pub const PIN_BYTES: usize = ultrakv_cache::CHUNK_BYTES;
 /// How long a transfer waits for its memory to be pinned. It is staged after that.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
 

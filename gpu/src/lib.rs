@@ -31,13 +31,5 @@ pub use numa::{NearCores, numa_node};
 pub use pool::{CHUNK_BYTES, PAGE_BYTES};
 pub use step::STEP_BYTES;
 
-#[doc(hidden)]
-#[deprecated = "use `DeviceRanges`"]
-pub use self::DeviceRanges as Place;
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::fallback::Fallback;
-    pub use super::host::Pinning;
-}
+pub use self::fallback::Fallback;
+pub use self::host::Pinning;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
+use crate::Fallback;
 use crate::driver::{Context, Failure};
-use crate::internal::Fallback;
 use crate::pool::Pool;
 use crate::transfer_queue::{Job, TransferQueue};
 use crate::{GpuError, GpuInfo, Unavailable};

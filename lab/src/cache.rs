@@ -12,10 +12,6 @@ use ultrakv_cache::{
 
 use crate::trace::{Request, Trace};
 
-#[doc(hidden)]
-#[deprecated = "use `SavingStats`"]
-pub use self::SavingStats as Saved;
-
 /// What a block is taken to cost and to weigh.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Cost {
@@ -216,12 +212,13 @@ impl Cache {
             children = parent
                 .map_or(0, |(_, id)| node.shard.forest().children(id))
                 .max(children);
-            let mut candidate = Candidate::default();
-            candidate.turnover = share(node.offered);
-            candidate.is_full = node.shard.forest().len() >= node.capacity;
-            candidate.holds_parent = parent.is_some();
-            candidate.head_share = share(to_u64(lacking));
-            candidate
+            Candidate {
+                turnover: share(node.offered),
+                is_full: node.shard.forest().len() >= node.capacity,
+                holds_parent: parent.is_some(),
+                head_share: share(to_u64(lacking)),
+                ..Candidate::default()
+            }
         });
         let mut candidates: Vec<_> = candidates.enumerate().collect();
         for (at, candidate) in &mut candidates {

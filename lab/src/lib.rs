@@ -10,7 +10,6 @@
 //! | [`generate`] | seeded traces: chats, agents, templates, documents, phases, scans |
 //! | [`cache`] | a forest and a policy with a capacity limit, fed one request at a time |
 //! | [`optimum`] | the offline optimum |
-//! | [`prefetch`] | a simulation of prefetching on a small node with peers |
 //! | [`replay`] | every policy at every capacity, and the savings |
 //! | [`command`] | the commands that replay and generate traces |
 //! | [`form`] | output formats: table or JSON |
@@ -25,7 +24,6 @@ mod decoded;
 pub mod form;
 pub mod generate;
 pub mod optimum;
-pub mod prefetch;
 pub mod replay;
 pub mod report;
 pub mod trace;

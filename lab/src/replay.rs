@@ -12,10 +12,6 @@ use crate::core_time::thread_cpu_seconds;
 use crate::optimum;
 use crate::trace::Trace;
 
-#[doc(hidden)]
-#[deprecated = "use `Throughput`"]
-pub use self::Throughput as Pace;
-
 /// The parameters of a replay.
 #[derive(Clone, Debug)]
 pub struct Plan {

@@ -20,10 +20,6 @@ pub use crate::analysis::OutputLanguage;
 pub use catalogue::{AGENTS, AREAS};
 pub use prompt::{AgentError, INPUT_CHARACTERS_MAX, Prompt, prompt, prompt_in};
 
-#[doc(hidden)]
-#[deprecated = "use `OutputLanguage`"]
-pub use self::OutputLanguage as Tongue;
-
 /// A business agent in the catalogue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Agent {

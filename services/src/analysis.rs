@@ -58,10 +58,6 @@ pub(crate) use vocabulary::unaccented;
 pub use wording::{Comparison, Wording};
 pub use work::Work;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{OutputLanguage as Tongue, SIGNATURE_LEN as SIGNATURE_PLACES};
-
 /// The most steps that [`analyze`] or [`quality()`] takes per byte of text: about ten passes, hash table probes, and lookups in six
 /// word lists.
 pub const STEPS_PER_BYTE_MAX: u64 = 64;

@@ -59,10 +59,6 @@ pub use pdf::PAGES_MAX;
 pub use score::{Fault, Scores, blocks, validate};
 pub use stamp::Stamp;
 
-#[doc(hidden)]
-#[deprecated = "use `TextStyle`"]
-pub use self::TextStyle as Look;
-
 /// An output format of running text; [`FileFormat`] adds slides and sheets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -52,9 +52,5 @@ pub use run::{
     RunError, Start, Status,
 };
 
-#[doc(hidden)]
-#[deprecated = "use `BRANCHES_MAX`"]
-pub use self::BRANCHES_MAX as STRANDS_MAX;
-
 #[cfg(test)]
 mod tests;

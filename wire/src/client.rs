@@ -9,13 +9,7 @@ use bytes::{Buf as _, BufMut as _};
 use thiserror::Error;
 use ultrakv_base::to_usize;
 
-use self::gpu_step::GPU_PAGES_VERSION;
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::gpu_step::{GPU_PAGES_VERSION, GpuStep};
-}
+pub use self::gpu_step::{GPU_PAGES_VERSION, GpuStep};
 
 /// The first version of the binary client protocol, which every build supports.
 pub const VERSION: u32 = 1;
@@ -113,7 +107,6 @@ impl Kind {
 
 /// Why a request cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum Malformed {
     /// The frame's head has the wrong magic byte, reserved bytes that are not zero, or a kind that is no request.
     #[error("the frame does not start with a version {VERSION} request header")]
@@ -142,7 +135,6 @@ pub enum Malformed {
     GpuPages,
     /// A step of the registration of GPU pages has an unknown version or number.
     #[error("this node knows steps 1 to 4 of version {GPU_PAGES_VERSION} of GPU pages")]
-    #[doc(hidden)]
     GpuStep,
 }
 
@@ -187,7 +179,6 @@ pub struct Chain<'a> {
 
 /// In version 2, the keys before those of a [`Chain`], which the node has resolved earlier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Prefix {
     /// The node's number for a chain that it resolved earlier and that this request continues; 0 for none.
     pub handle: u64,

@@ -152,13 +152,11 @@ pub trait Memory: Send + Sync + fmt::Debug {
     }
 
     /// The mapping as devices pin it, if they can.
-    #[doc(hidden)]
     fn pins(&self) -> Option<&HostArena> {
         None
     }
 
     /// Whether a page lies on the NUMA node of the thread that first touches it.
-    #[doc(hidden)]
     fn is_placed_by_touch(&self) -> bool {
         false
     }

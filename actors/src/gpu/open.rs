@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 use ultrakv_config::CacheSettings;
-use ultrakv_gpu::internal::Pinning;
+use ultrakv_gpu::Pinning;
 use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
 
 /// What a context and the node's scratch buffers are taken to need. It has not been measured.
@@ -16,7 +16,6 @@ const PINNED_PER_GPU_BYTE: u64 = 512;
 
 /// Why a node does not use one GPU, or any GPU.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct GpuProblem {
     /// The problem's stable, machine-readable code.
     pub code: &'static str,

@@ -1,13 +1,12 @@
 //! Status reports of the GPU tier.
 
 use serde::Serialize;
-use ultrakv_gpu::internal::{Fallback, Pinning};
+use ultrakv_gpu::{Fallback, Pinning};
 
 use super::{GpuProblem, GpuTier};
 
 /// A status report on the GPUs of a node.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct GpuReport {
     /// The GPU tier's health: `absent` without a GPU shard; `unhealthy` if a GPU is lost or failed to start; else `healthy`.
     pub status: &'static str,
@@ -16,19 +15,15 @@ pub struct GpuReport {
     /// The report of each GPU shard.
     pub devices: Vec<GpuShardReport>,
     /// The slower paths that open GPUs use, and why.
-    #[doc(hidden)]
     pub fallbacks: Vec<GpuProblem>,
     /// The host memory that is pinned for GPUs, in bytes.
-    #[doc(hidden)]
     pub pinned_bytes: u64,
     /// The host memory that has yet to be pinned in the background, in bytes.
-    #[doc(hidden)]
     pub unpinned_bytes: u64,
 }
 
 /// A status report on one GPU shard. Its counters run from the node's start.
 #[derive(Clone, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct GpuShardReport {
     /// The GPU's number in this process.
     pub ordinal: u32,
@@ -67,7 +62,6 @@ pub struct GpuShardReport {
     /// The number of allocations that the GPU driver refused for lack of memory.
     pub out_of_memory: u64,
     /// The bytes that the node has copied through a staging buffer, because their host memory was not pinned.
-    #[doc(hidden)]
     pub staged_bytes: u64,
 }
 

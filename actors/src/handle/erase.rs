@@ -79,7 +79,6 @@ impl CacheHandle {
     ///
     /// # Errors
     /// As [`CacheHandle::remove`].
-    #[doc(hidden)]
     pub async fn forget_in(
         &self,
         domain: Option<DomainTag>,
@@ -165,7 +164,6 @@ impl CacheHandle {
     ///
     /// # Errors
     /// As [`CacheHandle::erase_where`].
-    #[doc(hidden)]
     pub async fn forget_deleted(
         &self,
         deletions: Arc<[Deletion]>,
@@ -185,7 +183,6 @@ impl CacheHandle {
     }
 
     /// Ends the retention of the prompts that these deletions cover.
-    #[doc(hidden)]
     pub async fn release_deleted(&self, deletions: Arc<[Deletion]>) {
         self.release_retained(move |key, _, domain, _| {
             deletions.iter().any(|it| it.covers_in(key, Some(domain)))
@@ -238,7 +235,6 @@ impl CacheHandle {
     ///
     /// # Errors
     /// As [`CacheHandle::erase_where`].
-    #[doc(hidden)]
     pub async fn scrub_deleted(&self, deletions: &[Deletion]) -> Result<(), RequestError> {
         for store in Store::all(self) {
             store.scrub(deletions).await?;

@@ -61,7 +61,6 @@ impl CacheHandle {
 
     /// Opens a GPU whose engine is about to size its cache, unless the GPU is in exclusive mode. Returns whether it is open, and the
     /// memory that the node may still take on it. `None` if the node does not use it.
-    #[doc(hidden)]
     pub async fn prepare_gpu(&self, gpu: Uuid) -> Option<Result<(bool, u64), GpuProblem>> {
         let selected = &self.inner.gpus.named(gpu)?.gpu;
         if !selected.is_exclusive

@@ -1,6 +1,6 @@
 //! What engines report about their own caches: their hits, the chains that they hold, and whether a late save is still allowed.
 
-use ultrakv_cache::internal::Hold;
+use ultrakv_cache::Hold;
 use ultrakv_cache::{BlockAddress, BlockKey, Now};
 
 use super::CacheHandle;
@@ -8,7 +8,6 @@ use crate::clock::Deadline;
 use crate::shard::ShardMsg;
 use crate::{Domain, RequestError};
 
-#[doc(hidden)]
 impl CacheHandle {
     /// Counts a use of blocks that an engine had in its own cache, and returns which of them are in any tier. It is no hit of this node,
     /// and promotes nothing.

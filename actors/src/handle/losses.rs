@@ -111,7 +111,6 @@ impl LostCache {
 
 impl CacheHandle {
     /// Logs that a store has lost blocks, and shows it in the metrics and the diagnosis. Repeating a loss only renews its time.
-    #[doc(hidden)]
     pub fn note_lost_cache(&self, store: LostStore, reason: LossReason) {
         let at = UnixMs(self.unix_ms());
         let labels = [("store", store.label()), ("reason", reason.label())];
@@ -133,7 +132,6 @@ impl CacheHandle {
     }
 
     /// The latest losses of this run, the oldest first.
-    #[doc(hidden)]
     #[must_use]
     pub fn lost_caches(&self) -> Vec<LostCache> {
         self.inner.losses.lock().clone()

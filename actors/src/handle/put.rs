@@ -270,27 +270,6 @@ impl CacheHandle {
         });
         admissions.collect()
     }
-
-    /// Registers `prefix` as a chain that a single put will extend: a full cache declines that block if the prefix is evicted meanwhile.
-    ///
-    /// # Errors
-    /// If the shard did not reply.
-    #[doc(hidden)]
-    #[deprecated = "nothing in UltraKV uses it"]
-    pub async fn continue_after(
-        &self,
-        prefix: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<(), RequestError> {
-        if let Some(last) = prefix.last()
-            && self.contains(&[*last], deadline).await? == [true]
-        {
-            let mut tip = Tip::default();
-            tip.push(last.key, Some(()));
-            self.inner.tips.lock().insert(last.key, tip);
-        }
-        Ok(())
-    }
 }
 
 /// A block's position in its chain, held until it is known whether the block is stored.

@@ -12,10 +12,10 @@ use ultrakv_disk::memory_index::{IndexError, IndexReader};
 use super::CacheHandle;
 use super::retain::STEP_BLOCKS;
 use crate::clock::Deadline;
-use crate::internal::{LossReason, LostStore};
 use crate::memory_folder::{NodeState, Phase};
 use crate::shard::{BlockLease, ShardMsg, is_intact};
 use crate::{DomainTag, Encoding, MemoryFolder, RequestError};
+use crate::{LossReason, LostStore};
 
 /// The bytes of an earlier run that one step of the shard clears, in a few milliseconds.
 const CLEAR_STEP_BYTES: u64 = 16 << 20;

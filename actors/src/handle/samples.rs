@@ -1,6 +1,6 @@
 //! The checks of blocks that GPUs load: a sample at once, and a full hash later.
 
-use ultrakv_cache::internal::Sample;
+use ultrakv_cache::Sample;
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey};
 
 use super::CacheHandle;
@@ -8,7 +8,6 @@ use crate::RequestError;
 use crate::clock::Deadline;
 use crate::shard::{ShardMsg, Unhashed, is_intact};
 
-#[doc(hidden)]
 impl CacheHandle {
     /// Returns the samples of the blocks in host memory that have these keys and checksums, and queues them for [`Self::hash_loaded`].
     ///

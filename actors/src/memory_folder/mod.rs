@@ -24,8 +24,8 @@ use ultrakv_cache::{ArenaId, Shard};
 use ultrakv_disk::memory_index::{IndexError, IndexReader, IndexWriter};
 
 use self::files::Files;
+use crate::LossReason;
 use crate::device::{FileAppender, FileMemory, Memory, Region};
-use crate::internal::LossReason;
 use crate::{BlockWatcher, Clock, DomainTag};
 
 /// The bytes that are mapped at a time in the background. The process cannot change its mappings meanwhile.
@@ -33,7 +33,6 @@ const TOUCH_BYTES: u64 = 2 << 20;
 
 /// Why a folder cannot hold a node's memory.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum MemoryFolderError {
     /// It is on another kind of file system.
     #[error("the folder is not on tmpfs or hugetlbfs")]
@@ -192,14 +191,12 @@ impl MemoryFolder {
     }
 
     /// Whether the folder had no files when it was opened.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.inner.is_new
     }
 
     /// Whether a file of blocks was deleted while in use. Its blocks can be read, but will not outlast the process.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.is_in_use() && self.inner.parts.iter().any(|part| part.is_deleted())

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use ultrakv_base::to_u64;
-use ultrakv_cache::internal::CHUNK_BYTES;
+use ultrakv_cache::CHUNK_BYTES;
 use ultrakv_disk::memory_index::{FILE_NAME, IndexError, IndexReader};
 
 use super::files::Files;
 use super::{Inner, MemoryFolder, MemoryFolderError, Phase, Summary};
+use crate::LossReason;
 use crate::device::FileMemory;
-use crate::internal::LossReason;
 use crate::{Gpus, NodePlan};
 
 /// The budget divided by this is set aside for the index, which is enough for blocks of 48 KiB. It grows if the folder has space.

@@ -3,7 +3,7 @@
 use std::io;
 
 use ultrakv_base::to_u64;
-use ultrakv_cache::internal::CHUNK_BYTES;
+use ultrakv_cache::CHUNK_BYTES;
 
 use super::MemoryFolder;
 

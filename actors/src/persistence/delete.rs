@@ -64,7 +64,6 @@ impl Disk {
     }
 
     /// Reads the folders' indexes without making any block visible, and returns whether the main folder's is whole.
-    #[doc(hidden)]
     pub async fn read_indexes(&self) -> bool {
         let disk = self.clone();
         let read = move |folder, _: &Store| disk.store().load(folder, Some(&[]), disk.now());
@@ -76,7 +75,6 @@ impl Disk {
     ///
     /// # Errors
     /// If the search did not finish.
-    #[doc(hidden)]
     pub async fn leave_out(&self, deletions: Arc<[Deletion]>) -> Result<(), RequestError> {
         for deletion in deletions.iter() {
             self.store().begin_deletion(deletion);
@@ -93,7 +91,6 @@ impl Disk {
     ///
     /// # Errors
     /// If one of them could still return.
-    #[doc(hidden)]
     pub async fn erase_forgotten(&self, deletions: &[Deletion]) -> Result<(), RequestError> {
         let erase = |_, store: &Store| store.erase_forgotten();
         let outcome = self.in_each_folder(Deadline::NEVER, Deadline::NEVER, erase);
@@ -114,7 +111,6 @@ impl Disk {
     ///
     /// # Errors
     /// As that function.
-    #[doc(hidden)]
     pub async fn erase_in(
         &self,
         domain: Option<DomainTag>,
@@ -161,14 +157,12 @@ impl Disk {
     }
 
     /// Whether a block folder is absent or failing, and so may have the bytes of deleted blocks.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_folder_behind(&self) -> bool {
         self.store().has_folder_behind()
     }
 
     /// The domains that a folder is to drop, and the folders that were emptied, for deletions that they have missed.
-    #[doc(hidden)]
     #[must_use]
     pub fn folder_losses(&self) -> (BTreeSet<DomainTag>, Vec<&str>) {
         let stores = self.store();
@@ -176,14 +170,12 @@ impl Disk {
     }
 
     /// Returns the bytes that [`Disk::save_cursor`] saved. Does blocking I/O.
-    #[doc(hidden)]
     #[must_use]
     pub fn saved_cursor(&self) -> Option<Vec<u8>> {
         self.store().get(0).saved_cursor()
     }
 
     /// Saves how far the tier has applied its cluster's log of deletions. If that fails, the earlier cursor stays.
-    #[doc(hidden)]
     pub async fn save_cursor(&self, cursor: Vec<u8>) {
         let save = move |main: &Store| main.save_cursor(&cursor);
         let _stalled = self.inner.main.run(Deadline::NEVER, save).await;

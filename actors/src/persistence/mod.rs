@@ -145,12 +145,13 @@ impl Disk {
     ) -> Result<Self, OpenError> {
         // If the folder cannot be used, these values remain and show the tier as not ready.
         meters::publish(&Report::default());
-        let mut plan = TierPlan::default();
-        plan.bytes_max = settings
-            .bytes_max
-            .unwrap_or(memory_bytes.saturating_mul(MEMORY_MULTIPLE));
-        plan.available_percent = settings.bytes_max.is_none().then_some(AVAILABLE_PERCENT);
-        plan.is_striped = settings.stripe;
+        let plan = TierPlan {
+            bytes_max: settings
+                .bytes_max
+                .unwrap_or(memory_bytes.saturating_mul(MEMORY_MULTIPLE)),
+            available_percent: settings.bytes_max.is_none().then_some(AVAILABLE_PERCENT),
+            is_striped: settings.stripe,
+        };
         let stores = open::stores(path, &settings.block_paths, plan)?;
         Ok(Self {
             moves_in_drain: settings.drain,

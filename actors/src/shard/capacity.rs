@@ -10,7 +10,6 @@ const FULL_MARGIN: u16 = 50;
 
 /// The limits on a domain's blocks at one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Capacity {
     /// Bytes of the domain's blocks that fit in memory, by the tightest of the budget and the quota, in bytes, tokens and blocks.
     pub memory_bytes: u64,

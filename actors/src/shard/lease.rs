@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use ultrakv_cache::internal::Sample;
+use ultrakv_cache::Sample;
 use ultrakv_cache::{BlockHeader, BlockKey, Checksum, Extents, LeaseId, Lent, ReservationId};
 
 use super::message::{Commit, Committed, Condition, ShardMsg};
@@ -150,7 +150,6 @@ impl AsRef<[u8]> for HeldPayload {
 
 impl BlockLease {
     /// Samples the block's bytes as they are now.
-    #[doc(hidden)]
     #[must_use]
     pub fn sample(&self) -> Sample {
         Sample::of(self.header.checksum, self.extents.iter().map(AsRef::as_ref))

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use ultrakv_cache::internal::{Hold, Sample};
 use ultrakv_cache::{
     ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Listed,
     Paging, Pin, PinOutcome, PutRefusal, RankedBlock, Recast, ReservationId, ReserveBlock,
     SavedBlock, Shrink,
 };
+use ultrakv_cache::{Hold, Sample};
 
 use super::capacity::Capacity;
 use super::lease::{LentBlock, Reservation};

@@ -1,6 +1,6 @@
 //! The block shard's side of the checks of blocks in memory.
 
-use ultrakv_cache::internal::Sample;
+use ultrakv_cache::Sample;
 use ultrakv_cache::{ArenaId, BlockKey};
 
 use super::lease::LentBlock;

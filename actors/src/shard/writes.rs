@@ -15,7 +15,6 @@ const HASHES_MAX: u16 = 2048;
 
 /// Writes of blocks that were in no tier, since the shard started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WriteCounts {
     /// The number of writes of blocks that were in no tier.
     pub total: u64,

@@ -171,7 +171,6 @@ impl Decoder {
 
 /// Why an encoded payload cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum DecodeError {
     /// The payload is truncated.
     #[error("the encoded payload is truncated")]
@@ -233,7 +232,6 @@ impl DecodeError {
 
 /// Why a payload cannot be encoded again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum RecodeError {
     /// The payload has no valid frame.
     #[error(transparent)]

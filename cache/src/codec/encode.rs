@@ -281,7 +281,6 @@ fn check(codec: Codec, block: &RawBlock<'_>) -> Result<(), EncodeError> {
 
 /// Why a block cannot be encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum EncodeError {
     /// The length of the block's data does not match its layout.
     #[error("the layout requires {wanted} bytes, not {bytes}")]

@@ -311,7 +311,6 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 
 /// Why a frame cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[non_exhaustive]
 pub enum FrameError {
     /// The bytes end before the frame's layer table does.
     #[error("the encoded payload ends inside its header or layer table")]

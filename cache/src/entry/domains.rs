@@ -15,7 +15,6 @@ const COUNTED_DOMAINS_MAX: usize = 64;
 
 /// What a domain has, and has lost, in a shard's counted boxes. [Internal](super::INTERNAL_PREFIX) entries are left out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EntryTotals {
     /// The number of entries.
     pub entries: u64,

@@ -9,7 +9,6 @@ use super::records::EntryId;
 
 /// Entry counts of a domain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EntryCount {
     /// The number of all the domain's entries.
     pub entries: u64,

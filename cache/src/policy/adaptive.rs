@@ -428,8 +428,6 @@ impl Adaptive {
 }
 
 impl Policy for Adaptive {
-    super::earlier_names!(expected_value, update_info, next_victims, stats);
-
     fn begin(&mut self, now: Now) {
         self.now = now;
         self.request = self.request.wrapping_add(1);

@@ -95,8 +95,6 @@ impl Arc {
 }
 
 impl Policy for Arc {
-    super::earlier_names!(next_victims, stats);
-
     fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let hash = hash_of(forest.key(id));
         self.adapt_on_ghost_hit(hash);

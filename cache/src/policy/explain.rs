@@ -4,10 +4,6 @@ use std::fmt;
 
 use crate::forest::{BlockId, Forest};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{ClassStats as ClassFigures, PREVIEW_SCAN_MAX as LOOK_MAX, PolicyStats as Figures};
-
 /// Maximum blocks that an eviction preview scans, in eviction order. 4 096 take some tens of microseconds of a shard's time, and
 /// are more than an operator reads.
 pub const PREVIEW_SCAN_MAX: usize = 4_096;

@@ -98,8 +98,6 @@ impl Gdsf {
 }
 
 impl Policy for Gdsf {
-    super::earlier_names!(expected_value, update_info, next_victims, stats);
-
     fn admit(&mut self, _forest: &Forest, id: BlockId, info: &BlockInfo) {
         self.records.grow_to(id.0);
         self.records[id.0] = Record {

@@ -86,8 +86,6 @@ impl Lirs {
 }
 
 impl Policy for Lirs {
-    super::earlier_names!(next_victims, stats);
-
     fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let ghost = self.ghosts.remove(hash_of(forest.key(id)));
         let is_ghost_hit = ghost.is_some_and(|used| self.is_in_stack(used));

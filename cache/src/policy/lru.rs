@@ -222,8 +222,6 @@ impl Lru {
 }
 
 impl Policy for Lru {
-    super::earlier_names!(next_victims, stats);
-
     fn admit(&mut self, _forest: &Forest, id: BlockId, _info: &BlockInfo) {
         self.records.grow_to(id.0);
         self.records[id.0] = Record::default();

@@ -90,8 +90,6 @@ impl Mq {
 }
 
 impl Policy for Mq {
-    super::earlier_names!(next_victims, stats);
-
     fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let uses = self
             .ghosts

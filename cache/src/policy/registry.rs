@@ -84,13 +84,6 @@ impl PolicyKind {
         self.0
     }
 
-    /// The earlier name of [`Self::descriptor`].
-    #[doc(hidden)]
-    #[deprecated = "use `descriptor`"]
-    pub const fn recipe(self) -> &'static PolicyDescriptor {
-        self.descriptor()
-    }
-
     /// Creates an empty instance of the policy.
     pub fn make(self, setup: &Setup) -> Box<dyn Policy> {
         (self.0.make)(setup)

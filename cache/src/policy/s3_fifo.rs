@@ -92,8 +92,6 @@ impl S3Fifo {
 }
 
 impl Policy for S3Fifo {
-    super::earlier_names!(next_victims, stats);
-
     fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let is_known = self.ghosts.remove(hash_of(forest.key(id))).is_some();
         self.queues

@@ -62,8 +62,6 @@ fn walk_from(queues: &Queues, start: Option<BlockId>) -> impl Iterator<Item = Bl
 }
 
 impl Policy for Sieve {
-    super::earlier_names!(next_victims, stats);
-
     fn admit(&mut self, _forest: &Forest, id: BlockId, _info: &BlockInfo) {
         self.queues.admit(id, QUEUE, 0);
     }

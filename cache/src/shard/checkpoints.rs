@@ -26,7 +26,6 @@ pub(super) struct Checkpoints {
 impl Shard {
     /// Records that a turn resumes from a checkpoint at the block `resumed`. `earlier` are attachments of that chain that the turn does
     /// not need. Those that lie after the chain's last fork are replaced.
-    #[doc(hidden)]
     pub fn replace_checkpoints(&mut self, resumed: &BlockKey, earlier: &[BlockKey]) {
         let Some(resumed) = self.find_live(resumed) else {
             return;

@@ -46,21 +46,18 @@ pub(super) struct Chunks {
 
 impl Shard {
     /// The leading bytes of each part that blocks may use, if the pool is pinned or in files.
-    #[doc(hidden)]
     pub fn pinned_part_bytes(&self) -> Option<u64> {
         let bytes = u64::from(self.part_limit()) * u64::from(self.config.page_bytes);
         (self.chunks.is_limited || self.files.is_some()).then_some(bytes)
     }
 
     /// Whether a pool that is pinned or in files has memory beyond its budget.
-    #[doc(hidden)]
     pub fn has_emptying_chunks(&self) -> bool {
         let are_files_longer = self.files.is_some_and(|it| it.pages > self.part_limit());
         are_files_longer || !self.chunks.emptying.is_empty()
     }
 
     /// Whether a step that follows at once may release more: the last one did, or the search for stranded blocks is under way.
-    #[doc(hidden)]
     pub fn is_emptying_chunks(&self) -> bool {
         self.has_emptying_chunks() && (self.chunks.has_released || self.chunks.scan_at > 0)
     }
@@ -175,7 +172,6 @@ impl Shard {
     }
 
     /// Leases a batch of stranded blocks, to be moved with [`crate::Event::Recast`]. Evicts others if the copies would not fit.
-    #[doc(hidden)]
     pub fn lend_stranded(&mut self, effects: &mut Vec<Effect>) -> Vec<(BlockKey, Lent)> {
         let mut batch = Vec::new();
         let mut need = Need::default();

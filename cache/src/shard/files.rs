@@ -20,7 +20,6 @@ impl Shard {
     ///
     /// # Panics
     /// If a block lies beyond the end. None lies beyond [`Self::wanted_file_bytes`].
-    #[doc(hidden)]
     pub fn set_file_bytes(&mut self, bytes: u64, chunk_bytes: u64) {
         let pages = u32::try_from(bytes / u64::from(self.config.page_bytes)).unwrap_or(u32::MAX);
         let files = Files { pages, chunk_bytes };
@@ -32,7 +31,6 @@ impl Shard {
     }
 
     /// The length that each file should have now; `None` unless the pool is in files.
-    #[doc(hidden)]
     pub fn wanted_file_bytes(&self) -> Option<u64> {
         let files = self.files?;
         let in_use = self.in_whole_chunks(self.stranded_end().into());

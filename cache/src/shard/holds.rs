@@ -123,7 +123,6 @@ impl Marks {
 
 impl Shard {
     /// Records how much of a chain an engine holds. Returns the chain's length up to its last present block.
-    #[doc(hidden)]
     pub fn hold_chain(&mut self, hold: &Hold, now: Now) -> usize {
         self.now = self.now.max(now);
         let mut present = 0;

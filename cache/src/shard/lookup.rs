@@ -104,7 +104,6 @@ impl Shard {
     }
 
     /// As [`Self::use_blocks`], for a use that an engine's own cache has served, and that the shard's counters leave out.
-    #[doc(hidden)]
     pub fn touch_blocks(&mut self, keys: &[BlockKey], now: Now) -> Vec<bool> {
         self.now = self.now.max(now);
         let mut found = Vec::with_capacity(keys.len());

@@ -15,7 +15,6 @@ use crate::slab::Slab;
 
 /// A block of [`Shard::chains_by_value`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RankedBlock {
     /// The block's key.
     pub key: BlockKey,

@@ -31,7 +31,6 @@ const SHRINK_SCAN_MAX: u32 = 128;
 
 impl Shard {
     /// Stops shrinking the blocks of one quality contract.
-    #[doc(hidden)]
     pub const fn suspend_contract(&mut self, contract_id: ContractId) {
         self.suspended_contract = contract_id;
     }

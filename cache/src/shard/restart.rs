@@ -17,7 +17,6 @@ const UNKNOWN_RUN: BlockKey = BlockKey::from_bytes([0; 32]);
 
 /// All that a shard needs to take over a block whose payload is in its memory already.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct SavedBlock {
     /// The block's key, place in its chain, arena, pin and time to live.
     pub listed: Listed,

@@ -114,7 +114,6 @@ fn short_key(key: &BlockKey) -> u64 {
         .map_or(0, u64::from_le_bytes)
 }
 
-#[doc(hidden)]
 impl Shard {
     /// Says that a reserved block comes from an engine's own cache, which may have loaded it from here.
     pub fn mark_late_save(&mut self, reservation: ReservationId) {

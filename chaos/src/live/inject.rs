@@ -15,10 +15,6 @@ use super::scenario::{Cut, FaultKind, FaultTarget};
 use super::testbed::Testbed;
 use crate::rng::Rng;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{FaultObserver as Watcher, TargetedFault as Aim};
-
 /// The timeout for the cluster to react to a fault.
 const NOTICED_WITHIN: Duration = Duration::from_secs(90);
 /// The request timeout that is used to check that a paused node does not respond.

@@ -49,13 +49,6 @@ impl Host {
         NodeEndpoint::at(self.address.into(), launcher.map(str::to_owned).to_vec())
     }
 
-    /// The earlier name of [`Self::endpoint`].
-    #[doc(hidden)]
-    #[deprecated = "use `endpoint`"]
-    pub fn seat(&self) -> NodeEndpoint {
-        self.endpoint()
-    }
-
     /// A command that runs `program` on this host. `ip netns exec` replaces itself, so the child's pid is the program's.
     #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {

@@ -11,13 +11,6 @@ use super::load::{Traffic, read_block};
 use super::record::Recorder;
 use crate::history::{Op, Outcome};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    Outage as Silence, ProbeContext as Watch, ProbeRequest as Wish, ProbeSample as Sighting,
-    ProbeSamples as Sightings, SchedulingMonitor as Pulse,
-};
-
 /// The time between a response and the next request.
 const PAUSE: Duration = Duration::from_millis(10);
 /// The interval between two samples of the scheduling delay.

@@ -8,10 +8,6 @@ use super::probe::Outage;
 use super::record::Verdict;
 use super::scenario::LatencyTargets;
 
-#[doc(hidden)]
-#[deprecated = "use `CheckCounts`"]
-pub use self::CheckCounts as Judged;
-
 /// The results of one round of a scenario: one fault, and its effect on clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Round {

@@ -4,10 +4,6 @@ use super::relay::Disorder;
 use super::testbed::EnvironmentSpec;
 use crate::rng::Rng;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{FaultKind as Blow, FaultTarget as Who, LatencyTargets as Promise};
-
 /// The node that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultTarget {

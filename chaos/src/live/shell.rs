@@ -5,10 +5,6 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-#[doc(hidden)]
-#[deprecated = "use `run_with_input`"]
-pub use self::run_with_input as fed;
-
 /// Runs a program to its end and returns its standard output.
 ///
 /// # Errors

@@ -15,10 +15,6 @@ use super::netns::Network;
 use super::relay::{Counts, Disorder, Relay};
 use super::shell::missing;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{EnvironmentSpec as Ground, Testbed as Stage};
-
 /// The size of a small disk; a node's empty store takes a part of it.
 const DISK_BYTES: u64 = 192 << 20;
 

@@ -131,13 +131,6 @@ impl Coverage {
         self.add(event, 1);
     }
 
-    /// The earlier name of [`Self::record`].
-    #[doc(hidden)]
-    #[deprecated = "use `record`"]
-    pub fn note(&mut self, event: CoverageEvent) {
-        self.record(event)
-    }
-
     /// Counts `times` occurrences.
     pub fn add(&mut self, event: CoverageEvent, times: u64) {
         if times > 0 {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ultrakv_actors::BootId;
 use ultrakv_cache::{BlockAddress, BlockKey};
-use ultrakv_cluster::metadata::internal::{
+use ultrakv_cluster::metadata::{
     ABSENCE_MAX_DAYS, Backlog, Cursor, MemberStores, StoreKind, key_prefix, unnamed_salt, user_of,
 };
 use ultrakv_cluster::metadata::{

@@ -13,7 +13,6 @@ const DISK_MULTIPLE: u64 = 10;
 /// The predicted behaviour of the cluster with another capacity.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct CurvePoint {
     /// `host` for memory alone, or `disk` for a disk tier beside the present memory.
     pub tier: String,

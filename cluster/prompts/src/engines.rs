@@ -44,7 +44,6 @@ impl EngineSizes {
 
 impl Prompts {
     /// Tells the observers, in the background, the size of the cache of an engine that saves late.
-    #[doc(hidden)]
     pub fn report_engine(self: &Arc<Self>, engine: u64, bytes: u64) {
         if !self.explains_misses() {
             return;

@@ -11,7 +11,7 @@ use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::EffectiveDomain;
-use ultrakv_cluster_protocol::metadata::internal::DiskState;
+use ultrakv_cluster_protocol::metadata::DiskState;
 use ultrakv_cluster_protocol::metadata::{
     Command, DeletedBlock, ERASURES_SINCE, Erasure, MissedDeletions, View,
 };
@@ -25,7 +25,6 @@ const LOADING_WAIT: Duration = Duration::from_secs(2);
 
 /// Why an erasure is not confirmed.
 #[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum EraseError {
     /// A member runs a release without this kind of erasure.
     #[error("a member runs a release that cannot do this")]
@@ -43,7 +42,6 @@ impl From<ControlError> for EraseError {
 
 /// The result of an erasure.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct ErasureReport {
     /// The cached responses and conversations that were deleted.
     pub entries: usize,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use parking_lot::Mutex;
 use ultrakv_actors::{Deletion, DomainTag};
 use ultrakv_cache::{BlockKey, Now, UserMark};
-use ultrakv_cluster_protocol::metadata::internal::{Backlog, user_of};
+use ultrakv_cluster_protocol::metadata::{Backlog, user_of};
 use ultrakv_cluster_protocol::metadata::{DeletedBlock, Erasure, View};
 
 use crate::Prompts;
@@ -50,7 +50,6 @@ pub struct Erased {
 
 impl Erased {
     /// The blocks that these erasures cover, if there can be any.
-    #[doc(hidden)]
     #[must_use]
     pub fn deletion(view: &View, erasures: &[Erasure]) -> Option<Deletion> {
         let marks = BTreeSet::from_iter(marks_of(view, erasures).map(|(mark, _)| mark));
@@ -58,7 +57,6 @@ impl Erased {
     }
 
     /// Remembers erasures, before their blocks are searched.
-    #[doc(hidden)]
     pub fn remember(&self, backlog: &Backlog, now: Now) {
         let mut recent = self.recent.lock();
         let mut forgotten_at = self.forgotten_at.lock();
@@ -78,7 +76,6 @@ impl Erased {
     }
 
     /// Counts the blocks that were found for erasures that this node remembers.
-    #[doc(hidden)]
     pub fn count_found(&self, view: &View, erasures: &[Erasure], found: &[BlockKey]) {
         if found.is_empty() {
             return;

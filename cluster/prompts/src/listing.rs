@@ -18,7 +18,6 @@ pub(crate) const LISTED_MAX: usize = 2_048;
 /// A retained prompt.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RetainedRow {
     /// The prompt's id, in hexadecimal.
     pub id: String,
@@ -37,7 +36,6 @@ pub struct RetainedRow {
 /// The prompts that the cluster retains.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RetainedList {
     /// The pinned prompts, and then those that are released last.
     pub prompts: Vec<RetainedRow>,

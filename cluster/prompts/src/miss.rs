@@ -17,7 +17,6 @@ const NAME_CHARS_MAX: usize = 128;
 /// Why a token of a prompt was computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum MissReason {
     /// No earlier prompt began this way.
     NeverSeen,
@@ -100,7 +99,6 @@ pub struct Novelty {
 
 /// The tokens of one prompt that were cached, and those that were not.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Miss {
     /// The tokens that could be loaded.
     pub hit_tokens: u64,
@@ -157,7 +155,6 @@ impl Miss {
 /// The tokens of one service and model that were missed for one reason.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MissCount {
     /// The service that sent the prompts.
     pub service: String,

@@ -48,7 +48,6 @@ pub fn extend_hashes(hashes: &mut Vec<u64>, seed: u64, names: &[&[u8]]) {
 
 /// A prompt that was looked up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PromptLookup {
     /// The model's name.
     pub model: String,
@@ -75,7 +74,6 @@ pub struct PromptLookup {
 
 /// What only the engine knows of a prompt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct EngineLookup {
     /// The leading blocks that its own cache has.
     pub local_blocks: usize,
@@ -93,7 +91,6 @@ impl PromptLookup {
 
 /// Consecutive blocks of a prompt that were stored or declined.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PromptStore {
     /// As [`PromptLookup::space`].
     pub space: u64,

@@ -26,7 +26,6 @@ const SAVED_BLOCKS_PER_SECOND: usize = 40_000;
 
 /// One chain of a prompt that is to be retained.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct PromptChain<'a> {
     /// The blocks, from the first on.
     pub blocks: &'a [BlockAddress],

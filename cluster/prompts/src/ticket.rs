@@ -41,7 +41,6 @@ impl Ticket {
 
 /// What is known so far of a request with a ticket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PromptOutcome {
     /// The result of its first lookup.
     pub miss: Option<Miss>,

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{UserId, UserKeys};
-use ultrakv_cluster_protocol::metadata::internal::{self, user_of};
+use ultrakv_cluster_protocol::metadata::{self, user_of};
 use ultrakv_cluster_protocol::metadata::{ERASURES_SINCE, Erasure, TENANTS_SINCE, View};
 
 use crate::Prompts;
 
 /// Ends a salt whose blocks are never written to a disk or a backup. They belong to the user of the salt without it.
-pub const IN_MEMORY_SUFFIX: &str = internal::IN_MEMORY_SUFFIX;
+pub const IN_MEMORY_SUFFIX: &str = metadata::IN_MEMORY_SUFFIX;
 
 /// An index of the erasures that a running member has yet to apply. A request must not read the whole log for them.
 #[derive(Debug, Default)]

@@ -44,12 +44,6 @@ pub use reporter::{Dropped, Reporter};
 pub use snapshot::{Rebuild, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotError};
 use ultrakv_cache::SLOT_COUNT;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    DirectoryIncarnation as Life, INCARNATIONS_MAX as LIVES_MAX, RecordLocation as Place,
-};
-
 /// Bytes charged per listed block: its row at the table's lowest fill (32 × 5 ÷ 2), plus its share of a partition.
 const RECORD_CHARGE_BYTES: u64 = 88;
 /// Bytes charged per overflow holder (a holder that does not fit in its block's row), including its share of the overflow list. A list of

@@ -50,16 +50,11 @@ pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::State;
 pub use view::View;
 
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::deletion_log::{
-        ABSENCE_MAX_DAYS, Backlog, Cursor, DiskState, ErasureCommands, ErasureMark,
-        IN_MEMORY_SUFFIX, KeyPrefix, MemberStores, RevokedTokens, Since, StoreKind, UserErasures,
-        key_prefix, user_of,
-    };
-    pub use super::salts::unnamed_salt;
-}
+pub use self::deletion_log::{
+    ABSENCE_MAX_DAYS, Backlog, Cursor, DiskState, ErasureCommands, ErasureMark, IN_MEMORY_SUFFIX,
+    KeyPrefix, MemberStores, RevokedTokens, Since, StoreKind, UserErasures, key_prefix, user_of,
+};
+pub use self::salts::unnamed_salt;
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
 /// ([`Command::since`]). Versions 4 to 10 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],

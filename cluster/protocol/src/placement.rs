@@ -35,10 +35,6 @@ use ultrakv_wire::NodeId;
 
 use crate::metadata::{COPIES_MAX, MemberState, Members, Slots};
 
-#[doc(hidden)]
-#[deprecated = "use `is_fully_replicated`"]
-pub use self::is_fully_replicated as is_whole;
-
 /// The target nodes of one slot, the target owner first.
 pub type Targets = Arc<[NodeId]>;
 

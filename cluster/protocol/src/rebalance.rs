@@ -27,12 +27,6 @@ pub use upkeep::Upkeep;
 use crate::metadata::{Command, JobId, JobKind, JobState, MemberRecord, MemberState, View};
 use crate::placement::{self, PlanNode, Share};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    Rebalancer as Steward, RebalancerContext as StewardWorld, RebalancerRules as StewardRules,
-};
-
 /// The rebalancer's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RebalancerRules {

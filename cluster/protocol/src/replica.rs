@@ -63,16 +63,3 @@ pub use types::{
     Change, CopyEntry, Key, NAME_BYTES_MAX, Ownership, RECORD_BYTES_MAX, Record, Seq, Stored,
     Value, Version,
 };
-
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    PeerCapacities as Rooms, PlanAction as Wanted, ProposalReason as Why, SlotResponse as Answer,
-    SlotTarget as Wish, Urgency as Haste, is_giving_up as is_going, next_action as wanted,
-    urgency as haste,
-};
-
-#[cfg(feature = "sabotage")]
-#[doc(hidden)]
-#[deprecated = "use `InjectedFaults`"]
-pub use self::InjectedFaults as Sabotage;

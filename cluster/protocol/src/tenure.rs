@@ -47,10 +47,6 @@ use ultrakv_wire::Incarnation;
 pub use grantor::{Grantor, GrantorTiming, Round, StillHeld, WAITING_MAX};
 pub use holder::{Holder, REQUESTS_MAX};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{REQUESTS_MAX as ASKS_MAX, TenureRequest as TenureAsk};
-
 /// A node's request for a tenure. May be lost, duplicated and reordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenureRequest {

@@ -422,20 +422,6 @@ impl Consensus {
             && !view.members().is_present(member)
     }
 
-    /// The earlier name of [`Self::join_status`].
-    ///
-    /// # Errors
-    /// As that method.
-    #[doc(hidden)]
-    #[deprecated = "use `join_status`"]
-    pub async fn standing(
-        &self,
-        node: NodeId,
-        deadline: Deadline,
-    ) -> Result<JoinStatus, ControlError> {
-        self.join_status(node, deadline).await
-    }
-
     #[boxed]
     async fn propose_there(
         &self,

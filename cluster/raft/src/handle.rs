@@ -420,13 +420,6 @@ impl Consensus {
             .map(|(node, _)| node)
     }
 
-    /// The earlier name of [`Self::foreign_node`].
-    #[doc(hidden)]
-    #[deprecated = "use `foreign_node`"]
-    pub fn stranger(&self) -> Option<NodeId> {
-        self.foreign_node()
-    }
-
     /// Subscribes to the index of the last log entry that is applied to the view.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {

@@ -45,7 +45,3 @@ pub use recover::force_new_cluster;
 pub use registry::{Published, Registry};
 pub use status::{RaftRole, RaftStatus};
 pub use timing::{RaftTiming, SnapshotRules, VoterRules};
-
-#[doc(hidden)]
-#[deprecated = "use `JoinStatus`"]
-pub use self::JoinStatus as Standing;

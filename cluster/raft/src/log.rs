@@ -15,7 +15,3 @@ pub use error::LogError;
 pub use memory::MemoryDisk;
 pub use store::{LogReader, LogStore};
 pub use writer::FlushStats;
-
-#[doc(hidden)]
-#[deprecated = "use `FlushStats`"]
-pub use self::FlushStats as FlushFigures;

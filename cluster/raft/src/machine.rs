@@ -19,10 +19,6 @@ use super::types::{
     Entry, LogId, Outcome, RaftTypes, SnapshotMeta, StorageError, StoredMembership,
 };
 
-#[doc(hidden)]
-#[deprecated = "use `MachineAdapter`"]
-pub use self::MachineAdapter as Feeder;
-
 /// The chunks of a machine's state as it was at one instant, each at most [`super::snapshot::CHUNK_BYTES_MAX`].
 pub type Frozen = Box<dyn Iterator<Item = Bytes> + Send>;
 

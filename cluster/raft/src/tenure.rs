@@ -16,10 +16,6 @@ pub use ultrakv_cluster_protocol::tenure::{
     WAITING_MAX,
 };
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{REQUESTS_MAX as ASKS_MAX, TenureRequest as TenureAsk};
-
 /// The leader's response to a tenure request, sent after it has confirmed its leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TenureResponse {

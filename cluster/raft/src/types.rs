@@ -14,10 +14,6 @@ use ultrakv_wire::NodeId;
 
 use super::snapshot::SnapshotFile;
 
-#[doc(hidden)]
-#[deprecated = "use `AppendTrace`"]
-pub use self::AppendTrace as Traced;
-
 /// Maximum size of a command batch. The store would put larger log entries in separate files instead of its segments.
 pub const BATCH_BYTES_MAX: usize = ultrakv_cluster_protocol::metadata::ENTRY_BYTES_MAX;
 

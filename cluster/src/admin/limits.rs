@@ -12,7 +12,6 @@ pub(crate) const DIRECTORY_BYTES: &str = "directory_bytes";
 
 /// One limit of a cluster, or of this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limit {
     /// The limit's name in metrics and messages.
     pub name: &'static str,

@@ -12,7 +12,6 @@ use crate::prompt::model_row;
 /// The lookups of one model at one node, since the node started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ModelLookups {
     /// The service that the engines act for.
     pub service: String,

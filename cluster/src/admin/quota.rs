@@ -122,7 +122,6 @@ impl Domains {
 
 /// The space for more `kept` entries of a service.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct KeptRoom {
     /// Whether they fit, with a margin for the work that the service has accepted.
     pub is_enough: bool,

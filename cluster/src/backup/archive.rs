@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::plan::BLOCK_BYTES_MAX;
 use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockHeader, BlockKey, ENTRY_OVERHEAD_BYTES, HEADER_BYTES};
-use ultrakv_cluster_protocol::metadata::internal::ErasureMark;
+use ultrakv_cluster_protocol::metadata::ErasureMark;
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, KeySource, PinRecord, QuotaRecord, Sharing, TokenDigest, TokenRecord,
 };
@@ -111,7 +111,6 @@ pub(super) enum Record {
 
 /// A summary of the contents of an intact archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Summary {
     /// When the backup began.
     pub created_unix_ms: u64,

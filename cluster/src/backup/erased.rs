@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ultrakv_cache::{BlockKey, INTERNAL_PREFIX, UserId, UserMark};
-use ultrakv_cluster_protocol::metadata::internal::Since;
+use ultrakv_cluster_protocol::metadata::Since;
 use ultrakv_cluster_protocol::metadata::{ErasedName, Keyring, View};
 
 use super::archive::{Item, Manifest};

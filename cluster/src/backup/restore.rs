@@ -13,7 +13,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{BlockPut, Domain, DomainTag};
 use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin, SLOT_COUNT};
-use ultrakv_cluster_protocol::metadata::internal::RevokedTokens;
+use ultrakv_cluster_protocol::metadata::RevokedTokens;
 use ultrakv_cluster_protocol::metadata::{
     Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
 };
@@ -35,7 +35,6 @@ pub(super) const BATCH_BYTES: usize = 4 << 20;
 
 /// What a restore did.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Restored {
     /// The services whose data was replaced.
     pub services: Vec<String>,
@@ -296,7 +295,6 @@ impl ClusterHandle {
     ///
     /// # Errors
     /// As [`Self::restore`].
-    #[doc(hidden)]
     pub async fn restore_through(
         &self,
         spool: &Path,

@@ -18,7 +18,6 @@ use super::survey::{Probe, Survey};
 
 /// The nodes that hold a chain's blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ChainLocation {
     /// A holder of each block, up to the first missing one, using as few distinct nodes as possible.
     pub holders: Vec<NodeId>,
@@ -30,7 +29,6 @@ pub struct ChainLocation {
 
 /// The part of a chain that one node holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ChainPart {
     /// The node that holds this part of the chain.
     pub node: NodeId,

@@ -71,12 +71,14 @@ impl Inner {
                 .unwrap_or(0);
             let head_bytes = block_bytes.saturating_mul(to_u64(first));
             let candidate = |(node, load): (NodeId, Load)| {
-                let mut candidate = Candidate::default();
-                candidate.turnover = load.turnover;
-                candidate.is_full = load.is_full;
-                candidate.holds_parent = first > 0 && survey.holds(node, first - 1);
-                candidate.had_them = former == Some(node);
-                candidate.head_share = load.share(head_bytes);
+                let mut candidate = Candidate {
+                    turnover: load.turnover,
+                    is_full: load.is_full,
+                    holds_parent: first > 0 && survey.holds(node, first - 1),
+                    had_them: former == Some(node),
+                    head_share: load.share(head_bytes),
+                    ..Candidate::default()
+                };
                 let shares_machine = load.machine.is_some() && load.machine == own.machine;
                 if node == me || affinity == Affinity::Machine && shares_machine {
                     candidate.affinity = affinity;

@@ -74,7 +74,6 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
     }
 
     /// As [`Self::defer_deletion`], with the blocks' domain.
-    #[doc(hidden)]
     fn defer_deletion_in<'a>(
         &'a self,
         _domain: DomainTag,

@@ -25,7 +25,6 @@ const WINDOWS_IN_FLIGHT: usize = 2;
 
 /// The blocks that a read counts as used. Eviction must see one use for a transfer, however many reads and windows it takes.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum CountUse<'a> {
     /// The read is a whole transfer.
     OwnBlocks,
@@ -37,7 +36,6 @@ pub enum CountUse<'a> {
 
 /// Where the blocks of a read go.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Destination {
     /// Host memory.
     Memory,
@@ -49,7 +47,6 @@ pub enum Destination {
 
 /// A block to read.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct ReadItem {
     /// The block's address.
     pub address: BlockAddress,
@@ -71,7 +68,6 @@ impl ReadItem {
 
 /// A read of some blocks of a chain, which need not be consecutive.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct ReadRequest<'a> {
     domain: &'a Domain,
     chain: &'a [BlockAddress],
@@ -137,7 +133,6 @@ pub fn window_length(sizes: impl Iterator<Item = u64>, window_bytes: u64) -> usi
 
 /// A block that was read.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ReadBlock {
     /// The block's header and bytes.
     pub lease: BlockLease,

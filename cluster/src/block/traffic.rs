@@ -7,7 +7,6 @@ use ultrakv_base::to_u64;
 /// The blocks that this node's clients read and wrote since it started. Unlike the shards' counters, these count a block once,
 /// whichever tier or node holds it.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct BlockTraffic {
     /// The number of clients' block reads that found their block.
     pub found: u64,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ultrakv_actors::{Deadline, Domain, RequestError};
 use ultrakv_cache::BlockAddress;
-use ultrakv_cluster_protocol::metadata::internal::StoreKind;
+use ultrakv_cluster_protocol::metadata::StoreKind;
 use ultrakv_cluster_protocol::metadata::{MemberState, View};
 use ultrakv_wire::NodeId;
 

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::handle::ClusterHandle;
 
-#[doc(hidden)]
 impl ClusterHandle {
     /// The settings that must be equal on all members and are not. Each has its values, with the names of the members that have them.
     #[must_use]

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use ultrakv_actors::{Deadline, Journal, MainFolder};
+use ultrakv_cluster_protocol::metadata::UserErasures;
 use ultrakv_cluster_protocol::metadata::View;
-use ultrakv_cluster_protocol::metadata::internal::UserErasures;
 
 use super::stores::Stores;
 

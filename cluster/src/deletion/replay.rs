@@ -13,9 +13,9 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
-use ultrakv_actors::internal::LostStore;
+use ultrakv_actors::LostStore;
 use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, RequestError};
-use ultrakv_cluster_protocol::metadata::internal::{Backlog, StoreKind};
+use ultrakv_cluster_protocol::metadata::{Backlog, StoreKind};
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, View};
 
 use super::STEP_TIMEOUT;

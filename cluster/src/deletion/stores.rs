@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use ultrakv_actors::internal::{LossReason, LostStore};
 use ultrakv_actors::{Disk, DomainTag};
-use ultrakv_cluster_protocol::metadata::internal::{Cursor, DiskState, MemberStores};
+use ultrakv_actors::{LossReason, LostStore};
 use ultrakv_cluster_protocol::metadata::{Command, View};
+use ultrakv_cluster_protocol::metadata::{Cursor, DiskState, MemberStores};
 
 use super::replay::Replay;
 use crate::local::LocalNode;

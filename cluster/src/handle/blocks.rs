@@ -301,7 +301,6 @@ impl ClusterHandle {
     ///
     /// # Errors
     /// If this node's cache did not respond.
-    #[doc(hidden)]
     pub async fn count_engine_hit(
         &self,
         domain: &Domain,
@@ -332,7 +331,6 @@ impl ClusterHandle {
     }
 
     /// Has placement prefer this node for the blocks of a chain from `first` on.
-    #[doc(hidden)]
     pub async fn expect_branch_here(&self, domain: &Domain, first: BlockAddress) {
         let router = &self.inner.blocks;
         router.expect_branch_here(domain, first).await

@@ -11,12 +11,10 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::internal::LossReason;
+use ultrakv_actors::LossReason;
 use ultrakv_actors::{CacheHandle, Deadline, Disk, MainFolder, MemoryFolder};
-use ultrakv_cluster_protocol::metadata::internal::{
-    Cursor, ErasureMark, RevokedTokens, UserErasures,
-};
 use ultrakv_cluster_protocol::metadata::{Command, ErasedUsers, KeySource, Secret, Sharing, View};
+use ultrakv_cluster_protocol::metadata::{Cursor, ErasureMark, RevokedTokens, UserErasures};
 use ultrakv_config::TIER_SKIPPED_FILE;
 use ultrakv_wire::{BootId, DomainTag};
 

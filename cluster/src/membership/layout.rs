@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{ArenaId, BlockAddress};
-use ultrakv_cluster_protocol::metadata::internal::StoreKind;
+use ultrakv_cluster_protocol::metadata::StoreKind;
 use ultrakv_cluster_protocol::metadata::{MemberState, Outcome};
 use ultrakv_cluster_protocol::placement::block_targets;
 use ultrakv_cluster_raft::Consensus;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use ultrakv_actors::internal::{LossReason, LostStore};
 use ultrakv_actors::{BootId, CacheHandle, Deadline, Deletion, MainFolder, MemoryFolder};
+use ultrakv_actors::{LossReason, LostStore};
 use ultrakv_base::to_u64;
-use ultrakv_cluster_protocol::metadata::internal::Cursor;
+use ultrakv_cluster_protocol::metadata::Cursor;
 
 use super::disk::{has_same_secrets, mark_of};
 use crate::deletion::STEP_TIMEOUT;

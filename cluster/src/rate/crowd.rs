@@ -9,10 +9,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ClientKey;
 
-#[doc(hidden)]
-#[deprecated = "use `ClientTable`"]
-pub use self::ClientTable as Crowd;
-
 /// Client records per set of the set-associative table, so that a lookup scans only a few cache lines.
 const WAYS: usize = 16;
 

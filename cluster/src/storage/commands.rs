@@ -20,7 +20,6 @@ use crate::start::consensus_folder;
 
 /// The result of [`salvage`], which rewrites a damaged entry log.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Salvaged {
     /// The number of entries that the salvaged entry log has.
     pub entries: usize,
@@ -36,7 +35,6 @@ pub struct Salvaged {
 
 /// The result of [`discard`], which sets a node's entry log aside.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Discarded {
     /// The new name of the entry log, if there was one.
     pub original: Option<String>,
@@ -44,7 +42,6 @@ pub struct Discarded {
 
 /// The result of [`force_new_cluster`], which makes a stopped member the only one of a new cluster.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct NewCluster {
     /// The new cluster's only member.
     pub node_id: NodeId,

@@ -6,7 +6,6 @@ use crate::ClusterStartError;
 
 /// Why a start is refused, or a command on a node's folders failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StorageError {
     /// A file cannot be read or written.
     #[error(transparent)]

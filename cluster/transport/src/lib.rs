@@ -29,10 +29,3 @@ pub use address_book::{
 pub use bulk::rdma::{RdmaDevice, RdmaLink, RdmaOptions, RdmaReport};
 pub use bulk::{BulkLimits, BulkPeer, BulkPlan, BulkSecurity, BulkTransport, EntryLink};
 pub use quic::{QuicLimits, QuicPlan, QuicTransport};
-
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    BulkTransport as BulkLane, ConnectionChange as LaneChange, ConnectionEvent as LaneEvent,
-    QuicTransport as QuicLane, TransportError as LaneError,
-};

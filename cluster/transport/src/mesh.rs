@@ -251,29 +251,12 @@ impl Mesh {
         join_all(requests).await
     }
 
-    /// The earlier name of [`Self::reports`].
-    #[doc(hidden)]
-    #[deprecated = "use `reports`"]
-    pub async fn ask_all(&self, deadline: Deadline) -> Vec<(NodeId, Result<Bytes, ReportError>)> {
-        self.reports(deadline).await
-    }
-
     /// Requests one node's report.
     ///
     /// # Errors
     /// If the node is not present or does not respond in time.
     pub async fn report(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
         self.call(node, self.shared.group(node), deadline).await
-    }
-
-    /// The earlier name of [`Self::report`].
-    ///
-    /// # Errors
-    /// As that method.
-    #[doc(hidden)]
-    #[deprecated = "use `report`"]
-    pub async fn ask(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
-        self.report(node, deadline).await
     }
 
     /// Serves other nodes' [`Mesh::ask_stats`] for as long as `reporter` exists.
@@ -288,16 +271,6 @@ impl Mesh {
     pub async fn stats(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
         self.call(node, self.shared.stats_group(node), deadline)
             .await
-    }
-
-    /// The earlier name of [`Self::stats`].
-    ///
-    /// # Errors
-    /// As that method.
-    #[doc(hidden)]
-    #[deprecated = "use `stats`"]
-    pub async fn ask_stats(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
-        self.stats(node, deadline).await
     }
 
     async fn call(

@@ -17,10 +17,6 @@ use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{MessageStream as ParcelStream, PeerMessage as Parcel};
-
 /// One message without its envelope: its kind, its header as MessagePack with named fields, and raw bytes.
 #[derive(Clone, Debug)]
 pub struct PeerMessage {
@@ -77,7 +73,6 @@ impl PeerMessage {
 
 /// A message whose payload continues in block bytes, which the bulk transport sends from where they are.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Gathered {
     /// The message.
     pub message: PeerMessage,

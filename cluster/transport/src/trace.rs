@@ -29,10 +29,6 @@ use ultrakv_wire::frame::Kind;
 
 use crate::peer::PeerMessage;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{extract as mark, inject as marked, propagate as carried};
-
 /// The trace field's MessagePack prefix: the five-letter key, then the marker of a byte string whose length follows.
 const FIELD: &[u8] = b"\xa5trace\xc4";
 /// The version of the trace context's encoding.

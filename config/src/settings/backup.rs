@@ -5,7 +5,6 @@ use std::time::Duration;
 
 /// Scheduled backups, and where the node keeps archives.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BackupSettings {
     /// Whether backups are made on a schedule.
     pub enabled: bool,

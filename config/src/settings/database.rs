@@ -4,7 +4,6 @@ use std::fmt;
 
 /// The database, if there is one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DatabaseSettings {
     /// The PostgreSQL connection URL.
     pub url: Option<DatabaseUrl>,

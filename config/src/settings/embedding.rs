@@ -6,7 +6,6 @@ use super::Settings;
 
 /// The source of sentence embeddings. At most one field is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EmbeddingSettings {
     /// The folder or hub name of a model that the node runs itself.
     pub folder: Option<PathBuf>,

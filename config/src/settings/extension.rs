@@ -20,7 +20,6 @@ pub(crate) struct Extension {
 
 /// What the cache keeps through a restart, and for how long it keeps work.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LifecycleSettings {
     /// Whether the node keeps no entries and no blocks.
     pub ephemeral: bool,
@@ -32,7 +31,6 @@ pub struct LifecycleSettings {
 
 /// The node's role in its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MembershipSettings {
     /// Whether the member holds only blocks, and has no vote and no entries.
     pub blocks_only: bool,

@@ -10,7 +10,6 @@ const CONTROLLERS: &str = "/sys/devices/system/edac/mc";
 
 /// The use of RDMA devices, NUMA nodes and GPUs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HardwareSettings {
     /// Whether block bytes are read from other nodes by RDMA.
     pub rdma: bool,

@@ -4,7 +4,6 @@ use super::Settings;
 
 /// What a node reports about requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct InsightSettings {
     /// Whether misses get a reason, and hit rates are predicted for other capacities.
     pub explain_misses: bool,

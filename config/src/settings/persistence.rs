@@ -8,7 +8,6 @@ use super::extension::Extension;
 
 /// The disk tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PersistenceSettings {
     /// Whether the disk tier is enabled.
     pub enabled: bool,

@@ -6,7 +6,6 @@ use super::Settings;
 
 /// How the prompts of services are kept and charged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PromptSettings {
     /// Whether services that an earlier release created also get salts that name them.
     pub upgrade_salts: bool,

@@ -20,7 +20,6 @@ const SEARCH_RECORD_BYTES_MAX: u32 = 8 << 20;
 
 /// Damage found in the synced part of an entry log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Damage {
     /// Number of damaged spots whose original contents were recovered exactly.
     pub repaired: u64,

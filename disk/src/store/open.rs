@@ -24,7 +24,6 @@ const LOAD_ROWS: usize = 4_096;
 
 /// Why the disk tier's folder cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum OpenError {
     /// A newer build wrote to the disk tier's folder. Nothing was changed.
     #[error("{file} has format version {found}; this binary reads up to version {VERSION}")]
@@ -253,13 +252,11 @@ impl Store {
     }
 
     /// Returns the bytes last passed to [`Store::save_cursor`], if they are intact. Does blocking I/O.
-    #[doc(hidden)]
     pub fn saved_cursor(&self) -> Option<Vec<u8>> {
         self.saved(File::Cursor).ok()?
     }
 
     /// Replaces the cursor in the log of deletions atomically. If that fails, the old one stays. Does blocking I/O.
-    #[doc(hidden)]
     pub fn save_cursor(&self, cursor: &[u8]) {
         if let Err(error) = self.save(File::Cursor, cursor) {
             self.record_error("failed to save the cursor of deletions", &error);

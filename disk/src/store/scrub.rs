@@ -18,7 +18,6 @@ impl Store {
     }
 
     /// As [`Store::keys_where`], by each block's summary too.
-    #[doc(hidden)]
     pub fn keys_of_rows(&self, is_match: impl Fn(&BlockKey, &Summary) -> bool) -> Vec<BlockKey> {
         let matching = |row: &Summary| is_match(&row.key, row).then_some(row.key);
         // The queue first, because its blocks move to the index.
@@ -40,7 +39,6 @@ impl Store {
     }
 
     /// Erases all forgotten blocks on disk, and returns whether none of them can return after a restart. Does blocking I/O.
-    #[doc(hidden)]
     pub fn erase_forgotten(&self) -> bool {
         // A write that is under way may be of a forgotten block.
         drop(self.writer.lock());

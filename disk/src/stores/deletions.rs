@@ -151,7 +151,6 @@ impl Stores {
     }
 
     /// Whether a block folder beside the main one may have blocks that were deleted.
-    #[doc(hidden)]
     pub fn has_folder_behind(&self) -> bool {
         self.others.iter().any(|member| {
             let has_caught_up = member.store.missed().is_some_and(|it| it.is_empty());
@@ -160,7 +159,6 @@ impl Stores {
     }
 
     /// The domains that some folder is to drop, because it has missed too many deletions of their blocks.
-    #[doc(hidden)]
     pub fn overflowed_domains(&self) -> BTreeSet<DomainTag> {
         let mut all = Vec::from_iter(self.list.absent.lock().values().cloned());
         all.extend(self.iter().filter_map(Store::missed));
@@ -169,7 +167,6 @@ impl Stores {
     }
 
     /// The names of the block folders that were emptied because their missed deletions are unknown.
-    #[doc(hidden)]
     pub fn emptied_folders(&self) -> Vec<&str> {
         let emptied = self.others.iter().filter(|it| it.was_emptied());
         emptied.map(|member| member.name.as_str()).collect()

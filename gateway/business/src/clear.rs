@@ -17,7 +17,6 @@ use crate::workflow::WorkflowStore;
 /// What clearing deletes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ClearScope {
     /// Blocks and `cached` entries, which can be computed again.
     #[default]
@@ -40,7 +39,6 @@ pub struct WorkCounts {
 
 /// The result of clearing.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Cleared {
     /// The blocks and entries that this node dropped.
     #[serde(flatten)]

@@ -18,10 +18,6 @@ use ultrakv_config::AuditSettings;
 
 use crate::log_limit::LogLimit;
 
-#[doc(hidden)]
-#[deprecated = "use `AuditWriter`"]
-pub use self::AuditWriter as Writing;
-
 /// The limit on lines queued for the audit log's file.
 const WAITING_MAX: usize = 4_096;
 /// How long a stopping node waits for queued lines to be written.

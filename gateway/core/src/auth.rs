@@ -51,13 +51,6 @@ pub use self::registry::Registry;
 pub use self::scope::{Scope, ScopeError, ScopeItem, Scopes, Verb};
 pub use self::signature::SignerFileError;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    AccessRequest as Asked, CredentialRef as Proof, ListenerKind as Door, NetworkPolicy as Places,
-    ScopeItem as Word, attempts as tries,
-};
-
 /// The header that selects the service, if the token and the listener allow several.
 pub const SERVICE: HeaderName = HeaderName::from_static("x-ultrakv-service");
 

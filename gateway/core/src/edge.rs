@@ -34,10 +34,6 @@ use crate::language::{self, Language};
 use crate::problem::{Problem, Shape};
 use crate::server::Peer;
 
-#[doc(hidden)]
-#[deprecated = "use `FromUpstream`"]
-pub use self::FromUpstream as Elsewhere;
-
 /// The header that carries a request's id, in both directions.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 

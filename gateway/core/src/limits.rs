@@ -28,10 +28,6 @@ use ultrakv_base::{to_u64, to_usize};
 use crate::auth::ListenerKind;
 use crate::problem::Problem;
 
-#[doc(hidden)]
-#[deprecated = "use `ResponseDeadline`"]
-pub use self::ResponseDeadline as AnswerBy;
-
 /// The largest `next_use_ms` of a request, its hint of when the conversation will continue: ten minutes.
 pub const NEXT_USE_MS_MAX: u32 = 600_000;
 

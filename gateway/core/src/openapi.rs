@@ -25,10 +25,6 @@ use crate::auth::{API_KEY, ListenerKind, SERVICE};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::problem::{OpenAiError, OpenAiErrorBody, PROBLEM_JSON, ProblemBody, Shape};
 
-#[doc(hidden)]
-#[deprecated = "use `TIMEOUT_PARAMETER`"]
-pub use self::TIMEOUT_PARAMETER as WAITS;
-
 /// The error responses of every route.
 const FAILURES: [(&str, &str); 9] = [
     ("400", "The request is invalid; see `code` and `param`."),

@@ -39,13 +39,6 @@ pub use self::local::{LocalSocket, LocalSocketError};
 pub use self::tls::Tls;
 pub use self::tls::TlsError;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    BoundListener as BoundDoor, ListenerPlan as DoorPlan, ListeningSocket as ListeningDoor,
-    RunningListener as OpenDoor,
-};
-
 /// How long a connection may stay open between two requests.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(60);
 

@@ -21,10 +21,6 @@ use utoipa::ToSchema;
 use crate::process::CacheUse;
 use crate::stats::ratio;
 
-#[doc(hidden)]
-#[deprecated = "use `RouteOutcome`"]
-pub use self::RouteOutcome as Visit;
-
 /// The timeout for a service actor's reply. The actor only counts, so this is generous even on a busy machine.
 const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 

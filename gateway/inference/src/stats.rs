@@ -18,10 +18,6 @@ use ultrakv_gateway_core::server::OpenConnections;
 
 use crate::process::{ProcessStats, Processor, seconds};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{ReadinessStatus as Standing, StatsSnapshot as Figures};
-
 /// The timeout for collecting a node's statistics. It tolerates a brief stall of the machine, so a shard that misses it is reported as
 /// unhealthy. Docker's health check waits for five seconds.
 const GATHER_TIME: Duration = Duration::from_secs(4);
@@ -189,13 +185,6 @@ impl StatsSnapshot {
     /// Returns the node's readiness status.
     pub fn readiness(&self) -> ReadinessStatus {
         ReadinessStatus::of(&self.checks, self.draining)
-    }
-
-    /// The earlier name of [`Self::readiness`].
-    #[doc(hidden)]
-    #[deprecated = "use `readiness`"]
-    pub fn standing(&self) -> ReadinessStatus {
-        self.readiness()
     }
 
     /// Returns the statistics summed over all shards.

@@ -21,17 +21,11 @@ use utoipa_axum::router::OpenApiRouter;
 pub use crate::binary::{BinaryProtocol, FallbackReason, Fallbacks};
 use crate::blocks::{HeldLeases, OpenChains};
 use crate::load_hashes::LoadHashes;
-use crate::resp::{Executor, RefusedCommands};
-pub use crate::resp::{RespProtocol, redis_entry};
+use crate::resp::Executor;
+pub use crate::resp::{RefusedCommand, RefusedCommands, RespProtocol, redis_entry};
 pub use crate::store::database_salt;
 use crate::upload::Pools;
 use crate::verifier::BackgroundVerifier;
-
-/// Items for the other crates of this workspace. They may change in any release.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::resp::{RefusedCommand, RefusedCommands};
-}
 
 /// The state behind the storage APIs; cheap to clone.
 #[derive(Clone)]
@@ -100,7 +94,6 @@ impl KvState {
     }
 
     /// The Redis commands that clients were refused.
-    #[doc(hidden)]
     #[must_use]
     pub fn refused_commands(&self) -> Arc<RefusedCommands> {
         Arc::clone(&self.refused_commands)

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use ultrakv_actors::BlockLease;
 use ultrakv_actors::clock::{Clock, Stopwatch};
 use ultrakv_cache::BlockKey;
-use ultrakv_cache::internal::Sample;
+use ultrakv_cache::Sample;
 use ultrakv_gpu::Uuid;
 
 use crate::blocks::verify;

@@ -105,10 +105,9 @@ async fn check_rdma(State(state): State<AppState>, _caller: Caller) -> JsonRespo
         report.problem = report.problem.or(Some(late.to_owned()));
         Some(report)
     });
-    JsonResponse(checked.unwrap_or_else(|| {
-        let mut report = RdmaReport::default();
-        report.problem = Some("this node is not a cluster member with cluster.rdma".to_owned());
-        report
+    JsonResponse(checked.unwrap_or_else(|| RdmaReport {
+        problem: Some("this node is not a cluster member with cluster.rdma".to_owned()),
+        ..RdmaReport::default()
     }))
 }
 

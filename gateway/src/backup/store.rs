@@ -51,7 +51,6 @@ enum Backend {
 
 /// An archive in a folder, as its name describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Archive {
     /// The archive's name in the folder.
     pub name: String,

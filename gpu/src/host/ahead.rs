@@ -32,7 +32,6 @@ impl Ahead {
 
 /// How much of this process's memory is pinned for GPUs.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Pinning {
     /// The bytes that are pinned.
     pub pinned_bytes: u64,
@@ -60,7 +59,6 @@ impl HostArena {
     /// Sets how many leading bytes are to be pinned, and has `gpu` pin those that are not. Lower the amount before releasing memory.
     ///
     /// Pinning ends at the first failure, so the owner of the arena repeats this call from time to time.
-    #[doc(hidden)]
     pub fn pin_ahead(&self, bytes: u64, gpu: Option<&Gpu>) {
         let mut ahead = self.0.ahead.lock();
         ahead.end = to_usize(bytes)

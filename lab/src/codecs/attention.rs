@@ -6,10 +6,6 @@
 
 use serde::Serialize;
 
-#[doc(hidden)]
-#[deprecated = "use `AttentionResult`"]
-pub use self::AttentionResult as Answer;
-
 /// How many of the tokens with the largest attention weights are compared.
 const TOP: usize = 8;
 /// The number of parallel accumulators of a sum, so that the compiler vectorises it.
@@ -60,13 +56,6 @@ impl Attention<'_> {
             weights,
             output,
         }
-    }
-
-    /// The earlier name of [`Self::attend`].
-    #[doc(hidden)]
-    #[deprecated = "use `attend`"]
-    pub fn answer(&self, query: &[f32]) -> AttentionResult {
-        self.attend(query)
     }
 }
 

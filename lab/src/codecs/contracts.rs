@@ -12,10 +12,6 @@ use super::blocks::{Blocks, ReadBack, Stored};
 use super::profile::Sample;
 use super::quality::{compare, pooled};
 
-#[doc(hidden)]
-#[deprecated = "use `ContractResult`"]
-pub use self::ContractResult as Held;
-
 /// The result of encoding one sample under one contract, a limit on the attention error.
 #[derive(Clone, Debug, Serialize)]
 pub struct ContractResult {

@@ -78,7 +78,6 @@ fn numbers(path: &Path, count: usize) -> Result<Vec<f32>, DumpError> {
 
 /// Why a folder could not be read as a sample.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum DumpError {
     /// A file cannot be read.
     #[error("cannot read {}", path.display())]

@@ -13,7 +13,6 @@ use super::text::TextError;
 
 /// Why the codec lab failed.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum CodecsError {
     /// The sample's dimensions are invalid.
     #[error(

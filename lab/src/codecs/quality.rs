@@ -12,10 +12,6 @@ use super::attention::{AttentionResult, Comparison, Distance};
 use super::blocks::{Blocks, ReadBack, encode};
 use super::profile::Sample;
 
-#[doc(hidden)]
-#[deprecated = "use `exact_results`"]
-pub use self::exact_results as answers;
-
 /// The result of one codec on one sample.
 #[derive(Clone, Debug, Serialize)]
 pub struct Quality {

@@ -16,10 +16,6 @@ use super::blocks::Blocks;
 use super::likelihood::Comparison;
 use super::profile::{Sample, SampleShape};
 
-#[doc(hidden)]
-#[deprecated = "use `ReadSummary`"]
-pub use self::ReadSummary as ReadFacts;
-
 /// Most numbers (256 MiB) of exact attention results to keep for comparison, because a model has many heads.
 const RESULT_NUMBERS_MAX: usize = 1 << 26;
 /// Tokens whose logits are held at a time; each has one logit per vocabulary entry.
@@ -270,7 +266,6 @@ impl QuerySampler {
 
 /// Why the model could not process a text.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum ReadError {
     /// The text is too short: it needs one block to store, and as many tokens after it to predict.
     #[error(

@@ -46,7 +46,6 @@ pub(super) fn read(path: Option<&Path>) -> Result<Cow<'static, str>, TextError> 
 
 /// Why a text file could not be used.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum TextError {
     /// The file cannot be read.
     #[error("cannot read {}", path.display())]

@@ -183,7 +183,6 @@ fn detect_format(path: &Path, head: &[u8]) -> Format {
 
 /// Why the replay or its chart failed.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum ReplayError {
     /// The trace cannot be opened.
     #[error("cannot open {}", path.display())]

@@ -8,7 +8,6 @@ const TEMPERATURE_MAX: f32 = 100.0;
 
 /// Why a generation did not begin.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum BeginError {
     /// The prompt has no tokens.
     #[error("the prompt is empty")]
@@ -64,7 +63,6 @@ impl BeginError {
 
 /// Why blocks were not restored.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RestoreError {
     /// The prompt is computed already, at least in part, or blocks were restored before.
     #[error("blocks can be restored only once and before the prompt is computed")]
@@ -103,7 +101,6 @@ impl RestoreError {
 
 /// Why a computation failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ComputeError {
     /// A token was requested before the prompt was computed.
     #[error("the prompt is not computed yet")]

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 /// Why a model was not loaded.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum LoadError {
     /// A file could not be read.
     #[error("cannot read {file}", file = file.display())]

@@ -52,7 +52,6 @@ impl Default for ChatOptions {
 
 /// Why a conversation could not be rendered.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ChatError {
     /// There are no messages.
     #[error("the conversation has no messages")]

@@ -20,7 +20,6 @@ const IDENTITY: &str = "ultrakv 2026 model text v1";
 
 /// Why encoding or decoding failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TokenizeError {
     /// The tokenizer library failed.
     #[error("the tokenizer failed: {why}")]

@@ -16,7 +16,6 @@ pub const INPUT_CHARACTERS_MAX: usize = 20_000;
 
 /// An error in the inputs of a capability.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum AgentError {
     /// Required inputs are missing or empty.
     #[error("missing: {}", names.join(", "))]

@@ -16,7 +16,6 @@ const PARAGRAPH_WORDS: usize = 20;
 
 /// How much of a text is found in its possible sources.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Containment {
     /// The share of the text's words that are found in any source, 0..1.
     pub overall: f64,

@@ -20,7 +20,6 @@ const DISTANCE_MAX: u32 = 24;
 
 /// What an index stores of a text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Fingerprint {
     /// The hash of each band of MinHash minima.
     pub bands: [u64; BANDS],

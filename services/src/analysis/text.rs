@@ -9,7 +9,6 @@ pub const TEXT_CHARACTERS_MAX: usize = 50_000;
 
 /// An invalid text or analysis option.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[non_exhaustive]
 pub enum AnalysisError {
     /// The text has fewer code points than [`TEXT_CHARACTERS_MIN`].
     #[error("the text has {characters} characters, fewer than {TEXT_CHARACTERS_MIN}")]

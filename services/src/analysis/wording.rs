@@ -28,7 +28,6 @@ pub struct Wording {
 
 /// How far two texts have the same wording.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Comparison {
     /// From 0 to 1, with the conflicts.
     pub score: f64,

@@ -336,7 +336,6 @@ impl Document {
     }
 
     /// Marks a document whose title, type and date come from its order and not from its author. A letter is printed without them.
-    #[doc(hidden)]
     #[must_use]
     pub fn generated(mut self) -> Self {
         let text = self.sections.first().map(|it| section_text(&it.blocks));

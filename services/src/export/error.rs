@@ -2,7 +2,6 @@
 
 /// An error reading or rendering a document.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ExportError {
     /// A document without a title.
     #[error("the document has no title")]

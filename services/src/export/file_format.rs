@@ -11,7 +11,6 @@ use crate::analysis::OutputLanguage;
 /// The format of a file. It is serialized as its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "&str", try_from = "String")]
-#[non_exhaustive]
 pub enum FileFormat {
     /// A format of running text.
     Text(Format),

@@ -13,7 +13,6 @@ const MIXED_DATE_REGIONS: &str = "ca pa ph pr us za";
 /// The caller's locale. A language that was guessed from a text is never part of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Locale {
     /// The language tag that the caller gave for this document.
     pub given: Option<String>,

@@ -6,7 +6,6 @@
 mod error_codes;
 mod features;
 mod metrics;
-mod public_items;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

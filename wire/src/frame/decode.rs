@@ -126,13 +126,6 @@ impl Decoder {
         &mut self.buffer
     }
 
-    /// The earlier name of [`Self::buffer_mut`].
-    #[doc(hidden)]
-    #[deprecated = "use `buffer_mut`"]
-    pub fn room(&mut self) -> &mut BytesMut {
-        self.buffer_mut()
-    }
-
     /// Copies `bytes` into the buffer, unless the stream has failed.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.fatal_error.is_none() {

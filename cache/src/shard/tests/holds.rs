@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::*;
-use crate::internal::{Hold, Holder};
 use crate::policy::BlockUses;
+use crate::{Hold, Holder};
 
 const OLD: Range<usize> = 0..4;
 const HELD: Range<usize> = 10..14;

@@ -1,7 +1,7 @@
 //! Samples, and the queue of blocks that await a full hash.
 
 use super::*;
-use crate::internal::Sample;
+use crate::Sample;
 
 fn put_sampled(fixture: &mut Fixture, number: usize) -> (u64, Sample) {
     let block = Fixture::block(number, 1);

@@ -457,13 +457,6 @@ impl Directory {
             .incarnation(number)
             .map(|incarnation| (incarnation, writer.sequence(number)))
     }
-
-    /// The earlier name of [`Self::incarnation`].
-    #[doc(hidden)]
-    #[deprecated = "use `incarnation`"]
-    pub fn life(&self, boot: BootId) -> Option<(DirectoryIncarnation, u64)> {
-        self.incarnation(boot)
-    }
 }
 
 /// A write-locked partition. Fields are dropped in order, so the table that a resize replaced, which can be slow to free, is freed

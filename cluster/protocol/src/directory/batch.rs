@@ -67,13 +67,6 @@ impl Change {
             | Self::Remove { place: location } => *location,
         }
     }
-
-    /// The earlier name of [`Self::location`].
-    #[doc(hidden)]
-    #[deprecated = "use `location`"]
-    pub const fn place(&self) -> RecordLocation {
-        self.location()
-    }
 }
 
 /// One update to the directory.
@@ -218,13 +211,6 @@ impl BatchBuilder {
     #[must_use]
     pub const fn remaining(&self) -> usize {
         BATCH_RECORDS_MAX.saturating_sub(self.records.len() / RECORD_BYTES)
-    }
-
-    /// The earlier name of [`Self::remaining`].
-    #[doc(hidden)]
-    #[deprecated = "use `remaining`"]
-    pub const fn room(&self) -> usize {
-        self.remaining()
     }
 
     /// Whether no section has been added.

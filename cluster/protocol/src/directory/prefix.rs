@@ -77,13 +77,6 @@ impl Prefix {
         &self.incarnations
     }
 
-    /// The earlier name of [`Self::incarnations`].
-    #[doc(hidden)]
-    #[deprecated = "use `incarnations`"]
-    pub fn lives(&self) -> &[DirectoryIncarnation] {
-        self.incarnations()
-    }
-
     fn clear(&mut self) {
         self.blocks = 0;
         self.runs.clear();

@@ -125,13 +125,6 @@ impl Reporter {
         self.waiting_max - self.waiting.len()
     }
 
-    /// The earlier name of [`Self::remaining`].
-    #[doc(hidden)]
-    #[deprecated = "use `remaining`"]
-    pub fn room(&self) -> usize {
-        self.remaining()
-    }
-
     /// Returns the number of changes that wait to be reported.
     #[must_use]
     pub fn waiting(&self) -> usize {

@@ -44,7 +44,6 @@ impl Erasure {
     }
 
     /// The user, and the only domain that the erasure covers, if it does not cover all.
-    #[doc(hidden)]
     #[must_use]
     pub const fn target(&self) -> ([u8; 16], Option<DomainTag>) {
         (self.user.0, self.domain)

@@ -16,7 +16,6 @@ const NAMES_MAX: usize = 1 << 18;
 
 /// What identifies a user's data in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ErasedName {
     /// The namespace of the user's entries.
     Entries([u8; 16]),

@@ -13,7 +13,6 @@ const FIELD_DIGITS: usize = 16;
 
 /// The part of a salt that all users of a service share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SaltPrefix {
     /// Stays the same when the service is cleared.
     pub service: u64,

@@ -15,7 +15,6 @@ pub const APPENDS_SINCE: u16 = 8;
 
 /// Bytes to add at the end of an entry's value.
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Append<'a> {
     /// The version of the entry that is extended.
     pub base: Version,

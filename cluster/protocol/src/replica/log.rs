@@ -128,7 +128,6 @@ impl LogImage {
     }
 
     /// As [`Self::apply`]. If the record must be written, the key of each entry in it is passed to `on_key`.
-    #[doc(hidden)]
     pub fn apply_with(&mut self, record: &LogRecord, on_key: impl FnMut(&Key)) -> bool {
         match *record {
             LogRecord::Start(id, node) => {
@@ -195,7 +194,6 @@ impl LogImage {
     }
 
     /// The keys of all entries, also of those in staged copies.
-    #[doc(hidden)]
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let complete = self.copies.values().map(|(_, entries)| entries);
         let all = complete.chain(self.staged.values());

@@ -156,13 +156,6 @@ impl Grantor {
         }
     }
 
-    /// The earlier name of [`Self::receive`].
-    #[doc(hidden)]
-    #[deprecated = "use `receive`"]
-    pub fn asked(&mut self, request: TenureRequest) {
-        self.receive(request)
-    }
-
     /// Begins a round if a request is waiting, no round is in progress and the last one is not too recent. The caller then confirms
     /// its leadership with messages sent *after* this call, waits until its state is applied up to there, and reports the result.
     pub fn begin(&mut self, now_us: u64) -> Option<Round> {

@@ -49,13 +49,6 @@ impl Holder {
         }
     }
 
-    /// The earlier name of [`Self::request`].
-    #[doc(hidden)]
-    #[deprecated = "use `request`"]
-    pub fn ask(&mut self, now_us: u64, applied_index: u64) -> TenureRequest {
-        self.request(now_us, applied_index)
-    }
-
     /// Records a grant, which may be late or duplicated. Each counts from when its own request was sent, and the latest end wins.
     /// Grants for another incarnation or an unknown request are ignored.
     pub fn granted(&mut self, grant: TenureGrant) {

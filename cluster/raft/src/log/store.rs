@@ -110,13 +110,6 @@ impl LogStore {
         self.writer.stats()
     }
 
-    /// The earlier name of [`Self::flush_stats`].
-    #[doc(hidden)]
-    #[deprecated = "use `flush_stats`"]
-    pub fn flush_figures(&self) -> FlushStats {
-        self.flush_stats()
-    }
-
     /// Measures the disk, and warns when elections would suffer from it: p99.9 of a flush must stay under half of the shortest election
     /// timeout. The call blocks for up to about half a second.
     ///

@@ -183,7 +183,6 @@ impl Tenures {
     }
 
     /// Notes that this node is about to stop. If it is marked down meanwhile, it returns as draining, and so is given no slots.
-    #[doc(hidden)]
     pub fn step_aside(&self) {
         self.shared.is_stepping_aside.store(true, Ordering::SeqCst);
     }

@@ -50,7 +50,6 @@ enum Query {
 
 /// The slots that a query covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum EntrySlots {
     /// All slots of the cluster.
     All,

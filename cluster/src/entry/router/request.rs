@@ -7,7 +7,6 @@ use ultrakv_cluster_protocol::replica::{Found, OnlyIf};
 
 /// When a write of a `kept` entry is acknowledged, from the weakest promise to the strongest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum EntryAck {
     /// The write is acknowledged once every in-sync replica has it in memory, and in its log's file if that works. A deletion also waits
     /// for their disks, if they have any.
@@ -92,7 +91,6 @@ impl std::fmt::Debug for EntryFound {
 
 /// Why a write of an entry was refused. A retry would not help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum EntryRefusal {
     /// Name and value are larger than an entry may be.
     #[error("the entry is larger than the limit")]

@@ -44,7 +44,6 @@ use crate::telemetry::RdmaMetrics;
 
 /// The settings of RDMA.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct RdmaOptions {
     /// The names of the devices to use; all with an active port if empty.
     pub devices: Vec<String>,

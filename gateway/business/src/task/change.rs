@@ -176,21 +176,6 @@ impl Tasks {
         Ok(edited)
     }
 
-    /// The earlier name of [`Self::read_record`].
-    ///
-    /// # Errors
-    /// As that method.
-    #[doc(hidden)]
-    #[deprecated = "use `read_record`"]
-    pub async fn card(
-        &self,
-        service: &str,
-        id: TaskId,
-        deadline: Deadline,
-    ) -> Result<TaskRecord, TaskError> {
-        self.read_record(service, id, deadline).await
-    }
-
     /// Reads a task's record.
     ///
     /// # Errors

@@ -80,14 +80,6 @@ pub(crate) use self::records::{Decision, RecordRef, Records};
 pub use self::task_record::{Fault, FileRecord, Status, TaskRecord};
 pub use self::work::{Job, Listener, OutputFile, Stop, TaskOutput, Work};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{
-    FileRecord as FileCard, OutputFile as Made, PAYLOAD_BYTES_MAX as PARCEL_BYTES_MAX,
-    POLL_INTERVAL as LOOK_EVERY, TaskFilter as Wanted, TaskOutput as Done, TaskPage as Found,
-    TaskRecord as Card,
-};
-
 /// The interval at which a node polls the task indexes. An idle node costs one small read per service and poll.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Tasks of one service that one node runs at the same time.

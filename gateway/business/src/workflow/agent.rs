@@ -8,10 +8,6 @@ use ultrakv_services::agents::{AGENTS, Agent, Capability, OutputLanguage, agent,
 use crate::task::Fault;
 use crate::task::document::{FullOrder, Writer, Written};
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{AgentRequest as Errand, run_capability as ask};
-
 /// A request to run one capability of an agent.
 #[derive(Clone, Debug)]
 pub struct AgentRequest<'a> {

@@ -30,6 +30,3 @@ pub use self::step::Steps;
 pub use self::store::{StoredWorkflow, WORKFLOWS_MAX, WorkflowStore};
 
 pub(crate) use self::driver::{RunOptions, StoredOrder};
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{StoredWorkflow as Kept, WorkflowStore as Shelf};

@@ -163,13 +163,6 @@ impl Access {
         Self { audit, ..self }
     }
 
-    /// The earlier name of [`Self::with_audit`].
-    #[doc(hidden)]
-    #[deprecated = "use `with_audit`"]
-    pub fn told(self, audit: Audit) -> Self {
-        self.with_audit(audit)
-    }
-
     /// Returns a listener's network policy.
     pub(crate) fn network_policies(&self, listener: ListenerKind) -> &NetworkPolicy {
         let [callers, operators] = &self.network_policies;

@@ -19,10 +19,6 @@ use super::Identity;
 use crate::limits::rate::client;
 use crate::problem::Problem;
 
-#[doc(hidden)]
-#[deprecated = "use `AttemptLimiter`"]
-pub use self::AttemptLimiter as Tries;
-
 /// The limit on addresses whose failed authentications are remembered, which bounds their memory at 1.5 MiB.
 const ADDRESSES_MAX: usize = 1 << 16;
 /// The limit on remembered pairs of credential and address (2.5 MiB).

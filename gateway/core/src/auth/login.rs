@@ -17,10 +17,6 @@ use super::users::Users;
 use super::{Access, Identity, session};
 use crate::problem::Problem;
 
-#[doc(hidden)]
-#[deprecated = "use `LoginHandler`"]
-pub use self::LoginHandler as Desk;
-
 /// The path of the login route, which needs no token.
 pub const PATH: &str = "/api/v1/auth/login";
 

@@ -20,7 +20,6 @@ static CLIENT_ERRORS: LazyLock<(LogLimit, Clock)> =
 
 /// Logs a failure that its response's status does not show: an error event of a stream, or an item of a batch.
 /// It must be called within the request's span.
-#[doc(hidden)]
 pub fn log_partial_failure(problem: &Problem) {
     let code = problem.code();
     if problem.status().is_server_error() {

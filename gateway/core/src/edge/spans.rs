@@ -61,7 +61,6 @@ pub fn export_to(collector: &Target, node_name: &str, clock: &Clock) {
 }
 
 /// Waits a limited time until the spans that have ended are sent.
-#[doc(hidden)]
 pub async fn flush() {
     let Some(exporter) = EXPORTER.load_full() else {
         return;
@@ -80,7 +79,6 @@ pub async fn flush() {
 }
 
 /// Runs background work in a span of its own, below the current one. The work finds it with [`RequestSpan::current`].
-#[doc(hidden)]
 pub async fn in_child<F: Future>(name: &str, work: F) -> F::Output {
     let Some((origin, span)) = trace::current().zip(Span::step(name)) else {
         return work.await;

@@ -98,14 +98,12 @@ impl OrderedBy {
     }
 
     /// The id of the request, if there was one.
-    #[doc(hidden)]
     #[must_use]
     pub fn request_id(&self) -> Option<&str> {
         Some(self.request_id.as_str()).filter(|id| !id.is_empty())
     }
 
     /// The id of the request's trace, as it appears in logs.
-    #[doc(hidden)]
     #[must_use]
     pub fn trace_id(&self) -> Option<&str> {
         self.traceparent.split('-').nth(1)

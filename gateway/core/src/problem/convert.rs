@@ -44,8 +44,6 @@ impl From<PutRefusal> for Problem {
             }
             PutRefusal::Malformed => StatusCode::BAD_REQUEST,
             PutRefusal::Gone => StatusCode::CONFLICT,
-            // A variant newer than this code. Nothing was stored, and a retry may succeed.
-            _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, why.code(), why.to_string()).hint(why.hint())
     }

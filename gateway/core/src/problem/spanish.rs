@@ -7,10 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-#[doc(hidden)]
-#[deprecated = "use `translate`"]
-pub use self::translate as said;
-
 /// The Spanish error texts: one line per error code, with the code, the detail and the hint.
 const LINES: &str = include_str!("spanish.txt");
 /// One line per English text, with its translation. `{}` stands for a name or number, and a final `{*}` for a text to translate.

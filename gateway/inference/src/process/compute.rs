@@ -261,8 +261,10 @@ impl RequestContext {
         }
         let inner = &self.inner;
         let deadline = inner.clock.deadline(LOOKUP_TIMEOUT).min(self.deadline);
-        let mut lookup = PromptLookup::default();
-        lookup.hashes = matchable.iter().map(prefix_hash).collect();
+        let mut lookup = PromptLookup {
+            hashes: matchable.iter().map(prefix_hash).collect(),
+            ..PromptLookup::default()
+        };
         let _span = Span::step("ultrakv.load");
         match inner.store.prefix(self.domain, matchable, deadline).await {
             Ok(blocks) => {

@@ -71,10 +71,6 @@ use crate::process::stats::Recorder;
 use crate::process::store::Store;
 use crate::service_actor::Services;
 
-#[doc(hidden)]
-#[deprecated = "earlier names; use the current ones"]
-pub use self::{InferenceApi as Door, ModelOutput as Answer};
-
 /// The settings of the inference pipeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessLimits {
@@ -487,7 +483,6 @@ impl Processor {
     }
 
     /// The requests that failed on this side, or for a lack of capacity. [`ProcessStats::errors`] also has the callers' mistakes.
-    #[doc(hidden)]
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.inner

@@ -180,14 +180,16 @@ impl Store for ClusterHandle {
             let stored = stored.map_err(|error| CacheUnavailable(error.code()))?;
             let is_stored = stored != [Stored::NotAdmitted];
             if self.prompts().explains_misses() {
-                let mut store = PromptStore::default();
-                store.hashes = vec![prefix_hash(&address)];
-                store.first = first;
-                store.block_tokens = header.tokens;
-                store.block_bytes = header.payload_bytes;
-                store.node = node.filter(|_| is_stored);
-                store.ttl_ms = hints.ttl_ms;
-                store.new_blocks = u64::from(is_stored && stored != [Stored::Known]);
+                let store = PromptStore {
+                    hashes: vec![prefix_hash(&address)],
+                    first,
+                    block_tokens: header.tokens,
+                    block_bytes: header.payload_bytes,
+                    node: node.filter(|_| is_stored),
+                    ttl_ms: hints.ttl_ms,
+                    new_blocks: u64::from(is_stored && stored != [Stored::Known]),
+                    ..PromptStore::default()
+                };
                 self.prompts().report_store(store);
             }
             Ok(is_stored)

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use ultrakv_base::to_u64;
 use ultrakv_cache::EffectiveDomain;
 use ultrakv_cluster::metadata::TENANTS_SINCE;
-use ultrakv_cluster::metadata::internal::unnamed_salt;
+use ultrakv_cluster::metadata::unnamed_salt;
 use ultrakv_cluster::prompt::IN_MEMORY_SUFFIX;
 
 use crate::admission::{GenerationPermit, SlotRequest, Spent, Work};

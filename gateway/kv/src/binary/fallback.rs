@@ -13,7 +13,6 @@ const CURRENT_MS: u64 = 60_000;
 /// Why a client uses TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum FallbackReason {
     /// The socket exists, but the client may not use it or does not trust its folder.
     Denied,

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::json;
 use ultrakv_actors::RequestError;
 use ultrakv_cache::BlockAddress;
-use ultrakv_cache::internal::Hold;
+use ultrakv_cache::Hold;
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_gateway_core::problem::Problem;
 

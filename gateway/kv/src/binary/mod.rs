@@ -31,7 +31,7 @@ use serde::Serialize;
 use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_core::server::{BinaryHandler, Client, Transport};
 use ultrakv_wire::Entropy;
-use ultrakv_wire::client::internal::GPU_PAGES_VERSION;
+use ultrakv_wire::client::GPU_PAGES_VERSION;
 use ultrakv_wire::client::{VERSION, VERSION_MAX};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;

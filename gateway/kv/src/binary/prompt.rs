@@ -231,14 +231,16 @@ impl Request {
                 continue;
             };
             let blocks = items.iter().filter(|item| ends_block(item)).count();
-            let mut store = PromptStore::default();
-            store.space = self.space;
-            store.first = first.position() / self.parts;
-            store.node = node;
-            store.block_tokens = self.tokens;
-            store.block_bytes = std::iter::repeat_n(first.length, parts).sum();
-            store.ttl_ms = self.ttl_ms.filter(|ms| *ms != TTL_ADMITTED);
-            store.new_blocks = node.map_or(0, |_| new_blocks);
+            let mut store = PromptStore {
+                space: self.space,
+                first: first.position() / self.parts,
+                node,
+                block_tokens: self.tokens,
+                block_bytes: std::iter::repeat_n(first.length, parts).sum(),
+                ttl_ms: self.ttl_ms.filter(|ms| *ms != TTL_ADMITTED),
+                new_blocks: node.map_or(0, |_| new_blocks),
+                ..PromptStore::default()
+            };
             if self.attachments.is_empty()
                 && let Some(hashes) = self.hashes().get(store.first..store.first + blocks)
             {

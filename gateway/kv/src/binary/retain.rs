@@ -66,8 +66,10 @@ impl Request {
             .last()
             .map(|hash| hash.to_le_bytes())
             .unwrap_or_default();
-        let mut prompt = RetainedPrompt::default();
-        prompt.id = hash_parts(&[&last, service.as_bytes(), model.as_bytes()]);
+        let mut prompt = RetainedPrompt {
+            id: hash_parts(&[&last, service.as_bytes(), model.as_bytes()]),
+            ..RetainedPrompt::default()
+        };
         service.clone_into(&mut prompt.service);
         prompt.ttl_ms = self.prompt.keep_ms.unwrap_or(0);
         prompt.block_tokens = self.part_tokens();
@@ -96,11 +98,12 @@ impl Request {
         {
             found.holders.resize(blocks.len(), target);
         }
-        let mut chain = PromptChain::default();
-        chain.blocks = blocks;
-        chain.holders = &found.holders;
-        chain.attachments = &attachments;
-        chain.reserved_bytes = self.prompt.reserve;
+        let chain = PromptChain {
+            blocks,
+            holders: &found.holders,
+            attachments: &attachments,
+            reserved_bytes: self.prompt.reserve,
+        };
         let mut kept = cluster
             .prompts()
             .retain_prefix(&self.domain, prompt, chain, self.deadline)

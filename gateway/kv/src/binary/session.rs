@@ -7,15 +7,15 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use ultrakv_actors::Encoding;
+use ultrakv_cache::Holder;
 use ultrakv_cache::Now;
-use ultrakv_cache::internal::Holder;
 use ultrakv_gateway_core::auth::Verb;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Credential;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_core::server::{Client, Transport};
 use ultrakv_gpu::Uuid;
-use ultrakv_wire::client::internal::GpuStep;
+use ultrakv_wire::client::GpuStep;
 use ultrakv_wire::client::{Chain, GpuPages, Kind, VERSION, VERSION_MAX, parse_head, parse_region};
 
 use super::gpu::{self, GpuRegion, Registration};

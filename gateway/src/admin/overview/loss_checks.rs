@@ -1,7 +1,7 @@
 //! The checks for a cache that was lost, or will be at the next restart.
 
 use ultrakv_actors::UnixMs;
-use ultrakv_actors::internal::{LossReason, LostCache};
+use ultrakv_actors::{LossReason, LostCache};
 
 use crate::overview::Finding;
 use crate::state::AppState;

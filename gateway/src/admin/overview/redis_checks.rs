@@ -1,7 +1,7 @@
 //! The check for Redis commands that clients were refused.
 
 use ultrakv_actors::clock::Now;
-use ultrakv_gateway_kv::internal::RefusedCommand;
+use ultrakv_gateway_kv::RefusedCommand;
 
 use crate::overview::Finding;
 use crate::state::AppState;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::device::{Device as _, HostDevice, Memory};
-use ultrakv_gpu::internal::Fallback;
+use ultrakv_gpu::Fallback;
 use ultrakv_gpu::{DeviceRanges, Gpu, GpuInfo, Import, Unavailable};
 
 pub(super) use self::engine::run_mock_engine;

@@ -70,7 +70,6 @@ impl Backlog {
     }
 }
 
-#[doc(hidden)]
 impl View {
     /// The deletions after one position and up to another that a store of this node must apply. It may take a second.
     #[must_use]

@@ -22,7 +22,6 @@ pub struct ErasureCommands {
     pub erasures: Vec<Erasure>,
 }
 
-#[doc(hidden)]
 impl View {
     /// Whether the cluster's deletion log has begun.
     #[must_use]

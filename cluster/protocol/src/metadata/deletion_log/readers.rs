@@ -206,7 +206,6 @@ impl Readers {
     }
 }
 
-#[doc(hidden)]
 impl View {
     pub(super) fn reader(&self, node: NodeId) -> Option<&Reader> {
         self.core.log.as_ref()?.readers.get(node)

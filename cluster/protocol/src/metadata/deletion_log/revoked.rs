@@ -61,7 +61,6 @@ impl RevokedTokens {
 
 impl View {
     /// The tokens that were revoked; `None` before the deletion log begins.
-    #[doc(hidden)]
     #[must_use]
     pub fn revoked_tokens(&self) -> Option<&RevokedTokens> {
         Some(&self.core.log.as_ref()?.revoked)

@@ -1,13 +1,13 @@
 //! Tests of the log of deletions. The simulator checks what stores replay; these check its limits and its bytes.
 
-use crate::metadata::internal::Since;
+use crate::metadata::Since;
 use std::collections::BTreeMap;
 
 use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_wire::DomainTag;
 
 use super::super::change::Change;
-use super::super::internal::*;
+use super::super::*;
 use super::*;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;

@@ -11,7 +11,6 @@ use crate::entry::host::Shared;
 
 /// The entry counts of some domains.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct EntryCounts {
     /// For each domain, its entries and those of them that have a TTL.
     pub domains: Vec<(u64, u64)>,

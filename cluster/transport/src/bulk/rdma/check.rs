@@ -27,7 +27,6 @@ const MEASURE_CONNECTIONS: usize = 4;
 /// The state of a node's RDMA.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RdmaReport {
     /// Why the node uses no device.
     pub problem: Option<String>,
@@ -40,7 +39,6 @@ pub struct RdmaReport {
 /// One RDMA device.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RdmaDevice {
     /// The device's name.
     pub name: String,
@@ -53,7 +51,6 @@ pub struct RdmaDevice {
 /// The link through one device to one peer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RdmaLink {
     /// The peer.
     pub peer: NodeId,

@@ -45,7 +45,6 @@ where
 }
 
 /// As [`router`]. It is not generic, so the handlers are compiled in this crate, which is optimised for speed.
-#[doc(hidden)]
 #[must_use]
 pub fn processor_router() -> OpenApiRouter<Processor> {
     router()

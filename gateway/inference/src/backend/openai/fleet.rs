@@ -46,7 +46,6 @@ pub(super) type Overrides = BTreeMap<String, Override>;
 /// A model server, as one node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ServerReport {
     /// The server's name: that of its outbound target, or `TARGET@ADDRESS` if the target has several addresses.
     pub name: String,

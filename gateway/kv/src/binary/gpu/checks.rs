@@ -7,7 +7,7 @@
 use ultrakv_actors::BlockLease;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_cache::BlockKey;
-use ultrakv_cache::internal::Sample;
+use ultrakv_cache::Sample;
 use ultrakv_gpu::Uuid;
 
 use crate::KvState;
