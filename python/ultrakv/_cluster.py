@@ -287,8 +287,8 @@ class Cluster:
             raise RequestError("local_unavailable", detail, 'use transport="auto"')
         raise ProtocolError(detail)
 
-    def connect_to_gpu(self, gpu: str | None, deadline: float) -> Connection | None:
-        """A new connection, on its Unix socket, to a node that uses this GPU, or with `None` any."""
+    def connect_to_gpu(self, gpu: str, deadline: float) -> Connection | None:
+        """A new connection, on its Unix socket, to a node that uses this GPU."""
         tried: list[Node] = []
         # Each connection may reveal more nodes.
         while node := next((node for node in self._nodes() if node not in tried), None):
@@ -304,7 +304,7 @@ class Cluster:
             except FAILURES as error:
                 self._mark_down(node, error)
                 continue
-            if gpu in connection.gpus or (gpu is None and connection.gpus):
+            if gpu in connection.gpus:
                 return connection
             connection.close()
         return None

@@ -26,7 +26,7 @@ from .keys import Chain, Handle, Location, Member
 
 HELLO, REGISTER, UNREGISTER, LOCATE, LOAD, STORE, EXPECT = range(1, 8)
 BLOCK = 128
-VERSION_MAX = 2
+VERSION = 2
 # The node closed the connection.
 CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 # The ways in which a loaded block arrives, with their names in prose.
@@ -37,8 +37,9 @@ _TOKEN_SECONDS = 1.0
 _REGIONS_MAX = 64
 # A large block is hashed and sent in pieces of this size. Smaller ones cost more in system calls than they save in cache misses.
 _SEND_BYTES = 2 << 20
-# The version of the options of a prompt that brought each one.
-_PROMPT_VERSIONS = {"engine": 2, "prefix": 2, "reserve": 2, "spans": 4, "tails": 4}
+# The version of a prompt's options that a node of 0.3.0 has, and the later ones that brought each option.
+_PROMPTS_VERSION_MIN = 3
+_PROMPT_VERSIONS = {"spans": 4, "tails": 4}
 _BEGAN_VERSION = 5
 _HELD = 0x8000
 _KNOWN = 1
@@ -158,17 +159,17 @@ class Connection:
             response = self._call(HELLO, hello)
             self._hello_at = monotonic()
             description = json.loads(response)
-            self.version: int = description["version"]
+            self._prompts_version: int = description.get("prompts_version", 0)
+            if self._prompts_version < _PROMPTS_VERSION_MIN:
+                raise RequestError("node_too_old", "the node is older than 0.3.0", "upgrade the nodes before their clients")
             self.node: str = description["node"]
             self.local: str | None = description["local"]
             self.block_bytes_max: int = description["block_bytes_max"]
             self.members = _members(description["nodes"])
             self.has_codecs: bool = description.get("codecs", False)
-            self._prompts_version: int = description.get("prompts_version", 1) if description.get("prompts") else 0
-            self.parts_max: int = description.get("parts_max", 1)
+            self.parts_max: int = description["parts_max"]
             # The GPUs on which this connection can register pages.
             self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
-            self.takes_gpu_descriptors: bool = description.get("gpu_pages_version", 1) >= _GPU_PAGES_VERSION
         except BaseException:
             sock.close()
             raise
@@ -227,11 +228,11 @@ class Connection:
         return addresses
 
     def _handle(self, chain: Chain) -> Handle:
-        return chain.route.handles.get(self.node, _NO_HANDLE) if chain.may_use_handles and self.version > 1 else _NO_HANDLE
+        return chain.route.handles.get(self.node, _NO_HANDLE) if chain.may_use_handles else _NO_HANDLE
 
     def _ensure_handle(self, chain: Chain) -> None:
         """Gets a handle for a chain that later requests will use too."""
-        if chain.may_use_handles and self.version > 1 and chain.outgrows(self._handle(chain)):
+        if chain.may_use_handles and chain.outgrows(self._handle(chain)):
             with chain.route.learning(self.stream.deadline):
                 if chain.outgrows(self._handle(chain)):
                     self.locate(chain, chain.total - 1)
@@ -239,7 +240,7 @@ class Connection:
     def _encode(self, chain: Chain, count: int, handle: Handle = _NO_HANDLE, options: bytes = b"") -> bytes:
         """The first `count` keys of a chain, by their handle as far as it reaches."""
         if chain.part.parts > self.parts_max:
-            raise UnavailableError("parts_unsupported", f"the node cannot keep blocks in {chain.part.parts} parts", "upgrade it")
+            raise UnavailableError("parts_unsupported", f"the node cannot keep blocks in {chain.part.parts} parts")
         if chain.part.parts > 1:
             options += b',"part":%d,"join":%s' % (chain.part.number, json.dumps(chain.part.join).encode())
         # The node's deadline is a little earlier, so a slow request ends cleanly.
@@ -247,7 +248,7 @@ class Connection:
         prompt = self._prompt_options(chain)
         options = b'%s%s%s,"timeout_ms":%d}' % (chain.options, options, prompt, timeout_ms)
         kept = min(count, handle.keys) if handle.number else 0
-        reference = _HANDLE.pack(handle.number, kept) if self.version > 1 else b""
+        reference = _HANDLE.pack(handle.number, kept)
         return _U32.pack(len(options)) + options + reference + chain.encode_keys(kept, count, self._tail_keys(chain))
 
     def _tail_keys(self, chain: Chain) -> Sequence[str]:
@@ -255,10 +256,7 @@ class Connection:
 
     def _prompt_options(self, chain: Chain) -> bytes:
         """Those that the node knows; it would refuse the others."""
-        # Without these a request would mean something else.
-        if self._prompts_version < 3 and ("hold" in chain.prompt or "late" in chain.prompt):
-            raise RequestError("hold_unsupported", "the node does not take late saves", "upgrade it")
-        if not self._prompts_version or not (chain.user or chain.prompt):
+        if not (chain.user or chain.prompt):
             return b""
         prompt = {name: value for name, value in chain.prompt.items() if _PROMPT_VERSIONS.get(name, 1) <= self._prompts_version}
         if isinstance(began := prompt.pop("began", None), float):
@@ -276,41 +274,30 @@ class Connection:
         self._ensure_handle(chain)
         lengths = [sum(length for _, length in chain.segments)] * len(views) if chain.segments else map(len, views)
         items = b"".join(map(_ITEM.pack, positions, addresses.numbers, addresses.offsets, lengths))
-        grouped = b',"grouped":true' if kind == LOAD and self.version > 1 else b""
+        grouped = b',"grouped":true' if kind == LOAD else b""
         encoded = self._encode(chain, positions[-1] + 1, self._handle(chain), self._item_options(chain) + grouped)
         return frame(kind, encoded + _U32.pack(len(views)) + items)
 
     def _item_options(self, chain: Chain) -> bytes:
-        return _options({"attachments": chain.attachment and [chain.attachment], "segments": self.version > 1 and chain.segments})
+        return _options({"attachments": chain.attachment and [chain.attachment], "segments": chain.segments})
 
-    def locate(self, chain: Chain, start: int, query: Mapping[str, Any] | None = None) -> tuple[Location, str | None]:
-        """Locates the whole chain from `start`, with the options in `query`.
-
-        A node of version 1 gets none of those, and may not know the latest stores; its id is then returned too.
-        """
+    def locate(self, chain: Chain, start: int, query: Mapping[str, Any] | None = None) -> Location:
+        """Locates the whole chain from `start`, with the options in `query`."""
         wanted = chain.total - start
-        flags = 0
-        if self.version == 1:
-            body = self._call(LOCATE, self._encode(chain, chain.total))
-            (count,) = _U32.unpack_from(body)
-            first = _U32.size
-            placements = struct.unpack_from(f"<{count}H", body, first)[start:]
-            cached = next((at for at, placement in enumerate(placements) if placement < _HELD), wanted)
-        else:
-            body = self._locate_by_handle(chain, start, _options(query or {}))
-            _, count = _HANDLE.unpack_from(body)
-            first = _HANDLE.size
-            placements = struct.unpack_from(f"<{count}H", body, first)
-            cached = count - (placements[-1] < _HELD)
-            flags = cached * len(query["attachments"]) if query else 0
-            flags += len(self._tail_keys(chain))
+        body = self._locate_by_handle(chain, start, _options(query or {}))
+        _, count = _HANDLE.unpack_from(body)
+        first = _HANDLE.size
+        placements = struct.unpack_from(f"<{count}H", body, first)
+        cached = count - (placements[-1] < _HELD)
+        flags = cached * len(query["attachments"]) if query else 0
+        flags += len(self._tail_keys(chain))
         rest = body[first + 2 * count :]
         members = list(map(_members_by_placement(rest[flags:]).__getitem__, placements))
         if placements[-1] < _HELD:
             members += members[-1:] * (wanted - len(members))
         if len(members) != wanted:
             raise ProtocolError("the placements do not match the request")
-        return Location(start, start + cached, members, self.node, rest[:flags]), self.node if self.version == 1 else None
+        return Location(start, start + cached, members, self.node, rest[:flags])
 
     def _locate_by_handle(self, chain: Chain, start: int, query: bytes, *, may_retry: bool = True) -> bytes:
         """Sends a LOCATE, and remembers the handle that it returns."""
@@ -338,15 +325,13 @@ class Connection:
         return json.loads(self._call(EXPECT, self._encode(chain, chain.count)))
 
     def keep(self, chain: Chain, query: Mapping[str, Any]) -> Any:
-        if self._prompts_version < (2 if chain.prompt.get("reserve") else 1):
-            raise RequestError("retention_unsupported", "the node cannot keep prompts", "upgrade it")
         return json.loads(self._call(EXPECT, self._encode(chain, chain.count, options=_options(query))))
 
     def load(self, chain: Chain, batch: Batch) -> None:
         """Loads the rest of a batch, up to the first miss."""
         positions = batch.positions[batch.done :]
         views = batch.views[batch.done :]
-        addresses = _memory.private(len(views)) if chain.segments and self.version == 1 else self._addresses(views)
+        addresses = self._addresses(views)
         numbers, offsets, regions = addresses
         request = self._request(LOAD, chain, positions, views, addresses)
         stream = self.stream
@@ -488,15 +473,13 @@ class Connection:
         parts: list[Bytes] = [request]
         hashed = 0
         for view, number in zip(views, numbers, strict=True):
-            if number and self.version > 1:
+            if number:
                 continue
             hashed += len(view)
             if parts and (hashed > PIECE_BYTES or len(parts) >= PARTS_MAX):
                 send(parts)
                 hashed = len(view)
-            if number:
-                checksum = xxh3_64_intdigest(view)
-            elif len(view) <= _SEND_BYTES:
+            if len(view) <= _SEND_BYTES:
                 checksum = xxh3_64_intdigest(view)
                 parts.append(view)
             else:

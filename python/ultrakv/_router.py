@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import math
 import operator
@@ -70,22 +69,8 @@ class Router:
         limit = cluster.response_timeout * (1 + chain.total / _KEYS_PER_TIMEOUT)
         # A node places new chains near the client only if the request arrives on its Unix socket.
         node = cluster.local_node(deadline) or cluster.known_node(chain.part.via)
-        location, lagging = self._run(node, chain, lambda c: c.locate(chain, start, query), deadline, limit)
+        location = self._run(node, chain, lambda c: c.locate(chain, start, query), deadline, limit)
         self._located_at = monotonic()
-        # In version 1, only the node that a block is assigned to can confirm a miss.
-        queried = {lagging}
-        while lagging and location.end < chain.total:
-            named = location.members[location.end - start]
-            if named.id in queried:
-                break
-            request = functools.partial(Connection.locate, chain=chain, start=location.end)
-            chain.route.handles.pop(named.id, None)  # A stale handle would fail this request.
-            response = cluster.run_on(cluster.node(named, deadline), request, deadline, limit)
-            if response is None:
-                break
-            rest, lagging = response
-            queried = {named.id} if rest.end > location.end else queried | {named.id}
-            location = Location(start, rest.end, location.members[: location.end - start] + rest.members)
         chain.route.location = location
         return location
 
@@ -147,7 +132,7 @@ class Router:
             needs_holder = must_prefetch if holder.id == found.source else bool(names) or prefetch
             if found.end > start and needs_holder:
                 node = cluster.node(holder, deadline)
-                locations.append(self._run(node, chain, lambda c: c.locate(chain, start, query)[0], deadline, cluster.response_timeout))
+                locations.append(self._run(node, chain, lambda c: c.locate(chain, start, query), deadline, cluster.response_timeout))
         blocks = min(locations[0].end, chain.count) if locations else 0
         attached = dict.fromkeys(names, bytes(blocks))
         tails = bytes(len(chain.tails.keys) if chain.tails else 0)
@@ -216,7 +201,7 @@ class Router:
             batches = [Batch(None, range(start, chain.count), views)]
         else:
             location = self._location(chain, start, 0, deadline)
-            # One batch, so that no block precedes its parent, unless a node of version 1 has spread the chain.
+            # One batch, so that no block precedes its parent.
             first = start if chain.attachment else max(start, location.end)
             batches = batches_of(location, first, views[first - start :])
         self._transfer(Connection.store, chain, batches, deadline)

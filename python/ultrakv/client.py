@@ -20,10 +20,10 @@ from typing import Any, Literal, NamedTuple
 
 from . import _memory
 from ._cluster import Cluster, parse_urls
-from ._connection import LOAD, STORE, VERSION_MAX, Hello
+from ._connection import LOAD, STORE, VERSION, Hello
 from ._router import Router
 from .errors import RequestError, UnavailableError
-from .gpu import GpuPages, GpuTensor, needs_ipc_handles, open_gpu
+from .gpu import GpuPages, GpuTensor, open_gpu
 from .keys import Chain, Checkpoints, Keys, Match, Part, RecentChains, Tails
 from .layout import Layout
 
@@ -125,7 +125,8 @@ class Client:
             ssl_context.set_alpn_protocols(["ultrakv/1"])
         elif ca or ssl_context:
             raise RequestError("option_invalid", "ca and ssl_context need an https URL")
-        hello = Hello({"version": 1, "version_max": VERSION_MAX, "service": service}, token, token_file)
+        # A node that knows only version 1 must respond, so that it can be named as too old.
+        hello = Hello({"version": 1, "version_max": VERSION, "service": service}, token, token_file)
         self._cluster = Cluster(seeds, hello, ssl_context, transport, _seconds("response_timeout", response_timeout))
         self._timeout = _seconds("timeout", timeout)
         self._router = Router(self._cluster)
@@ -223,9 +224,6 @@ class Client:
         ``POSIX_FILE_DESCRIPTOR``. Each must lie within one allocation.
         """
         return GpuPages(self._cluster, device, tensors, page_count)
-
-    def _needs_ipc_handles(self, timeout: float) -> bool:
-        return needs_ipc_handles(self._cluster, self._deadline(timeout))
 
     def _open_gpu(self, device: int) -> int | None:
         return open_gpu(self._cluster, device, self._deadline(None))

@@ -61,15 +61,6 @@ def _close_all(descriptors: list[int]) -> None:
         os.close(descriptors.pop())
 
 
-def needs_ipc_handles(cluster: Cluster, deadline: float) -> bool:
-    """Whether a node on this machine responds, uses GPUs, and takes no file descriptors."""
-    connection = cluster.connect_to_gpu(None, deadline)
-    if connection is None:
-        return False
-    connection.close()
-    return not connection.takes_gpu_descriptors
-
-
 def open_gpu(cluster: Cluster, device: int, deadline: float) -> int | None:
     """Has the local node open a GPU. Returns the GPU memory that it may still take, or `None` if no node can say."""
     gpu = _cuda.device_uuid(device)
@@ -77,8 +68,6 @@ def open_gpu(cluster: Cluster, device: int, deadline: float) -> int | None:
     if connection is None:
         return None if cluster.may_miss_local_node() else 0
     with contextlib.closing(connection):
-        if not connection.takes_gpu_descriptors:
-            return None
         connection.stream.deadline = deadline
         try:
             return connection.open_gpu(gpu)
@@ -190,8 +179,6 @@ class GpuPages:
         return connection
 
     def _register_mapped(self, connection: Connection) -> None:
-        if not connection.takes_gpu_descriptors:
-            raise no_ipc("the node on this machine is too old for file descriptors")
         # The node may have restarted.
         self._report_headroom(connection, self._headroom())
         for index, allocation in enumerate(self._allocations):

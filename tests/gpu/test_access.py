@@ -10,7 +10,7 @@ import gpulib
 import pytest
 from fake_vllm import KVCacheAccess as Access
 from harness import nodes, testbed
-from ultrakv import RequestError, _connection
+from ultrakv import RequestError
 from ultrakv.vllm import UltraKVConnector, _reserve, _siblings
 
 
@@ -82,14 +82,6 @@ def test_descriptors_are_declared_only_where_vllm_allocates(node, is_up):
     assert decide(config, config.kv_transfer_config) == Access.IN_PROCESS
     assert allocate(config) == Access.EXPORTS_FD
     assert UltraKVConnector.kv_cache_access(config.kv_transfer_config) == Access.LEGACY_IPC
-
-
-@pytest.mark.parametrize(("requested", "access"), [(None, Access.LEGACY_IPC), (True, Access.IN_PROCESS)])
-def test_an_old_node_gets_classic_handles_unless_that_would_stop_vllm(node, monkeypatch, requested, access):
-    monkeypatch.setattr(_connection, "_GPU_PAGES_VERSION", 1000)
-    config = gpu_config(testbed.url(node))
-    config.cache_config.enable_extensible_kv_cache = requested
-    assert decide(config, config.kv_transfer_config) == access
 
 
 def test_an_option_forces_classic_handles():

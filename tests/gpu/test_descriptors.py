@@ -160,11 +160,9 @@ def test_engines_on_all_three_paths_share_blocks(node, paths):
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("cause", ["cuMemExportToShareableHandle", "gpu_ipc_unavailable", "too old"], ids=["export", "import", "old node"])
-def test_pages_that_cannot_be_mapped_are_staged_with_one_warning(binary, caplog, monkeypatch, cause):
+@pytest.mark.parametrize("cause", ["cuMemExportToShareableHandle", "gpu_ipc_unavailable"], ids=["export", "import"])
+def test_pages_that_cannot_be_mapped_are_staged_with_one_warning(binary, caplog, cause):
     memory = Unexportable if cause.startswith("cuMem") else fake_torch.MappedMemory
-    if cause == "too old":
-        monkeypatch.setattr(_connection, "_GPU_PAGES_VERSION", 1000)
     faults = ["no-import-0"] if cause == "gpu_ipc_unavailable" else []
     with gpulib.start(binary, faults=faults) as node, start(node, memory=memory) as engine:
         hand_over(engine, engine)

@@ -107,14 +107,6 @@ def test_a_transfer_in_parts_sends_the_keys_once_to_the_queried_node_and_once_to
         assert keys_received() == {name: count + LONG * (name in {queried, *loads}) for name, count in before.items()}
 
 
-def test_version_1_and_version_2_see_each_other_at_once(cluster, connect, monkeypatch):
-    new = connect(cluster.nodes[0]).namespace("m")
-    monkeypatch.setattr("ultrakv.client.VERSION_MAX", 1)
-    for node in cluster.nodes:
-        old = connect(node).namespace("m")
-        assert loaded(new, stored_chain(old)) == loaded(old, stored_chain(new)) == LONG
-
-
 def test_a_client_stores_on_its_own_machine_and_a_chain_larger_than_a_node_spans_several(binary, connect, loads):
     remote = {number: {"binary": {"local": False}} for number in (0, 2)}
     with testbed.start_cluster(binary, 3, {"cache": {"bytes_max": 32 * MIB}}, overrides=remote) as cluster:

@@ -7,9 +7,9 @@ import sys
 
 import pytest
 from harness import testbed
-from harness.misbehaving import LOCATE, MODEL, STORE, TOKENS, Raw, checksum, frame, request
+from harness.misbehaving import BLOCK, LOAD, LOCATE, MODEL, STORE, TOKENS, Raw, beta, checksum, frame, request
 from harness.testbed import MIB, chain, payload, split
-from ultrakv import Keys
+from ultrakv import Keys, RequestError
 
 HELD = 0x8000
 HANDLES_MAX = 1024
@@ -133,13 +133,18 @@ def test_the_handles_of_a_dead_client_are_freed(own_node):
         testbed.wait_until(lambda: testbed.metric(own_node, "ultrakv_binary_handles") == 0, "the handles to be freed")
 
 
-@pytest.mark.parametrize("transport", ["tcp", "local"])
-def test_a_client_of_version_1_works_without_handles(node, connect, monkeypatch, transport):
-    monkeypatch.setattr("ultrakv.client.VERSION_MAX", 1)
-    client, keys = connect(node, transport=transport), Keys(chain(4))
-    cache, buffers = client.namespace("m"), split(client.buffer(64), 16)
-    for key, buffer in zip(keys, buffers, strict=True):
-        buffer[:] = key
-    assert cache.store(keys[:2], buffers[:2]) == cache.store(keys, buffers[2:], 2) == 2
-    assert cache.lookup(keys) == cache.load(keys, buffers[::-1]) == 4 and buffers[::-1] == list(keys)
-    assert {connection.version for connection in client._cluster._seeds[0].idle} == {1}
+def test_the_node_speaks_version_1_and_the_client_sees_its_blocks(guarded):
+    key, block = chain(1)[0], bytes(range(64))
+    with Raw(guarded, version=1) as raw, beta(guarded) as cache:
+        raw.send(frame(STORE, request([key], [(0, 0, 0, 64)])) + block + checksum(block))
+        assert raw.response() == (STORE, b"\0")
+        assert cache.load([key], [found := bytearray(64)]) == 1 and found == block
+        raw.send(frame(LOAD, request([key], [(0, 0, 0, 64)])))
+        assert (raw.response()[0], raw.reader.read(64), raw.response()) == (BLOCK, block, (LOAD, struct.pack("<I", 1)))
+
+
+def test_a_node_before_0_3_is_named(node, connect, monkeypatch):
+    # In version 1, a node describes itself as the first releases did.
+    monkeypatch.setattr("ultrakv.client.VERSION", 1)
+    with pytest.raises(RequestError, match="node_too_old"):
+        connect(node).namespace("m").lookup(chain(1))

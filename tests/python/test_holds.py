@@ -209,21 +209,6 @@ def test_a_wrong_hold_is_refused(client):
         cache.hold(chain(2), 2)
 
 
-def test_a_node_of_an_earlier_release_gets_no_late_save(own_node, connect, monkeypatch):
-    connect_now = Connection.__init__
-
-    def connect_to_earlier(connection, *arguments):
-        connect_now(connection, *arguments)
-        connection._prompts_version = 2
-
-    monkeypatch.setattr(Connection, "__init__", connect_to_earlier)
-    cache = connect(own_node).namespace("m")
-    with pytest.raises(RequestError, match="hold_unsupported"):
-        of_request(cache).hold(chain(1), 1)
-    with pytest.raises(RequestError, match="hold_unsupported"):
-        of_request(cache, is_late=True).store(chain(BLOCKS), PAYLOAD)
-
-
 def test_prompt_options_of_version_3_are_understood(own_node, connect, monkeypatch):
     golden = pathlib.Path(__file__).with_name("prompt-options-v3.txt").read_bytes().splitlines()
     cache = connect(own_node).namespace("m")

@@ -10,7 +10,6 @@ exports the memory that it finds. The workers thus follow the front end's one de
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
 
-import contextlib
 import importlib
 import logging
 import os
@@ -19,7 +18,6 @@ from typing import Any
 import torch
 from vllm.platforms import current_platform
 
-from ..errors import UltraKVError
 from . import _hooks, _reserve
 from ._config import Options
 from ._siblings import siblings
@@ -27,7 +25,6 @@ from ._vllm_config import VllmConfig
 
 logger = logging.getLogger("vllm.ultrakv")
 
-_PROBE_SECONDS = 2.0
 # vLLM refuses these for a connector with the extensible cache. They suit a rank with one head.
 _SPLIT_LAYOUTS = ("LHBNC", "BHLNC")
 
@@ -91,7 +88,7 @@ def _keeps_handles(config: VllmConfig, options: Options) -> bool:
         return False
     reason = _may_not_start(config)
     if uses_ipc and not reason:
-        reason = _lacks_descriptors(config, options)
+        reason = _lacks_descriptors(config)
     if reason:
         logger.info("UltraKV turns vLLM's extensible K/V cache off: %s", reason)
     return bool(reason)
@@ -107,16 +104,13 @@ def _may_not_start(config: VllmConfig) -> str | None:
     return None
 
 
-def _lacks_descriptors(config: VllmConfig, options: Options) -> str | None:
-    """Why the node could not map the extensible cache, or only at another connector's cost."""
+def _lacks_descriptors(config: VllmConfig) -> str | None:
+    """Why the node could map the extensible cache only at another connector's cost."""
     for sibling in siblings(config):
         # Beside NIXL that cache has FABRIC handles only, or slows NIXL down. Mooncake refuses it
         # on some GPUs.
         if sibling.access():
             return f"{sibling.connector.__name__} registers or exports the cache too"
-    with contextlib.suppress(UltraKVError), options.client() as client:
-        if client._needs_ipc_handles(_PROBE_SECONDS):
-            return "the node on this machine is too old for file descriptors"
     return None
 
 

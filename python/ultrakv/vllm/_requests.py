@@ -247,7 +247,7 @@ class RequestState:
             return str(self.retention.result())
         if self.reservation and self.reservation.done():
             reserved = self.reservation.result()
-            if reserved.limit not in ("retention_unsupported", "retention_unavailable"):
+            if reserved.limit != "retention_unavailable":
                 return str(reserved)
         return "unconfirmed"
 
