@@ -17,7 +17,7 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 from . import _local
-from ._connection import CLOSED, Connection, Hello
+from ._connection import CLOSED, Connection, Hello, NodeTooOldError
 from ._stream import ProtocolError
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
 from .keys import Member
@@ -362,7 +362,7 @@ class Cluster:
             raise self._mark_down(node, error) from None
 
     def _mark_down(self, node: Node, error: Exception) -> UnavailableError:
-        code = "timeout" if isinstance(error, TimeoutError) else "unreachable"
+        code = "timeout" if isinstance(error, TimeoutError) else "node_too_old" if isinstance(error, NodeTooOldError) else "unreachable"
         detail = f"node {node.address[0]}:{node.address[1]}: {error}"
         if node.failure is None:
             logger.warning("%s", detail)

@@ -58,6 +58,10 @@ _ITEM = struct.Struct("<IIQQ")
 _BLOCK = struct.Struct("<IIQQQ64s")
 
 
+class NodeTooOldError(ProtocolError):
+    """Such a node counts as down, so that the others are used."""
+
+
 class Batch:
     """The blocks of a call that go to one node. The first `done` of them are loaded or stored."""
 
@@ -161,7 +165,7 @@ class Connection:
             description = json.loads(response)
             self._prompts_version: int = description.get("prompts_version", 0)
             if self._prompts_version < _PROMPTS_VERSION_MIN:
-                raise RequestError("node_too_old", "the node is older than 0.3.0", "upgrade the nodes before their clients")
+                raise NodeTooOldError("it is older than 0.3.0; upgrade the nodes before their clients")
             self.node: str = description["node"]
             self.local: str | None = description["local"]
             self.block_bytes_max: int = description["block_bytes_max"]

@@ -9,7 +9,7 @@ import pytest
 from harness import testbed
 from harness.misbehaving import BLOCK, LOAD, LOCATE, MODEL, STORE, TOKENS, Raw, beta, checksum, frame, request
 from harness.testbed import MIB, chain, payload, split
-from ultrakv import Keys, RequestError
+from ultrakv import Keys, UnavailableError
 
 HELD = 0x8000
 HANDLES_MAX = 1024
@@ -146,5 +146,5 @@ def test_the_node_speaks_version_1_and_the_client_sees_its_blocks(guarded):
 def test_a_node_before_0_3_is_named(node, connect, monkeypatch):
     # In version 1, a node describes itself as the first releases did.
     monkeypatch.setattr("ultrakv.client.VERSION", 1)
-    with pytest.raises(RequestError, match="node_too_old"):
+    with pytest.raises(UnavailableError, match=rf"{node.http}: .*node_too_old"):
         connect(node).namespace("m").lookup(chain(1))

@@ -15,7 +15,7 @@ from . import _hooks
 logger = logging.getLogger("vllm.ultrakv")
 
 # The codes of the errors that mean that no node responds.
-OUTAGES = ("timeout", "unreachable")
+OUTAGES = ("timeout", "unreachable", "node_too_old")
 # The longest pause between the probes of a cache that is down, and of one that is slow.
 _DOWN_INTERVAL_SECONDS = 0.25
 SLOW_INTERVAL_SECONDS = 8.0

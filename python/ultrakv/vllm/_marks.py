@@ -114,7 +114,7 @@ class Marks:
         try:
             cache.hold([b"ping"], 0, timeout=self._timeout)
         except UltraKVError:
-            # Also a refusal, as by a node of an earlier release: every request would get it.
+            # Also a refusal: every request would get it.
             return False
         return True
 

@@ -97,6 +97,7 @@ impl Peer {
 
     /// Records where the peer has dialled from. If it used to be reached where it dialled from, it has moved there.
     pub(super) fn dialled_from(&self, source: SocketAddr) {
+        let source = canonical(source);
         let mut slot = self.slot.lock();
         let before = slot.source.replace(source);
         if before.is_some() && before == slot.last_address {
@@ -192,7 +193,8 @@ impl Peer {
         let shared = Arc::clone(shared);
         let sender = posts.clone();
         let last_address = slot.last_address;
-        let source = slot.source;
+        let is_heard = self.inbound.load(Ordering::Relaxed) > 0;
+        let source = slot.source.filter(|_| is_heard);
         shared.runtime.clone().spawn(async move {
             let dialled = dial(&shared, peer.node, last_address, source).await;
             peer.dialled(&shared, dialled, sender, queue);
@@ -241,7 +243,7 @@ impl Peer {
             hello,
         });
         let mut slot = self.slot.lock();
-        slot.last_address = Some(up.connection.remote_address());
+        slot.last_address = Some(canonical(up.connection.remote_address()));
         slot.link = Link::Up(Arc::clone(&up));
         drop(slot);
         tokio::spawn(post::write_all(
@@ -344,6 +346,12 @@ pub(super) async fn connected(
     }
 }
 
+/// A socket that takes both kinds of address reports those of IPv4 in the form of IPv6.
+fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
 /// Tries a node's addresses one after the other.
 async fn dial(
     shared: &Arc<Shared>,
@@ -352,6 +360,7 @@ async fn dial(
     source: Option<SocketAddr>,
 ) -> Result<(Connection, Hello), String> {
     let mut addresses = shared.book.addresses(node);
+    let listed = addresses.clone();
     // A restarted container has a new address, while DNS caches keep the old one for half a minute. Another port means a proxy.
     if let Some(source) = source
         && addresses.iter().any(|it| it.port() == source.port())
@@ -371,7 +380,9 @@ async fn dial(
     for address in addresses {
         match handshake(shared, address, Some(node)).await {
             Ok((_, connection, hello)) => return Ok((connection, hello)),
-            Err(error) => reason = format!("{address}: {error}"),
+            Err(error) if listed.contains(&address) => reason = format!("{address}: {error}"),
+            // Behind NAT the source leads nowhere, which would hide the true cause.
+            Err(_) => {}
         }
     }
     shared.book.report_unreachable(node);
