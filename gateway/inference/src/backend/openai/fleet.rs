@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::future::join_all;
+use futures::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -26,6 +27,8 @@ use crate::process::ModelOutput;
 
 /// The pause before the servers are asked for their models on behalf of requests, which bounds how often that happens.
 const LIST_PAUSE: Duration = Duration::from_millis(100);
+/// How many servers are asked for their models at once. With thousands, this node's own work would use up their time to respond.
+const LISTINGS_MAX: usize = 256;
 /// How many failed DNS lookups a host's addresses are kept through. After that they may belong to another machine.
 const FAILED_LOOKUPS_MAX: u32 = 3;
 /// The set-up of a running engine is read again after this many listings.
@@ -520,7 +523,9 @@ impl Fleet {
     /// Fetches each server's model list, and its engine's set-up before it gets requests.
     pub(super) async fn list_models(&self) {
         let servers = self.servers.load_full();
-        join_all(servers.iter().map(|it| self.list_with_engine(it))).await;
+        stream::iter(servers.iter())
+            .for_each_concurrent(LISTINGS_MAX, |it| self.list_with_engine(it))
+            .await;
         self.was_listed.store(true, Ordering::Relaxed);
         self.update_target_circuits();
     }
