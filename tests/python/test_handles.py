@@ -147,4 +147,4 @@ def test_a_node_before_0_3_is_named(node, connect, monkeypatch):
     # In version 1, a node describes itself as the first releases did.
     monkeypatch.setattr("ultrakv.client.VERSION", 1)
     with pytest.raises(UnavailableError, match=rf"{node.http}: .*node_too_old"):
-        connect(node).namespace("m").lookup(chain(1))
+        connect(node).namespace("m").match(chain(1))
