@@ -147,6 +147,19 @@ def test_a_script_that_walks_a_list_of_keys_changes_only_those_that_it_names(cli
     assert one.mget(keys) == [b"3", b"1", b"1"] + [b"2", b"1", b"1"] * 99
 
 
+def test_a_script_reads_ahead_among_its_arguments(members):
+    def peer_requests():
+        return sum(testbed.metric(node, "ultrakv_lane_requests_total") for node in members)
+
+    keys = [f"argument:{index}" for index in range(2_000)]
+    script = "local sum = 0; for at = 2, #ARGV do sum = sum + redis.call('get', ARGV[at]) * ARGV[1] end return sum"
+    with connect(members[0]) as client:
+        assert client.mset(dict.fromkeys(keys, 1))
+        before = peer_requests()
+        assert client.eval(script, 0, 3, *keys) == 6_000
+    assert peer_requests() - before < len(keys) / 2
+
+
 @pytest.mark.parametrize("command", [["INCR", "busy"], ["SET", "busy", 1, "KEEPTTL"]], ids=["INCR", "SET"])
 def test_a_busy_key_delays_no_other_key_or_service(binary, command):
     settings = {"limits": {"requests_concurrent_max": 8}, "services": {"other": {}}}

@@ -156,7 +156,10 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
         reader: is_slow.then(|| (scope.owned(), Handle::current())),
         needs_reader: false,
         waited: Duration::ZERO,
-        likely_keys: LikelyKeys::default(),
+        likely_keys: match is_slow {
+            true => LikelyKeys::of_arguments(arguments),
+            false => LikelyKeys::default(),
+        },
         failure: None,
     };
     let (reply, job, needs_thread) = match is_slow {
