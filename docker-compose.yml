@@ -1,4 +1,4 @@
-# The production setup: the six business services and replicas of `node` behind Nginx, as one cluster. See docs/services-deployment.md.
+# The production setup: the six business services and replicas of `node` behind Nginx, as one cluster. See docs/services.md, "The production setup".
 #
 #   cp config/templates/production.env.template .env
 #   cp config/templates/kv_cache_production.yaml config/kv_cache.yaml

@@ -1,5 +1,5 @@
 # The six business services, each in a container named after it, so that `docker compose logs bul` shows BUL's log. They are six
-# nodes of one cluster and share its cache. Ports are published on loopback only. See docs/services-deployment.md.
+# nodes of one cluster and share its cache. Ports are published on loopback only. See docs/services.md, "The production setup".
 #
 #   docker/setup      creates tokens if there are none, starts everything and waits until it is healthy
 #   docker/health     checks the health of all six services

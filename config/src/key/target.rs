@@ -44,7 +44,7 @@ pub(crate) const TARGET_KEYS: &[TargetKey] = &[
     target_key!(
         url,
         Kind::Url,
-        "Base URL; calls stay below it. See docs/outbound.md."
+        "Base URL; calls stay below it. See docs/services.md."
     ),
     target_key!(
         networks,

@@ -13,9 +13,7 @@ fn chapter() -> String {
 
 /// Returns a setting's description as it appears in the book, where references to other chapters are links.
 fn linked(sentence: &str) -> String {
-    let chapters = [
-        "codecs", "limits", "outbound", "policies", "security", "services",
-    ];
+    let chapters = ["codecs", "limits", "policies", "security", "services"];
     let link = |sentence: String, chapter: &&str| {
         let file = format!("{chapter}.md");
         sentence.replace(&format!("docs/{file}"), &format!("[{file}](../{file})"))
