@@ -462,7 +462,6 @@ def speculate_in_a_pipeline(config):
         ("option_invalid", {"geometry": BY_LAYER, "uri": "misspelled"}),
         ("model_unsupported", {"geometry": BY_LAYER, "specs": [fake_vllm.Spec]}),
         ("model_unsupported", {"geometry": BY_LAYER, "specs": [fake_vllm.CircularBufferSpec]}),
-        ("option_invalid", {"geometry": BY_LAYER, "head_ranges": 0}),
         ("option_invalid", {"geometry": BY_LAYER, "load_margin": "1s"}),
         ("model_unsupported", {"geometry": BY_LAYER, "change": speculate_in_a_pipeline}),
         ("model_unsupported", {"geometry": BY_LAYER, "specs": [type("RSWASpec", (FullAttentionSpec,), {"rswa_window": 8})]}),

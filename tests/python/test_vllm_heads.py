@@ -52,12 +52,12 @@ def save(engine, keys, *tables):
     return whole, sum(stats.data.get("save_bytes", 0) for worker in engine.workers if (stats := worker.get_kv_connector_stats()))
 
 
-@pytest.mark.parametrize(("order", "options"), [("by head", {}), ("split", {}), ("by token", {}), ("by token", {"head_ranges": 4})])
+@pytest.mark.parametrize("order", ["by head", "split", "by token"])
 @pytest.mark.parametrize(("writers", "readers"), [(1, 2), (2, 1), (4, 8), (8, 1)])
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_each_rank_gets_its_heads_from_an_engine_of_another_size(node, connect, order, options, writers, readers, is_shared):
+def test_each_rank_gets_its_heads_from_an_engine_of_another_size(node, connect, order, writers, readers, is_shared):
     keys, allocate = chain(3), connect(node).buffer if is_shared else bytearray
-    with start(node, writers, order, **options) as writer, start(node, readers, order, allocate=allocate, **options) as reader:
+    with start(node, writers, order) as writer, start(node, readers, order, allocate=allocate) as reader:
         whole, stored = save(writer, keys, [1, 2, 3, 4])
         assert stored == whole[:, :3].nbytes
         assert not load(reader, keys, [7, 4, 5])[1]
@@ -76,13 +76,15 @@ def chains(engine):
     return [name.parts for name in engine.scheduler._scheduler._catalog.chains(0)]
 
 
-@pytest.mark.parametrize(
-    ("ranks", "options", "expected"),
-    [(1, {}, [1]), (4, {}, [4]), (8, {}, [4]), (2, {"head_ranges": 1}, [1, 1]), (1, {"head_ranges": 8}, [1] * 4)],
-)
-def test_a_prompt_is_one_chain_unless_the_ranges_are_set(node, ranks, options, expected):
-    with start(node, ranks, **options) as engine:
-        assert chains(engine) == expected
+@pytest.mark.parametrize(("ranks", "parts"), [(1, 1), (4, 4), (8, 4)])
+def test_a_prompt_is_one_chain(node, ranks, parts):
+    with start(node, ranks) as engine:
+        assert chains(engine) == [parts]
+
+
+def test_head_ranges_is_ignored_with_a_warning(node):
+    with pytest.warns(FutureWarning, match="head_ranges has no effect"), start(node, 2, head_ranges=1) as engine:
+        assert chains(engine) == [2]
 
 
 @pytest.mark.parametrize(("writers", "readers"), [(1, 4), (4, 2)])
@@ -92,17 +94,15 @@ def test_blocks_with_a_layout_are_shared_between_sizes(node, writers, readers):
         assert_loads(reader, keys, whole)
 
 
-def test_a_default_engine_reads_a_chain_for_each_head(node):
-    with start(node, 1, head_ranges=8) as writer, start(node, 2) as reader:
-        whole, _ = save(writer, keys := chain(3), [1, 2, 3, 4])
-        assert_loads(reader, keys, whole)
-
-
-def test_with_nodes_without_parts_each_rank_has_a_chain_and_sizes_still_share(node, monkeypatch):
-    monkeypatch.setattr(Connection, "parts_max", property(lambda _: 1, lambda *_: None), raising=False)
-    with start(node, 2) as writer, start(node, 4) as reader:
-        whole, _ = save(writer, keys := chain(3), [1, 2, 3, 4])
-        assert chains(writer) == [1, 1]
+@pytest.mark.parametrize(("writers", "readers"), [(2, 4), (4, 2)])
+def test_a_chain_for_each_rank_is_read_by_another_size(node, monkeypatch, writers, readers):
+    keys = chain(3)
+    with monkeypatch.context() as patch:
+        patch.setattr(Connection, "parts_max", property(lambda _: 1, lambda *_: None), raising=False)
+        with start(node, writers) as writer:
+            whole, _ = save(writer, keys, [1, 2, 3, 4])
+            assert chains(writer) == [1] * writers
+    with start(node, readers) as reader:
         assert_loads(reader, keys, whole)
 
 
@@ -141,7 +141,6 @@ def test_windows_are_shared_between_sizes_too(node):
 @pytest.mark.parametrize(
     "options",
     [
-        {"head_ranges": 1},
         {"change": lambda config: setattr(config, "backend", "UNKNOWN")},
         {"specs": [type("Quantized", (FullAttentionSpec,), {"kv_quant_mode": 2})]},
     ],

@@ -51,11 +51,7 @@ class Catalog:
         together = math.gcd(*(len(list(ranks)) for _, ranks in itertools.groupby(writers)))
         parts_max = min(report.site.parts_max for report in reports)
         all_heads = [report.naming.heads for report in reports if report.naming]
-        heads = all_heads[0]
         self.via = reports[0].node
-        if heads.fixed:
-            self.own = Division(None, 1)
-            return
         self.own = Division(None, parts_within(together, parts_max))
         divisions = {
             Division(ranges, parts)
@@ -63,7 +59,7 @@ class Catalog:
             for parts in range(1, parts_max + 1)
             if ranges % parts == 0
         }
-        self._others = sorted(divisions - {Division(heads.written, self.own.parts)})
+        self._others = sorted(divisions - {Division(all_heads[0].distinct, self.own.parts)})
 
     def forget(self) -> None:
         self._names.clear()

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import platform
+import warnings
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
@@ -59,10 +60,8 @@ class Options(EngineOptions):
             )
         if not isinstance(self.gpu_descriptors, bool):
             raise RequestError("option_invalid", "gpu_descriptors is true or false")
-        if self.head_ranges is not None and (
-            type(self.head_ranges) is not int or self.head_ranges < 1
-        ):
-            raise RequestError("option_invalid", "head_ranges is a positive integer")
+        if self.head_ranges is not None:
+            warnings.warn("head_ranges has no effect; remove it", FutureWarning, stacklevel=2)
         if not (type(self.load_margin or 0) in (int, float) and (self.load_margin or 0) >= 0):
             raise RequestError("option_invalid", "load_margin is a number of seconds, 0 or more")
 

@@ -39,13 +39,6 @@ class Heads(NamedTuple):
     variants: tuple[int, ...]
     # Otherwise only an equal rank can use the page.
     is_portable: bool = False
-    # The number of ranges that follows from `head_ranges`, if that is set.
-    fixed: int | None = None
-
-    @property
-    def written(self) -> int:
-        """The number of ranges in which this engine stores a block."""
-        return self.fixed or self.distinct
 
     def variant(self, group: int) -> int:
         return self.replica * self.variants[group] // self.replicas
@@ -57,10 +50,10 @@ class Heads(NamedTuple):
 
     def readable(self) -> list[int]:
         """The numbers of ranges from which this rank can put its page together."""
-        if self.fixed or not self.is_portable:
-            return [self.written]
+        if not self.is_portable:
+            return [self.distinct]
         divisors = {count for count in range(1, _RANGES_MAX + 1) if self.units % count == 0}
-        return sorted(divisors | {self.written})
+        return sorted(divisors | {self.distinct})
 
     def share(self, ranges: int) -> Fraction:
         """The size of one of so many ranges, in this rank's pages."""
@@ -79,7 +72,7 @@ class Heads(NamedTuple):
     def __str__(self) -> str:
         if not self.is_portable:
             return "whole pages"
-        return f"{len(self.needed(self.written))} of {self.written} ranges of heads"
+        return f"1 of {self.distinct} ranges of heads"
 
 
 def _layer_heads(models: list[Any], ranks: int) -> dict[str, int]:
@@ -134,9 +127,7 @@ def divide(
     tensors: dict[str, Any],
     models: list[Any],
     rank: Rank,
-    wanted: int | None,
 ) -> Heads:
-    """`wanted` is the option `head_ranges`."""
     specs = {name: spec for group in groups if group.kind for name, spec in group.specs.items()}
     totals = {
         name: total
@@ -147,8 +138,7 @@ def divide(
     replicas, variants = _variants(groups, by_group)
     distinct = rank.ranks // replicas
     position, replica = divmod(rank.number, replicas)
-    fixed = distinct if wanted else None
-    whole = Heads(position, distinct, distinct, replica, replicas, variants, fixed=fixed)
+    whole = Heads(position, distinct, distinct, replica, replicas, variants)
     is_known = (
         config.parallel_config.decode_context_parallel_size == 1
         and all(group.kind != "state" for group in groups)
@@ -162,5 +152,4 @@ def divide(
     )
     if units % distinct or not has_head_axis:
         return whole
-    fixed = math.lcm(distinct, math.gcd(units, wanted)) if wanted else None
-    return whole._replace(units=units, is_portable=True, fixed=fixed)
+    return whole._replace(units=units, is_portable=True)

@@ -99,7 +99,7 @@ def parts_within(ranks: int, parts_max: int) -> int:
 @functools.lru_cache(1024)
 def chains_by_range(naming: Naming, division: Division) -> dict[int, tuple[Name, ...]]:
     """For each range that has some of the worker's heads, the chains that it is a part of."""
-    ranges = division.ranges or naming.heads.written
+    ranges = division.ranges or naming.heads.distinct
     settings, shapes = next(it for it in naming.formats if len(it.settings) == ranges)
     chains = {}
     for number in naming.heads.needed(ranges):

@@ -63,7 +63,7 @@ class Shard:
         self.rank: int = get_pp_group().rank_in_group * rank.ranks + rank.number
         # A pipeline stage may have no layer of a group.
         cached = {number: it for number, it in enumerate(components.groups) if it.kind and it.specs}
-        heads = divide(config, components.groups, tensors, models, rank, options.head_ranges)
+        heads = divide(config, components.groups, tensors, models, rank)
         self._heads = heads
         self.is_writer = heads.writes(None)
         # The pages of each group as their own bytes, and with a layout where one is known.
@@ -99,8 +99,8 @@ class Shard:
         self.site = Site(None, None, _PARTS_MAX)
         self.node: str | None = None
         self._site_until = -math.inf
-        sizes = [it.block_bytes * heads.distinct // heads.written for it in self.groups.values()]
-        settings = self._settings[heads.written][heads.needed(heads.written)[0]]
+        sizes = [it.block_bytes for it in self.groups.values()]
+        settings = self._settings[heads.distinct][heads.position]
         logger.info(
             "UltraKV stores %s in blocks of %s bytes, with the settings %s",
             heads,
@@ -169,7 +169,7 @@ class Shard:
         """Until the scheduler knows better, all ranks are taken to be on one machine."""
         if transfer.division:
             return transfer.division
-        if self._heads.fixed or self._heads.distinct == 1:
+        if self._heads.distinct == 1:
             return Division(None, 1)
         self.find_site()
         return Division(None, parts_within(self._heads.distinct, self.site.parts_max))
@@ -195,7 +195,7 @@ class Shard:
             if attachment:
                 cache = cache.attachment(attachment)
             ranges.append(
-                Range(cache, self._heads.span(number, division.ranges or self._heads.written))
+                Range(cache, self._heads.span(number, division.ranges or self._heads.distinct))
             )
         return ranges
 
