@@ -9,22 +9,22 @@ import tempfile
 
 from harness import common
 
-SETUP_COMMANDS = """
+COPY_TEMPLATES = """
 cp config/templates/production.env.template .env
 cp config/templates/kv_cache_production.yaml config/kv_cache.yaml
 echo ULTRAKV_MODEL__FOLDER=built-in >> .env
-./scripts/setup_complete.sh
-./scripts/health_check.sh
 """
+SETUP_COMMANDS = f"{COPY_TEMPLATES}./scripts/setup_complete.sh\n./scripts/health_check.sh\n"
 PORTS = ["ULTRAKV_HTTP_PORT", "ULTRAKV_ADMIN_PORT", "PROMETHEUS_PORT", *(f"ULTRAKV_PORT_{port}" for port in range(8000, 8006))]
+PORTS += [f"ULTRAKV_{listener}_PORT_{node}" for listener in ("HTTP", "ADMIN") for node in range(1, 6)]
 
 
 class Checkout:
     """Its containers, volumes and image are removed when the `with` block ends. Host ports are free ones."""
 
-    def __init__(self, binary, clone=False):
+    def __init__(self, binary, clone=False, parent=None):
         """With `clone`, the folder is a clone of HEAD, and otherwise a copy of the files that the setup needs."""
-        self.temporary = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
+        self.temporary = tempfile.TemporaryDirectory(prefix="ultrakv-show-", dir=parent)
         self.folder = pathlib.Path(self.temporary.name)
         if clone:
             common.output("git", "clone", "--quiet", common.ROOT, self.folder)

@@ -17,12 +17,20 @@ from harness.testbed import wait_until
 UNSYNCED_SECONDS = 1.0
 
 
+def _credentials(token: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {token}"} if token else {}
+
+
 class Doors:
     """A node's addresses, with a new connection for each call."""
 
-    def __init__(self, http_address: str, admin: str, redis_port: int, services: str | None = None) -> None:
+    def __init__(
+        self, http_address: str, admin: str, redis_port: int = 0, services: str | None = None, *, token: str = "", admin_token: str = ""
+    ) -> None:
         self.http, self.admin, self.redis_port = http_address, admin, redis_port
         self.services = services and Services(services)
+        self.credentials = _credentials(token)
+        self._admin_credentials = _credentials(admin_token)
 
     @classmethod
     def of(cls, node) -> "Doors":
@@ -31,7 +39,8 @@ class Doors:
     def call(self, method: str, path: str, body: object = None, *, is_admin: bool = False) -> tuple[int, bytes]:
         with contextlib.closing(http.client.HTTPConnection(self.admin if is_admin else self.http, timeout=60)) as connection:
             content = body if body is None or isinstance(body, bytes) else json.dumps(body)
-            connection.request(method, path, content, {"content-type": "application/json"})
+            credentials = self._admin_credentials if is_admin else self.credentials
+            connection.request(method, path, content, {"content-type": "application/json"} | credentials)
             response = connection.getresponse()
             return response.status, response.read()
 
@@ -91,12 +100,12 @@ def _has_token(doors: Doors, name: str) -> bool | None:
 
 
 def _stored(method: str, path: str, body: Callable[[str], object]) -> Callable[[Doors, str], bool]:
-    return lambda doors, name: doors.services.send(path.format(name), body(name), method).status < 300
+    return lambda doors, name: doors.services.send(path.format(name), body(name), method, **doors.credentials).status < 300
 
 
 def _served(path: str) -> Callable[[Doors, str], bool | None]:
     def has(doors: Doors, name: str) -> bool | None:
-        response = doors.services.send(path.format(name))
+        response = doors.services.send(path.format(name), **doors.credentials)
         return name.encode() in response.body and response.status == 200 if response.status in (200, 404) else None
 
     return has
@@ -104,7 +113,7 @@ def _served(path: str) -> Callable[[Doors, str], bool | None]:
 
 def _take_reference(doors: Doors, name: str) -> bool | None:
     """Deletes it, because a service can have only a few."""
-    return {200: True, 404: False}.get(doors.services.send(f"{BUL}/references/{name}", None, "DELETE").status)
+    return {200: True, 404: False}.get(doors.services.send(f"{BUL}/references/{name}", None, "DELETE", **doors.credentials).status)
 
 
 CORPUS = f"{DETECTOR}/corpus/documents"
@@ -117,6 +126,7 @@ KINDS = {
     "redis-transaction": Kind(_transact, _has_keys),
     "token": Kind(_grant, _has_token),
 }
+HTTP_KINDS = {name: kind for name, kind in KINDS.items() if not name.startswith("redis")}
 WORK = {
     "reference": Kind(_stored("PUT", f"{BUL}/references/{{}}", lambda name: {"content": name}), _take_reference),
     "corpus": Kind(_stored("POST", CORPUS, lambda name: {"documents": [{"id": name, "content": name}]}), _served(f"{CORPUS}/{{}}")),
