@@ -61,12 +61,15 @@ def entry(method, name):
     is_write = method == "PUT"
     path = f"/v1/kv/entries/{name}" + "?class=kept" * is_write
     with contextlib.closing(Connection(URL.netloc, timeout=10)) as connection:
+        stage = "connecting"
         try:
+            connection.connect()
+            stage = "waiting"
             connection.request(method, path, name if is_write else None, {"authorization": f"Bearer {TOKEN}"})
             response = connection.getresponse()
             body = response.read().decode()
         except (OSError, http.client.HTTPException) as error:
-            return False, type(error).__name__
+            return False, f"{type(error).__name__}-{stage}"
     return (True, body) if response.status < 300 else (False, json.loads(body)["code"])
 
 
