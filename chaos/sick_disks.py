@@ -23,7 +23,7 @@ from harness.persistence import Api
 from harness.testbed import MIB, wait_until
 
 # isort: split
-from ultrakv import Client
+from ultrakv import Client, UnavailableError
 
 FOLDERS = ["data", "main", "blocks"]
 DISK_FAULTS = {"full": FaultyDisk.full, "hung": FaultyDisk.frozen, "read-only": FaultyDisk.read_only, "absent": FaultyDisk.detached}
@@ -183,7 +183,9 @@ class Matrix:
     def provoke(self):
         """Has the member write blocks, if it listens. They must not fill its disks."""
         if self.new_prompts and is_whole(self.sick) is not None:
-            store(self.sick, [self.new_prompts.pop()])
+            # It may exit at any moment because of the fault.
+            with contextlib.suppress(UnavailableError):
+                store(self.sick, [self.new_prompts.pop()])
 
     def heal(self):
         def has_recovered():
