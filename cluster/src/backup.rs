@@ -37,8 +37,6 @@ use crate::handle::ClusterHandle;
 /// The bytes of an archive, in order.
 pub type Chunks = BoxStream<'static, Result<Bytes, BackupError>>;
 
-/// The lowest command version at which every member supports backups.
-const CLUSTER_VERSION_MIN: u16 = 3;
 /// The timeout of one request, which may carry the largest block.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a failed request is repeated, which covers a failover.
@@ -62,14 +60,14 @@ impl ClusterHandle {
         !until.passed(self.clock().now())
     }
 
-    /// The current metadata, if the cluster has backups.
+    /// The current metadata, if this node serves.
     async fn current_view(&self) -> Result<View, BackupError> {
         let consensus = &self.inner.local.consensus;
         let read = consensus.read_point(self.clock().deadline(RETRY_FOR)).await;
         read.map_err(|error| BackupError::Unavailable(error.to_string()))?;
         let view = View::clone(&consensus.view());
-        if view.version() < CLUSTER_VERSION_MIN {
-            let reason = "not every member has been upgraded to a version with backups";
+        if !self.inner.local.may_serve(&view) {
+            let reason = "the upgrade of the members is not finished";
             return Err(BackupError::Unavailable(reason.to_owned()));
         }
         Ok(view)

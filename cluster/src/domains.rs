@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ultrakv_actors::{Domain, DomainTag};
 use ultrakv_cache::{ArenaId, EffectiveDomain};
-use ultrakv_cluster_protocol::metadata::{SaltPrefix, Services, Sharing};
+use ultrakv_cluster_protocol::metadata::{Keyring, SaltPrefix, Services, Sharing};
 
 use crate::block::domain_of;
 
@@ -85,6 +85,8 @@ pub(crate) struct Domains {
     arenas: BTreeMap<DomainTag, ArenaId>,
     /// A service of each domain, by the number with which its salts for model servers begin.
     by_salt: BTreeMap<u64, String>,
+    /// Whether clients get these domains. Every request for data begins with one, so this keeps a node from serving.
+    pub(crate) are_served: bool,
 }
 
 impl Domains {
@@ -141,13 +143,20 @@ impl Domains {
         })
     }
 
+    fn served(&self, service: &str) -> Option<(&Sharing, &Keyring)> {
+        if !self.are_served {
+            return None;
+        }
+        self.services.find(service)
+    }
+
     /// The domain of a service's caller.
     pub(crate) fn domain(
         &self,
         service: &str,
         salt: Option<&str>,
     ) -> Result<Domain, UnknownService> {
-        let found = self.services.find(service);
+        let found = self.served(service);
         let found = found.and_then(|(sharing, keyring)| Some((keyring, self.held.get(sharing)?)));
         let (keyring, held) = found.ok_or_else(|| UnknownService {
             service: service.to_owned(),
@@ -176,7 +185,7 @@ impl Domains {
 
     /// Returns a service's sharing scope (itself or its share group), and that domain's purge generation.
     pub(crate) fn find(&self, service: &str) -> Result<(&Sharing, u64), UnknownService> {
-        let found = self.services.find(service);
+        let found = self.served(service);
         let found = found.map(|(sharing, keyring)| (sharing, keyring.generation));
         found.ok_or_else(|| UnknownService {
             service: service.to_owned(),

@@ -32,7 +32,7 @@ use crate::deletion::stores::Stores;
 use crate::domains::UnknownService;
 use crate::entry::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRouter};
 use crate::local::LocalNode;
-use crate::membership::{Joining, Phase};
+use crate::membership::{ClusterTooOld, Joining, Phase};
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::Handlers;
 use crate::prompt::Prompts;
@@ -108,6 +108,11 @@ impl ClusterHandle {
         folders.main = of_tier.or(folders.main);
         let handle = start::start(plan, folders, node).await?;
         handle.wait_until_settled(ENTER_TIMEOUT).await;
+        if let Some(error) = handle.inner.joining.refusal() {
+            let deadline = handle.clock().deadline(RAFT_STOP_TIMEOUT);
+            handle.shut_down(deadline).await;
+            return Err(error.into());
+        }
         Ok(handle)
     }
 
@@ -117,15 +122,18 @@ impl ClusterHandle {
         }
     }
 
-    /// Waits until this node serves, is in the `Waiting` or `Left` phase, or `within` has passed.
+    /// Waits until this node serves, is in a phase that waiting does not end, or `within` has passed.
     pub(crate) async fn wait_until_settled(&self, within: Duration) {
         let local = &self.inner.local;
         let deadline = local.clock.deadline(within);
         let mut phase = self.inner.joining.phase.subscribe();
         let mut changes = local.consensus.changes();
         loop {
-            let waits = matches!(*phase.borrow_and_update(), Phase::Waiting | Phase::Left);
-            if waits {
+            let is_final = matches!(
+                *phase.borrow_and_update(),
+                Phase::Waiting | Phase::Left | Phase::TooOld(_)
+            );
+            if is_final {
                 return;
             }
             if self.is_settled() {
@@ -135,6 +143,7 @@ impl ClusterHandle {
             if left.is_zero() {
                 tracing::warn!(
                     code = "not_joined",
+                    reason = self.status().phase_reason,
                     "the node has not joined its cluster yet; its listeners open anyway and report that"
                 );
                 return;
@@ -243,12 +252,6 @@ impl ClusterHandle {
             arena,
             ultrakv_actors::DomainTag(secret.tag(0)),
         ))
-    }
-
-    /// The version of the commands and formats that all members know.
-    #[must_use]
-    pub fn version(&self) -> u16 {
-        self.inner.local.consensus.view().version()
     }
 
     /// Returns the entry router, with writes that are acknowledged as `ack` specifies.
@@ -456,6 +459,18 @@ impl ClusterHandle {
         };
         ControlError::Fatal {
             reason: reason.unwrap_or_default(),
+        }
+    }
+
+    /// Waits until this node finds that its cluster runs on a release that is too old. The node must then exit.
+    pub async fn refused(&self) -> ClusterTooOld {
+        let mut phase = self.inner.joining.phase.subscribe();
+        loop {
+            if let Some(error) = self.inner.joining.refusal() {
+                return error;
+            }
+            // The sender lives as long as `self`.
+            let _open = phase.changed().await;
         }
     }
 

@@ -65,6 +65,7 @@ pub use entry::{
     EntryOptions, EntryRefusal, EntryReply, EntryRouter, EntryStep, OnlyIf, SlotOwner,
 };
 pub use handle::ClusterHandle;
+pub use membership::ClusterTooOld;
 pub use metadata::{JobId, JobState, QuotaRecord, TokenDigest, TokenRecord};
 pub use network::routing::RouterHandler;
 pub use rate::{Allowance, ClientKey, crowd};

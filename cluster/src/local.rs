@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use ultrakv_actors::{BootId, CacheHandle, Clock, Entropy};
 use ultrakv_cache::Quota;
-use ultrakv_cluster_protocol::metadata::{Command, JobKind};
+use ultrakv_cluster_protocol::metadata::{Command, JobKind, VersionRange};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::{Incarnation, NodeId};
 
@@ -23,6 +23,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct LocalNode {
     pub(crate) me: NodeId,
     pub(crate) boot: BootId,
+    /// The cluster versions at which this node serves.
+    pub(crate) versions: VersionRange,
     /// Every service of the settings, and its share group when it has one.
     pub(crate) services: BTreeMap<String, Option<String>>,
     /// The services' quotas from the settings.

@@ -18,6 +18,7 @@ pub(crate) mod proposals;
 mod replaced;
 mod services;
 mod stop;
+mod version;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,13 +33,14 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::metadata::{
-    BRANCHES_SINCE, Command, JobKind, JobState, JobUpdate, MemberRecord, MemberState, Slots, View,
+    Command, JobKind, JobState, JobUpdate, MemberRecord, MemberState, Slots, View,
 };
 use ultrakv_cluster_protocol::rebalance::DRAIN_BLOCKS;
 use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_wire::NodeId;
+pub use version::ClusterTooOld;
 
-use crate::block::{BlockMover, BlockReports};
+use crate::block::BlockMover;
 use crate::deletion::purge::Purges;
 use crate::deletion::stores::Stores;
 use crate::entry::{LiveMembers, SlotState};
@@ -70,10 +72,8 @@ pub(crate) struct ReconcilerParts {
     pub(crate) prompts: Arc<Prompts>,
     /// The rate limit that jobs set on this node's transfers.
     pub(crate) throttle: Arc<Throttle>,
-    /// `None` on a standalone node, as are `reports` and `mesh`.
+    /// `None` on a standalone node, as is `mesh`.
     pub(crate) mover: Option<BlockMover>,
-    /// The shards' reports to the directory.
-    pub(crate) reports: Option<Arc<BlockReports>>,
     /// The actor mesh between the nodes.
     pub(crate) mesh: Option<Mesh>,
 }
@@ -161,11 +161,6 @@ impl Reconciler {
         if !is_in_cluster {
             return;
         }
-        if let Some(reports) = &self.parts.reports
-            && view.version() >= BRANCHES_SINCE
-        {
-            reports.set_sparse();
-        }
         self.parts
             .purges
             .follow_domains(&view, self.is_leaving(&view));
@@ -177,6 +172,10 @@ impl Reconciler {
         // Publish the index only now: a tenure based on it requires that the replicas have these slot states.
         let published = &self.parts.cluster_view.published_index;
         published.send_replace(view.applied_index());
+        // Without registered shards this node gets no slots, and no peer counts on it.
+        if !self.parts.local.may_serve(&view) {
+            return;
+        }
         let is_registered = self.register_self(&view).await;
         self.follow_refused_services(&view);
         self.parts.throttle.limit(view.jobs().throttle_bytes_s());

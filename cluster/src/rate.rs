@@ -89,7 +89,7 @@ struct LoanRequest {
     window_ms: u64,
     /// The number of nodes over which the client may spread its requests.
     borrowers: u32,
-    /// The client's past usage to charge afterwards, in which case nothing is lent. Older nodes do not know this field.
+    /// The client's past usage to charge afterwards, in which case nothing is lent.
     #[serde(default)]
     used: Option<u32>,
 }

@@ -20,9 +20,7 @@ use ultrakv_actors::{CacheHandle, EntropyError, Node, StartError};
 use ultrakv_base::to_millis;
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
-use ultrakv_cluster_protocol::metadata::{
-    Addresses, COMMANDS_VERSION, MemberCapacity, MemberJoin, VersionRange, slot_shard,
-};
+use ultrakv_cluster_protocol::metadata::{Addresses, MemberCapacity, MemberJoin, slot_shard};
 use ultrakv_cluster_raft::tenure::{TenureCell, TenurePlan, Tenures};
 use ultrakv_cluster_raft::{
     self, Consensus, ConsensusError, ConsensusPlan, RaftTiming, SnapshotRules, Storage, VoterRules,
@@ -46,7 +44,7 @@ use crate::handle::{ClusterHandle, Inner};
 use crate::local::LocalNode;
 use crate::membership::layout::ClusterView;
 use crate::membership::proposals::{Records, SlotProposals};
-use crate::membership::{Joining, Origin, ReconcilerParts};
+use crate::membership::{ClusterTooOld, Joining, Origin, ReconcilerParts};
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::{Handlers, NoPeers, Transports};
 use crate::rate::Rates;
@@ -96,6 +94,9 @@ pub enum ClusterStartError {
     /// Another cluster was started on this node already.
     #[error("the node's shards have another cluster's entries")]
     Occupied,
+    /// The cluster runs on a release that is too old.
+    #[error(transparent)]
+    TooOld(#[from] ClusterTooOld),
 }
 
 impl ClusterStartError {
@@ -112,6 +113,7 @@ impl ClusterStartError {
             Self::Data { .. } => "data_folder",
             Self::Panicked => "cluster_panicked",
             Self::Occupied => "cluster_occupied",
+            Self::TooOld(error) => error.code(),
         }
     }
 
@@ -130,6 +132,7 @@ impl ClusterStartError {
             }
             Self::Panicked => "report it with the log",
             Self::Occupied => "start only one cluster per node",
+            Self::TooOld(error) => error.hint(),
         }
     }
 }
@@ -195,7 +198,6 @@ pub(crate) async fn start(
         prompts,
         throttle: network.throttle,
         mover,
-        reports: member.and(plan.reports.clone()),
         mesh,
     });
     node.attach(actors::branch(&plan, node, &parts, &blocks, &proposals))
@@ -389,6 +391,7 @@ fn local_node(
     Arc::new(LocalNode {
         me: view.consensus.node(),
         boot: node.boot_id(),
+        versions: plan.versions(),
         services: plan.services.clone(),
         quotas: plan.quotas.clone(),
         has_refused_services: false.into(),
@@ -542,10 +545,7 @@ fn join_info(
         boot: node.boot_id(),
         name: plan.node_name.clone(),
         binary: plan.version.clone(),
-        versions: VersionRange {
-            min: 1,
-            max: COMMANDS_VERSION,
-        },
+        versions: plan.versions(),
         addresses: network.addresses.clone(),
         capacity: MemberCapacity {
             shards: entry_shards(plan, &cache),

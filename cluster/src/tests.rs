@@ -1,6 +1,7 @@
 //! Tests of a cluster of one over a real node.
 
 pub(crate) mod members;
+mod upgrades;
 
 use std::assert_matches;
 use std::collections::BTreeMap;

@@ -13,12 +13,16 @@ use clap::Parser;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use ultrakv_actors::{BlockPut, Deadline, Disk, Domain, DomainTag, Node, NodePlan, Stored};
+use ultrakv_actors::{
+    BlockPut, BlockWatcher, BootId, Deadline, Disk, Domain, DomainTag, Node, NodePlan, Stored,
+};
 use ultrakv_cache::placement::Affinity;
-use ultrakv_cache::{ArenaId, BlockAddress, BlockHeader, Budget, DomainSecret, Namespace, Pin};
+use ultrakv_cache::{
+    ArenaId, BlockAddress, BlockHeader, BlockKey, Budget, Codec, DomainSecret, Namespace, Pin,
+};
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::block::{
-    BlockArenas, BlockLayout, BlockOptions, BlockParts, BlockRouter, BlockService,
+    BlockArenas, BlockLayout, BlockOptions, BlockParts, BlockReports, BlockRouter, BlockService,
     NodeAvailability, RecordSink, SinkError,
 };
 use ultrakv_cluster::directory::{Applied, Directory, decode};
@@ -44,9 +48,31 @@ struct Arguments {
     /// The share of the trace's distinct blocks that the nodes hold together, in percent. A quarter of it is memory.
     #[arg(long, default_value_t = 30)]
     percent: u64,
-    /// Lists every block, as a cluster does until all its members are upgraded.
+    /// Lists every block, as a baseline for what the sparse directory saves and costs.
     #[arg(long)]
     list_all: bool,
+}
+
+/// Gives every block a record: the trait's defaults treat a block inside a chain as any other.
+#[derive(Debug)]
+struct ListAll(Arc<BlockReports>);
+
+impl BlockWatcher for ListAll {
+    fn began(&self, shard: usize, incarnation: BootId) {
+        self.0.began(shard, incarnation);
+    }
+
+    fn appeared(&self, shard: usize, key: &BlockKey, run: &BlockKey, codec: Codec) {
+        self.0.appeared(shard, key, run, codec);
+    }
+
+    fn vanished(&self, shard: usize, key: &BlockKey, slot: u16) {
+        self.0.vanished(shard, key, slot);
+    }
+
+    fn listed(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec) {
+        self.0.listed(shard, key, slot, codec);
+    }
 }
 
 /// What the nodes share.
@@ -162,11 +188,21 @@ struct Member {
 }
 
 impl Member {
-    async fn start(me: NodeId, blocks: u64, folder: &Path, fleet: &Arc<Fleet>) -> Result<Self> {
+    async fn start(
+        me: NodeId,
+        blocks: u64,
+        lists_all: bool,
+        folder: &Path,
+        fleet: &Arc<Fleet>,
+    ) -> Result<Self> {
         let memory_bytes = blocks / 4 * MEMORY_BYTES_PER_BLOCK;
         let mut plan = NodePlan::host(Budget::of_bytes(memory_bytes), PAGE_BYTES, 1);
         let reports = ultrakv_cluster::block_reports(1);
-        plan.watcher = Some(Arc::<ultrakv_cluster::block::BlockReports>::clone(&reports));
+        plan.watcher = if lists_all {
+            Some(Arc::new(ListAll(Arc::clone(&reports))))
+        } else {
+            Some(Arc::<BlockReports>::clone(&reports))
+        };
         let (folder, disk_bytes) = (
             folder.join(me.to_string()),
             blocks / 4 * 3 * u64::from(PAGE_BYTES),
@@ -331,10 +367,14 @@ async fn main() -> Result<()> {
     });
     let (folder, mut members) = (tempfile::tempdir()?, Vec::new());
     for number in 0..nodes {
-        let member = Member::start(node_id(number), blocks, folder.path(), &fleet).await?;
-        if !arguments.list_all {
-            member.parts.reports.set_sparse();
-        }
+        let member = Member::start(
+            node_id(number),
+            blocks,
+            arguments.list_all,
+            folder.path(),
+            &fleet,
+        )
+        .await?;
         members.push(member);
     }
     let services = members.iter().map(|member| member.parts.service());

@@ -1,6 +1,6 @@
 //! Simulates the log of deletions: the real metadata, and members with a model of a disk and of a memory folder.
 //!
-//! The cluster is upgraded at some step, and members stop, crash, are forgotten and return. Two things must hold: no store of a member
+//! Members stop, crash, are forgotten and return. Two things must hold: no store of a member
 //! that has replayed has a deleted block, and a store that returns in time loses no other.
 
 use std::collections::BTreeMap;
@@ -11,8 +11,7 @@ use ultrakv_cluster::metadata::{
     ABSENCE_MAX_DAYS, Backlog, Cursor, MemberStores, StoreKind, key_prefix, unnamed_salt, user_of,
 };
 use ultrakv_cluster::metadata::{
-    COMMANDS_VERSION, Command, Found, Keyring, MemberState, Rebuild, Secret, ServiceSet, Sharing,
-    State, View,
+    Command, Keyring, MemberState, Rebuild, Secret, ServiceSet, Sharing, State, View,
 };
 use ultrakv_cluster::{Incarnation, NodeId};
 
@@ -25,8 +24,6 @@ const SERVICES: [&str; 2] = ["first", "second"];
 const USERS: [&str; 3] = ["ann", "bob", "eve"];
 const BLOCKS_OF_A_USER: u64 = 4;
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
-/// The last version without the log.
-const LISTS_VERSION: u16 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Block {
@@ -130,10 +127,7 @@ impl Simulation {
             members: Vec::new(),
             now_unix_ms: 0,
         };
-        if let Command::Found(found) = table::found() {
-            let version = LISTS_VERSION;
-            this.commit([Command::Found(Found { version, ..found })]);
-        }
+        this.commit([table::found()]);
         for (service, byte) in SERVICES.into_iter().zip(1..) {
             this.commit([Command::ServiceSet(ServiceSet {
                 service: service.to_owned(),
@@ -152,7 +146,10 @@ impl Simulation {
                 is_running: true,
                 left_unix_ms: None,
                 memory: Folder::default(),
-                disk: Folder::default(),
+                disk: Folder {
+                    cursor: this.state.view().cursor(incarnation.node, 0),
+                    ..Folder::default()
+                },
             });
         }
         this
@@ -197,12 +194,7 @@ impl Simulation {
                 self.commit(self.state.view().expire_former_members(self.now_unix_ms));
                 self.now_unix_ms += 3 * DAY_MS;
             }
-            (98, _) if self.rng.below(4) == 0 => {
-                let from = self.state.view().version();
-                let to = COMMANDS_VERSION.min(from + 1);
-                self.commit([Command::VersionRaise { from, to }]);
-            }
-            (99, _) => return self.pass_through_snapshot(),
+            (98, _) => return self.pass_through_snapshot(),
             _ => {}
         }
         Ok(())
@@ -242,14 +234,24 @@ impl Simulation {
         }
         let addresses = [block.address()];
         match action {
-            0 => self.commit(view.record_clearing(domain)),
+            0 => self.commit([Command::record_clearing(domain)]),
             1..4 => self.commit(
                 view.record_erasure(keyring, block.user, unnamed_salt, 0)
                     .commands,
             ),
             _ => {
-                self.commit(view.record_deletion(domain, &addresses, &absent, StoreKind::Any));
-                self.commit(view.record_deletion(domain, &addresses, &slow, StoreKind::DiskFiles));
+                self.commit(Command::record_deletion(
+                    domain,
+                    &addresses,
+                    &absent,
+                    StoreKind::Any,
+                ));
+                self.commit(Command::record_deletion(
+                    domain,
+                    &addresses,
+                    &slow,
+                    StoreKind::DiskFiles,
+                ));
             }
         }
         Ok(())
@@ -294,7 +296,6 @@ impl Simulation {
         let record = view.members().get(member.incarnation.node);
         if record.is_some_and(|record| record.state == MemberState::Left) {
             member.left_unix_ms.get_or_insert(self.now_unix_ms);
-            member.disk.may_lose |= !view.has_deletion_log();
         }
     }
 

@@ -7,14 +7,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::sync::MutexGuard;
 use tokio::time::timeout;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::EffectiveDomain;
 use ultrakv_cluster_protocol::metadata::DiskState;
-use ultrakv_cluster_protocol::metadata::{
-    Command, DeletedBlock, ERASURES_SINCE, Erasure, MissedDeletions, View,
-};
+use ultrakv_cluster_protocol::metadata::{Command, DeletedBlock, Erasure, MissedDeletions, View};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
@@ -23,20 +20,14 @@ use crate::Prompts;
 /// How long a call waits for a member whose disk tier is loading, before it names the member as pending.
 const LOADING_WAIT: Duration = Duration::from_secs(2);
 
-/// Why an erasure is not confirmed.
+/// Why an erasure is not confirmed. Parts of the user's data may remain.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum EraseError {
-    /// A member runs a release without this kind of erasure.
-    #[error("a member runs a release that cannot do this")]
-    Unsupported,
-    /// Parts of the user's data may remain.
-    #[error("the erasure is not confirmed: {0}")]
-    Unconfirmed(String),
-}
+#[error("the erasure is not confirmed: {0}")]
+pub struct EraseError(pub String);
 
 impl From<ControlError> for EraseError {
     fn from(error: ControlError) -> Self {
-        Self::Unconfirmed(error.to_string())
+        Self(error.to_string())
     }
 }
 
@@ -65,7 +56,7 @@ pub struct ErasureReport {
 struct Committed<'a> {
     /// Its position in the log, or a later one.
     position: u64,
-    /// What stands for it in the members' lists, before the log begins.
+    /// What stands for it in the members' lists, if it does not fit in a record.
     erasures: &'a [Erasure],
 }
 
@@ -111,20 +102,17 @@ impl Prompts {
     ) -> Result<ErasureReport, EraseError> {
         let record = || {
             let view = self.node.consensus.view();
-            match view.services().find(service) {
-                Some((_, keyring)) if view.version() >= ERASURES_SINCE => {
-                    let now_unix_ms = self.node.clock.unix().0;
-                    Ok(view.record_erasure(keyring, cache_salt, server_salt, now_unix_ms))
-                }
-                _ => Err(EraseError::Unsupported),
-            }
+            let Some((_, keyring)) = view.services().find(service) else {
+                return Err(EraseError(format!("there is no service named {service:?}")));
+            };
+            let now_unix_ms = self.node.clock.unix().0;
+            Ok(view.record_erasure(keyring, cache_salt, server_salt, now_unix_ms))
         };
-        let turn = self.take_turn(deadline).await?;
         let first = record()?;
         let committed = self
             .commit(first.commands, &first.erasures, deadline)
             .await?;
-        let entries = delete_entries.await.map_err(EraseError::Unconfirmed)?;
+        let entries = delete_entries.await.map_err(EraseError)?;
         // A member that cannot confirm must not keep the others from finishing.
         let _unconfirmed = self.await_members(&committed, self.soon(deadline)).await;
         // The second round finds what was being stored or backed up during the first, and compacts the logs after the deletions. Its
@@ -133,7 +121,6 @@ impl Prompts {
         let committed = self
             .commit(second.commands, &second.erasures, deadline)
             .await?;
-        drop(turn);
         let pending_nodes = self.await_members(&committed, deadline).await?;
         Ok(ErasureReport {
             entries,
@@ -156,10 +143,8 @@ impl Prompts {
         deadline: Deadline,
     ) -> Result<Vec<NodeId>, EraseError> {
         let clearing = [Erasure::clearing(domain)];
-        let turn = self.take_turn(deadline).await?;
-        let commands = self.node.consensus.view().record_clearing(domain);
+        let commands = vec![Command::record_clearing(domain)];
         let committed = self.commit(commands, &clearing, deadline).await?;
-        drop(turn);
         self.await_members(&committed, deadline).await
     }
 
@@ -167,29 +152,6 @@ impl Prompts {
     fn soon(&self, deadline: Deadline) -> Deadline {
         let clock = &self.node.clock;
         clock.deadline(clock.remaining(deadline) / 4)
-    }
-
-    /// Before the log begins, a member confirms its list only if that has not grown meanwhile. So erasures take turns, and each waits
-    /// for the earlier ones.
-    async fn take_turn(
-        &self,
-        deadline: Deadline,
-    ) -> Result<Option<MutexGuard<'_, ()>>, EraseError> {
-        if self.node.consensus.view().has_deletion_log() {
-            return Ok(None);
-        }
-        let turn = timeout(self.node.clock.remaining(deadline), self.erasing.lock()).await;
-        let turn = turn.map_err(|_| {
-            EraseError::Unconfirmed("earlier erasures are still running".to_owned())
-        })?;
-        let view = self.node.consensus.view();
-        let lists = view.pending_deletions().map(|(_, list)| list);
-        let earlier = Committed {
-            position: 0,
-            erasures: &Vec::from_iter(lists.flat_map(MissedDeletions::erasures)),
-        };
-        let _unconfirmed = self.await_members(&earlier, self.soon(deadline)).await;
-        Ok(Some(turn))
     }
 
     async fn commit<'a>(
@@ -233,7 +195,7 @@ impl Prompts {
             let changed = timeout(clock.remaining(until), changes.changed()).await;
             if matches!(changed, Ok(Err(_))) || deadline.passed(clock.now()) {
                 let why = format!("node {awaited} is still erasing");
-                return Err(EraseError::Unconfirmed(why));
+                return Err(EraseError(why));
             }
         }
     }

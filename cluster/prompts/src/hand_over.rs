@@ -11,7 +11,7 @@ use ultrakv_cluster_protocol::metadata::{JobKind, MemberState};
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
-use crate::message::{Request, Response, VERSION_MIN, words};
+use crate::message::{Request, Response, words};
 use crate::retain::TIMEOUT;
 
 /// The chains of one step, and how many of them are offered at once.
@@ -116,9 +116,10 @@ impl Prompts {
 
     fn members_up(&self) -> Vec<NodeId> {
         let view = self.node.consensus.view();
-        let up = view.members().present().filter(|(node, it)| {
-            it.state == MemberState::Up && it.versions.max >= VERSION_MIN && self.responds(*node)
-        });
+        let up = view
+            .members()
+            .present()
+            .filter(|(node, it)| it.state == MemberState::Up && self.responds(*node));
         up.map(|(node, _)| node).collect()
     }
 

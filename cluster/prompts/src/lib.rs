@@ -103,8 +103,6 @@ pub struct Prompts {
     moving: Mutex<BTreeMap<u64, Option<message::Request>>>,
     /// Held while a chain is copied and offered. One at a time, so that the receiver has little time to evict it.
     copying: tokio::sync::Mutex<()>,
-    /// Held during an erasure, until the cluster has a log of deletions.
-    erasing: tokio::sync::Mutex<()>,
     pending_erasures: users::PendingErasures,
     /// The engines that have used this node for blocks of no user.
     engines_without_users: Mutex<VecDeque<String>>,
@@ -133,7 +131,6 @@ impl Prompts {
             hand_over: Mutex::default(),
             moving: Mutex::default(),
             copying: tokio::sync::Mutex::default(),
-            erasing: tokio::sync::Mutex::default(),
             pending_erasures: users::PendingErasures::default(),
             traces: broadcast::Sender::new(TRACE_LAG_MAX),
         })

@@ -9,7 +9,7 @@ use ultrakv_actors::Deadline;
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
-use crate::message::{Request, Response, VERSION_MIN};
+use crate::message::{Request, Response};
 use crate::retain::TIMEOUT;
 
 /// The most chains that a node lists.
@@ -53,10 +53,7 @@ impl Prompts {
         deadline: Deadline,
     ) -> Vec<(NodeId, Option<Response>)> {
         let view = self.node.consensus.view();
-        let members = view
-            .members()
-            .present()
-            .filter(|(_, it)| it.versions.max >= VERSION_MIN);
+        let members = view.members().present();
         let deadline = deadline.min(self.node.clock.deadline(TIMEOUT / 4));
         join_all(members.map(|(node, _)| async move {
             match self.responds(node) {

@@ -9,7 +9,7 @@ use ultrakv_actors::{
     Deadline, DomainTag, RetainError, RetainedChain, RetainedPrefix, RetainedPrompt,
 };
 use ultrakv_cache::BlockKey;
-use ultrakv_cluster_protocol::metadata::{DeletedBlock, ERASURES_SINCE};
+use ultrakv_cluster_protocol::metadata::DeletedBlock;
 use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
@@ -20,10 +20,8 @@ use crate::report::Batch;
 use crate::retain::ChainPart;
 use crate::ticket::PromptOutcome;
 
-/// The header of requests and responses, with the version of their payload. Earlier releases refuse it as a malformed loan request.
+/// The header of requests and responses, with the version of their payload.
 pub const HEADER: &[u8] = b"\xaaprompts-v1";
-/// The version from which a member serves these requests.
-pub(crate) const VERSION_MIN: u16 = ERASURES_SINCE;
 
 /// A larger batch is applied on a thread that may block.
 const INLINE_HASHES_MAX: usize = 2_048;
@@ -81,14 +79,6 @@ fn encode(payload: &impl Serialize) -> Bytes {
 }
 
 impl Prompts {
-    /// Whether a member knows the messages of a cluster version.
-    pub(crate) fn speaks(&self, node: NodeId, version: u16) -> bool {
-        let view = self.node.consensus.view();
-        view.members()
-            .get(node)
-            .is_some_and(|it| it.versions.max >= version)
-    }
-
     /// Sends a request to a member, which may be this one; `None` if it does not respond in time.
     pub(crate) async fn call(
         self: &Arc<Self>,

@@ -8,12 +8,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 use ultrakv_base::to_u64;
 use ultrakv_cache::Now;
-use ultrakv_cluster_protocol::metadata::TENANTS_SINCE;
 use ultrakv_wire::NodeId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::Prompts;
-use crate::message::{Request, Response, VERSION_MIN};
+use crate::message::{Request, Response};
 use crate::miss::{Miss, MissReason};
 use crate::observer::{Holders, Observer};
 use crate::ticket::{PromptOutcome, Ticket};
@@ -142,8 +141,7 @@ impl Prompts {
     pub(crate) fn observers(&self) -> Vec<NodeId> {
         let view = self.node.consensus.view();
         let members = view.members().present();
-        let members =
-            members.filter(|(node, it)| it.versions.max >= VERSION_MIN && self.responds(*node));
+        let members = members.filter(|(node, _)| self.responds(*node));
         let mut members = Vec::from_iter(members.map(|(node, it)| (it.started_unix_ms, node)));
         members.sort_unstable();
         Vec::from_iter(members.into_iter().map(|(_, node)| node).take(OBSERVERS))
@@ -272,9 +270,6 @@ impl Prompts {
         ticket: Option<Ticket>,
     ) {
         lookup.model.truncate(lookup.model.floor_char_boundary(256));
-        if self.node.consensus.view().version() < TENANTS_SINCE {
-            lookup.engine = None;
-        }
         if self.traces.receiver_count() > 0 {
             let _no_recorder = self.traces.send(lookup.clone());
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::{Deadline, Domain, DomainTag, RetainError, RetainedPrefix, RetainedPrompt};
 use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockAddress, BlockKey};
-use ultrakv_cluster_protocol::metadata::{MemberState, TENANTS_SINCE};
+use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_wire::NodeId;
 
 use crate::Prompts;
@@ -153,27 +153,8 @@ impl Prompts {
         part: ChainPart,
         deadline: Deadline,
     ) -> RetainedPrefix {
-        let blocks = part.blocks.len();
-        let request = if self.speaks(node, TENANTS_SINCE) {
-            Request::RetainPrefix(part)
-        } else if part.reserved_bytes.is_none() {
-            let chains = part
-                .attachments
-                .iter()
-                .map(|key| vec![*key])
-                .chain([part.blocks]);
-            Request::Retain(
-                part.domain,
-                Arc::unwrap_or_clone(part.prompt),
-                chains.collect(),
-            )
-        } else {
-            return RetainedPrefix::cut(0, RetainError::Unavailable);
-        };
-        match self.call(node, request, deadline).await {
+        match self.call(node, Request::RetainPrefix(part), deadline).await {
             Some(Response::RetainedPrefix(kept)) => kept,
-            Some(Response::Retained(None)) => RetainedPrefix::whole(blocks),
-            Some(Response::Retained(Some(limit))) => RetainedPrefix::cut(0, limit),
             _ => RetainedPrefix::cut(0, RetainError::Unavailable),
         }
     }

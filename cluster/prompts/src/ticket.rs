@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use ultrakv_actors::RetainError;
 use ultrakv_cache::{EffectiveDomain, opaque_key};
-use ultrakv_cluster_protocol::metadata::TENANTS_SINCE;
 use ultrakv_config::DEFAULT_SERVICE;
 use ultrakv_wire::NodeId;
 
@@ -46,7 +45,7 @@ pub struct PromptOutcome {
     pub miss: Option<Miss>,
     /// How much of its prompt is retained.
     pub kept_tokens: Option<Result<u64, RetainError>>,
-    /// Why only a part of it is. Omitted if there is no such reason, so that earlier releases can read the rest.
+    /// Why only a part of it is. Omitted if there is no such reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<RetainError>,
 }
@@ -79,10 +78,7 @@ impl Prompts {
     }
 
     /// Sends a part of a request's outcome to its gateway, and waits until that has it or has failed to respond.
-    pub async fn report_outcome(self: &Arc<Self>, ticket: &Ticket, mut outcome: PromptOutcome) {
-        if !self.speaks(ticket.node, TENANTS_SINCE) {
-            outcome.limit = None;
-        }
+    pub async fn report_outcome(self: &Arc<Self>, ticket: &Ticket, outcome: PromptOutcome) {
         if self.responds(ticket.node) {
             let deadline = self.node.clock.deadline(TIMEOUT);
             self.call(

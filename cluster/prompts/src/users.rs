@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{UserId, UserKeys};
 use ultrakv_cluster_protocol::metadata::{self, user_of};
-use ultrakv_cluster_protocol::metadata::{ERASURES_SINCE, Erasure, TENANTS_SINCE, View};
+use ultrakv_cluster_protocol::metadata::{Erasure, View};
 
 use crate::Prompts;
 
@@ -60,22 +60,22 @@ impl PendingErasures {
 }
 
 impl Prompts {
-    /// How the keys of the blocks that a service stores under a `cache_salt` are derived; `None` until all members can erase them.
+    /// How the keys of the blocks that a service stores under a `cache_salt` are derived; `None` without a salt.
     #[must_use]
     pub fn user_keys(&self, service: &str, cache_salt: &str) -> Option<UserKeys> {
         let view = self.node.consensus.view();
         let (_, keyring) = view.services().find(service)?;
-        if view.version() < ERASURES_SINCE || cache_salt.is_empty() {
+        if cache_salt.is_empty() {
             return None;
         }
         let user = user_of(cache_salt);
         let domain = keyring.tag(keyring.generation);
         let epoch = self.pending_erasures.position(&view, user, domain);
         let keys = UserKeys::new(user.mark(&keyring.effective(b"")), epoch);
-        match cache_salt.ends_with(IN_MEMORY_SUFFIX) && view.version() >= TENANTS_SINCE {
-            true => Some(keys.in_memory()),
-            false => Some(keys),
+        if cache_salt.ends_with(IN_MEMORY_SUFFIX) {
+            return Some(keys.in_memory());
         }
+        Some(keys)
     }
 
     /// The salt for model servers by which nodes charge the blocks to this service; `None` if it still has an earlier release's salts.
@@ -84,6 +84,6 @@ impl Prompts {
         let view = self.node.consensus.view();
         let keys = view.services().find(service)?.1.key_source();
         let is_named = keys.secret.has_named_salts() || self.settings.load().upgrade_salts;
-        (is_named && view.version() >= TENANTS_SINCE).then(|| keys.server_salt(cache_salt))
+        is_named.then(|| keys.server_salt(cache_salt))
     }
 }

@@ -32,7 +32,7 @@ pub use command::{
     Command, DirectoryBatch, Found, JobCreate, JobUpdate, MemberJoin, MemberStart, PinSet,
     PurgeConfirm, QuotaSet, ServiceSet, SlotChange, SlotClaim, TokenSet,
 };
-pub use deletions::{DELETIONS_MAX, DeletedBlock, Erasure, MissedDeletions};
+pub use deletions::{DeletedBlock, Erasure, MissedDeletions};
 pub use entry::{ENTRY_BYTES_MAX, Entry, EntryBuilder, EntryDecodeError};
 pub use erased::{ErasedName, ErasedUsers};
 pub use jobs::{JOBS_MAX, Job, JobId, JobKind, JobState, Jobs};
@@ -57,28 +57,21 @@ pub use self::deletion_log::{
 pub use self::salts::unnamed_salt;
 
 /// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Versions 4 to 10 add no command: they are [`crate::replica::GROUPS_SINCE`], [`crate::replica::GUARDS_SINCE`],
-/// [`BRANCHES_SINCE`], [`EMPTY_MOVES_SINCE`], [`crate::replica::APPENDS_SINCE`] with [`ERASURES_SINCE`], `SICK_MEMBERS_SINCE` and
-/// `BLOCK_MEMBERS_SINCE`. Nor does [`CUTS_SINCE`].
+/// ([`Command::since`]). Versions 4 to 10 and 12 add no command.
 pub const COMMANDS_VERSION: u16 = 12;
 
+/// The version from which this build serves: that of release 0.3.0. It still applies the commands of all earlier ones, so that
+/// it can open their stored clusters and raise their version.
+pub const SERVES_SINCE: u16 = 11;
+
 /// The version from which the directory lists only some blocks of a chain, and has a limit that can change.
-pub const BRANCHES_SINCE: u16 = 6;
+pub(crate) const BRANCHES_SINCE: u16 = 6;
 
 /// The version from which a slot without entries starts on all its targets at once, without being copied.
-pub const EMPTY_MOVES_SINCE: u16 = 7;
+const EMPTY_MOVES_SINCE: u16 = 7;
 
-/// The version from which the keys of a user's blocks have a mark, and can be erased by it.
-pub const ERASURES_SINCE: u16 = 8;
-
-/// The version from which a member whose entry log fails gives up its entries. An older owner would give them back.
-const SICK_MEMBERS_SINCE: u16 = 9;
-
-/// The version from which a service can be cleared without its work, and its files are rendered when they are downloaded.
-pub const KEPT_WORK_SINCE: u16 = 9;
-
-/// The version from which salts name their service, erased users are remembered, and prompts are retained as far as they fit.
-pub const TENANTS_SINCE: u16 = 9;
+/// The version from which erased users, and members that left with their files, are remembered.
+const TENANTS_SINCE: u16 = 9;
 
 /// The version from which a member can hold only blocks.
 const BLOCK_MEMBERS_SINCE: u16 = 10;

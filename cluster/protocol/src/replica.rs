@@ -44,13 +44,13 @@ mod types;
 #[cfg(test)]
 mod tests;
 
-pub use append::{APPENDS_SINCE, Append};
+pub use append::Append;
 pub use capacity::PeerCapacities;
-pub use commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, GROUPS_SINCE, Step};
+pub use commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Step};
 pub use environment::{Full, Page, Store, Tenure, World};
 #[cfg(feature = "sabotage")]
 pub use fault_injection::InjectedFaults;
-pub use guard::{GUARD_BYTES_MAX, GUARD_MARK, GUARDS_SINCE, RESERVE_MARK};
+pub use guard::{GUARD_BYTES_MAX, GUARD_MARK, RESERVE_MARK};
 pub use log::{DiskWait, Log, LogImage, LogRecord};
 pub use machine::{Replica, Timing};
 pub use message::{Effect, Event, Message, Progress, Proposal, ProposalReason};

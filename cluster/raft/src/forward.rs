@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::Deadline;
 use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cluster_protocol::metadata::{
-    ClusterId, Command, MemberJoin, MemberStart, Outcome, Refusal,
+    COMMANDS_VERSION, ClusterId, Command, MemberJoin, MemberStart, Outcome, Refusal,
 };
 use ultrakv_cluster_transport::peer::{PeerError, PeerMessage, Refused};
 use ultrakv_wire::frame::Kind;
@@ -24,8 +24,6 @@ use super::types::RaftId;
 
 /// The maximum encoded size of one call's commands; below the frame size limit.
 const CALL_BYTES_MAX: usize = 2 << 20;
-/// The cluster version from which every leader knows [`ForwardRequest::ProposeBatched`].
-const BATCHED_SINCE: u16 = 7;
 /// The time between log entries of batched commands, for each member beyond the first, and at most.
 const BATCH_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(60);
 const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -135,8 +133,7 @@ impl Consensus {
         commands: Vec<Command>,
         deadline: Deadline,
     ) -> Result<Vec<Outcome>, ControlError> {
-        let is_batched = self.view().version() >= BATCHED_SINCE;
-        self.propose_with(commands, is_batched, deadline).await
+        self.propose_with(commands, true, deadline).await
     }
 
     async fn propose_with(
@@ -322,7 +319,7 @@ impl Consensus {
     /// The leader's side of a join. Raft itself learns of the node from the member table.
     async fn admit(
         &self,
-        about: MemberJoin,
+        mut about: MemberJoin,
         known: Option<ClusterId>,
         deadline: Deadline,
     ) -> Result<Joined, ControlError> {
@@ -341,6 +338,11 @@ impl Consensus {
         // The logs of two clusters must not be mixed.
         if known.is_some_and(|known| known != cluster) {
             return Ok(refused(Refusal::OtherCluster));
+        }
+        // A node asks for the version from which it serves, so a leader that cannot reach that refuses it. This one raises the
+        // version once all members have registered, so it must admit them below it.
+        if about.versions.min <= COMMANDS_VERSION {
+            about.versions.min = about.versions.min.min(view.version());
         }
         let command = match former {
             // Two processes with one certificate would replace each other's incarnations forever.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use openraft::{ChangeMembers, ServerState};
 use ultrakv_base::to_micros;
-use ultrakv_cluster_protocol::metadata::{BRANCHES_SINCE, MemberState};
+use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_wire::NodeId;
 
 use super::handle::{Consensus, Inner};
@@ -344,9 +344,7 @@ impl Consensus {
         let is_dispensable = must_shrink
             || status.voters.len() > VOTERS_KEPT
             || status.learners.iter().any(can_vote);
-        // A leader of an earlier release hands over no vote.
-        view.version() >= BRANCHES_SINCE
-            && (is_changing || status.has_voter(self.node()) && is_dispensable)
+        is_changing || status.has_voter(self.node()) && is_dispensable
     }
 }
 

@@ -305,7 +305,7 @@ impl ClusterHandle {
         // Wakes the reconciler, which starts the join.
         self.inner.joining.stepping_aside.send_if_modified(|_| true);
         let left = local.clock.remaining(deadline);
-        let joined = phase.wait_for(|phase| *phase == Phase::Member);
+        let joined = phase.wait_for(|phase| matches!(phase, Phase::Member | Phase::TooOld(_)));
         if tokio::time::timeout(left, joined).await.is_err() {
             let phase = self.inner.joining.phase.borrow().clone();
             let reason = match phase {
@@ -313,6 +313,9 @@ impl ClusterHandle {
                 _ => "no answer in time".to_owned(),
             };
             return Err(OperateError::NoSeed { reason });
+        }
+        if let Some(error) = self.inner.joining.refusal() {
+            return Err(error.into());
         }
         // The join job is created a few commits later, once the node is up.
         let is_mine = |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(local.me);

@@ -5,7 +5,7 @@
 
 use ultrakv_actors::RequestError;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cluster_protocol::metadata::{Command, Done, KEPT_WORK_SINCE, Outcome, Sharing};
+use ultrakv_cluster_protocol::metadata::{Command, Done, Outcome, Sharing};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
@@ -122,12 +122,9 @@ impl ClusterHandle {
         service: &str,
         deadline: Deadline,
     ) -> Result<(PurgeReport, Vec<NodeId>), EraseError> {
-        if self.version() < KEPT_WORK_SINCE {
-            return Err(EraseError::Unsupported);
-        }
         let local = &self.inner.local;
         let domains = local.domains.load_full();
-        let unknown = |error: UnknownService| EraseError::Unconfirmed(error.to_string());
+        let unknown = |error: UnknownService| EraseError(error.to_string());
         let (sharing, generation) = domains.find(service).map_err(unknown)?;
         let tag = domains.domain(service, None).map_err(unknown)?.tag;
         // This node goes first, only to count. Whatever it leaves goes with the committed deletion.

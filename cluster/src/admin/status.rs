@@ -240,6 +240,7 @@ impl ClusterHandle {
                 "not configured to found a cluster or to join one".into(),
             ),
             Phase::Entering { reason } => ("entering", reason),
+            Phase::TooOld(error) => ("entering", error.to_string()),
             Phase::Member => ("member", self.foreign_cluster_warning()),
             Phase::Left => ("left", String::new()),
         };

@@ -13,9 +13,6 @@ use super::{BackupError, RETRY_FOR};
 use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
-/// The lowest command version at which every member serves [`Request::DropCached`].
-pub(super) const CLEARS_ENTRIES_SINCE: u16 = 11;
-
 impl ClusterHandle {
     pub(super) async fn clear_entries(
         &self,

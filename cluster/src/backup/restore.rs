@@ -20,7 +20,6 @@ use ultrakv_cluster_protocol::metadata::{
 use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
-use super::clear::CLEARS_ENTRIES_SINCE;
 use super::erased::ErasedFilter;
 use super::lineage::Lineage;
 use super::{BackupError, Chunks, RETRY_FOR, Summary, Verifier};
@@ -82,7 +81,7 @@ impl Plan {
         revoked: &RevokedTokens,
     ) -> Result<Self, BackupError> {
         let mut plan = Self {
-            keeps_blocks: !has_blocks && view.version() >= CLEARS_ENTRIES_SINCE,
+            keeps_blocks: !has_blocks,
             ..Self::default()
         };
         for domain in &manifest.domains {

@@ -154,11 +154,6 @@ impl BlockReports {
         self
     }
 
-    /// Lists only some blocks of each chain from now on. Every member must know how to find the others.
-    pub fn set_sparse(&self) {
-        self.listed.set_sparse();
-    }
-
     /// Makes every shard report its blocks again.
     pub(crate) fn require_inventories(&self) {
         for shard in 0..self.shards.len() {

@@ -61,7 +61,7 @@ impl BlockRouter {
         cache.read_ahead(domain, absent.map(|(address, _)| address));
         let mut present = held_here(cache, domain, addresses, &here, lease_ms.is_some());
         let mut survey = Survey::of(addresses);
-        if has_runs(addresses) && inner.parts.reports.listed.is_sparse() {
+        if has_runs(addresses) && !inner.is_alone() {
             survey = inner.survey(domain, addresses, 0, deadline).await?;
         }
         let probes = inner.probes_of_last_holders(addresses, &present, &survey);
@@ -243,7 +243,6 @@ impl Inner {
     /// goes to every member that has started.
     fn unlisted_holders(&self, act: BlockAction, addresses: &[BlockAddress]) -> Vec<NodeId> {
         let mut nodes = match act {
-            _ if !self.parts.reports.listed.is_sparse() => Vec::new(),
             BlockAction::Expect(_) => self.sampled_holders(addresses),
             _ => (self.parts.directory)().nodes(),
         };
@@ -264,7 +263,7 @@ impl Inner {
     ) -> Result<(Vec<Code>, Vec<NodeId>), RequestError> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         let unlisted = self.unlisted_holders(act, addresses);
-        let is_chain = has_runs(addresses) && self.parts.reports.listed.is_sparse();
+        let is_chain = has_runs(addresses);
         for (index, address) in addresses.iter().enumerate() {
             let holders = self.other_holders(address).into_iter();
             let mut nodes: Vec<NodeId> = holders.map(|holder| holder.node()).collect();

@@ -9,7 +9,6 @@
 //! - copies of listed blocks, on other nodes or in other tiers.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use ultrakv_cache::BlockKey;
@@ -23,21 +22,11 @@ const MARKED: usize = usize::MAX;
 /// The listed blocks of one node.
 #[derive(Debug, Default)]
 pub(super) struct ListedBlocks {
-    /// Until this is set, every block is listed, as nodes of earlier releases expect.
-    is_sparse: AtomicBool,
     /// Each listed block with each shard that holds it.
     blocks: Mutex<BTreeSet<(DirectoryKey, usize)>>,
 }
 
 impl ListedBlocks {
-    pub(super) fn set_sparse(&self) {
-        self.is_sparse.store(true, Ordering::Relaxed);
-    }
-
-    pub(super) fn is_sparse(&self) -> bool {
-        self.is_sparse.load(Ordering::Relaxed)
-    }
-
     /// Whether a shard holds the block and has listed it.
     pub(super) fn contains(&self, key: &BlockKey) -> bool {
         let key = DirectoryKey::of(key);
@@ -50,9 +39,7 @@ impl ListedBlocks {
         let key = DirectoryKey::of(key);
         let is_checkpoint = key.to_u128().is_multiple_of(CHECKPOINT_BLOCKS);
         let blocks = self.blocks.lock();
-        !self.is_sparse()
-            || is_checkpoint
-            || blocks.range((key, 0)..=(key, MARKED)).next().is_some()
+        is_checkpoint || blocks.range((key, 0)..=(key, MARKED)).next().is_some()
     }
 
     pub(super) fn insert(&self, shard: usize, key: DirectoryKey) {

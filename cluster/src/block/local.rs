@@ -120,7 +120,7 @@ impl LocalWriter {
             Some(None) => return Ok(Code::Deleted),
             admitted => admitted.flatten(),
         };
-        let is_listed = self.reports.listed.is_sparse()
+        let is_listed = !self.layout.is_standalone()
             && (listing != Listing::Optional
                 || !(self.directory)()
                     .holders(RecordLocation::of(&address))
@@ -147,8 +147,12 @@ impl LocalWriter {
         deadline: Deadline,
     ) -> T {
         let listed = &self.reports.listed;
-        // Unless the directory is sparse, it lists every block anyway.
-        let address = if listed.is_sparse() { address } else { None };
+        // No other node looks for the blocks of a standalone one.
+        let address = if self.layout.is_standalone() {
+            None
+        } else {
+            address
+        };
         let _mark = address.map(|address| listed.mark(&address.key));
         let stored = store.await;
         // A block that was here already did not appear again.

@@ -70,7 +70,7 @@ pub(super) struct BlockReadRequest {
     pub(super) bytes_max: u64,
     /// The reader's timeout, in milliseconds.
     pub(super) within_ms: u32,
-    /// Whether [`BlockAction::Use`] counts the use, so that this read does not. A node of an earlier release ignores this.
+    /// Whether [`BlockAction::Use`] counts the use, so that this read does not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_counted: bool,
 }
@@ -119,7 +119,7 @@ pub(super) struct BlockWriteRequest {
     pub(super) committed: bool,
     /// The writer's timeout, in milliseconds.
     pub(super) within_ms: u32,
-    /// Whether the directory must list the first block. A node of an earlier release ignores this, and lists all.
+    /// Whether the directory must list the first block.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) listed: bool,
     /// Marks the blocks as copies, and is [`super::deleted::CopyTicket::settled`]. A node of 0.3.0 ignores it.
@@ -144,18 +144,18 @@ pub(super) enum BlockAction {
     Lease(u32),
     /// Hints that the blocks will be used in this many milliseconds.
     Expect(u64),
-    /// Queries which of the blocks the node holds, as a [`ProbeResponse`]. A node of an earlier release refuses this.
+    /// Queries which of the blocks the node holds, as a [`ProbeResponse`].
     Probe {
         /// If set, announces that the first of the probed blocks is being stored on the given node.
         stored_at: Option<NodeId>,
         /// The sender's turnover: the bytes offered to it so far, divided by its capacity.
         turnover: f64,
     },
-    /// Queries the first block's ancestors, as an [`AncestorsResponse`]. A node of an earlier release refuses this.
+    /// Queries the first block's ancestors, as an [`AncestorsResponse`].
     Ancestors,
-    /// Counts one use of the blocks. A node of an earlier release refuses this.
+    /// Counts one use of the blocks.
     Use,
-    /// Counts a hit in an engine's own cache as a use of the blocks. A node of an earlier release refuses this.
+    /// Counts a hit in an engine's own cache as a use of the blocks.
     EngineHit,
 }
 

@@ -52,7 +52,7 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Option<NamedChain>, RequestError> {
         let router = &self.inner;
-        if !router.parts.reports.listed.is_sparse() {
+        if router.is_alone() {
             return Ok(None);
         }
         let mut holders = router.named_holders(&put.address, deadline).await?;

@@ -37,11 +37,7 @@ impl PrefetchSink for RouterSink {
             let locate = |block| {
                 // A lookup precedes a prefetch, and notes the unlisted blocks that other nodes hold. The rest continue a local chain.
                 let location = match inner.locate_block(block) {
-                    PrefetchLocation::Nowhere
-                        if is_here && inner.parts.reports.listed.is_sparse() =>
-                    {
-                        PrefetchLocation::Here
-                    }
+                    PrefetchLocation::Nowhere if is_here => PrefetchLocation::Here,
                     location => location,
                 };
                 is_here = location == PrefetchLocation::Here;

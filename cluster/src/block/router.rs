@@ -310,7 +310,7 @@ impl Inner {
     /// The nodes that may hold blocks that a request names without their whole chain: the holders of one that is listed, or else
     /// any, as far as a fetch tries them. Named blocks need none, since each is listed.
     pub(super) fn likely_holders(&self, addresses: &[BlockAddress]) -> Vec<NodeId> {
-        if !self.parts.reports.listed.is_sparse() || !has_runs(addresses) {
+        if self.is_alone() || !has_runs(addresses) {
             return Vec::new();
         }
         let mut nodes = self.sampled_holders(addresses);

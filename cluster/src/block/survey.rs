@@ -39,7 +39,7 @@ const ALL_DEPTHS: Range<usize> = 0..usize::MAX;
 /// Why a probe has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProbeFailure {
-    /// The peer is busy, or of a release without probes.
+    /// The peer is busy.
     Refused,
     NoResponse,
 }
@@ -263,14 +263,12 @@ impl Inner {
         deadline: Deadline,
     ) -> Survey {
         let mut survey = Survey::of(attachments);
-        if self.parts.reports.listed.is_sparse() {
-            // A load needs the last ones.
-            let depths = survey.length.saturating_sub(ROUND_BLOCKS_MAX)..survey.length;
-            let nodes = self.holders_near_end(chain).into_iter();
-            let probes = nodes.map(|node| Probe::of_holder(node, depths.clone()));
-            self.send_probes(domain, attachments, &mut survey, probes.collect(), deadline)
-                .await;
-        }
+        // A load needs the last ones.
+        let depths = survey.length.saturating_sub(ROUND_BLOCKS_MAX)..survey.length;
+        let nodes = self.holders_near_end(chain).into_iter();
+        let probes = nodes.map(|node| Probe::of_holder(node, depths.clone()));
+        self.send_probes(domain, attachments, &mut survey, probes.collect(), deadline)
+            .await;
         survey
     }
 

@@ -401,7 +401,7 @@ impl Fixture {
         self.until("listed", || addresses.iter().all(listed)).await;
     }
 
-    /// Waits until each node's directory lists exactly what its cache holds.
+    /// Waits until the directory lists exactly the blocks that the caches hold and that need a record.
     async fn until_consistent(&self) {
         let deadline = self.members[A].parts.clock.deadline(TIMEOUT);
         let mut applied = self.log.applied.subscribe();
@@ -428,7 +428,10 @@ impl Fixture {
                         slot,
                         key: ultrakv_cluster_protocol::directory::DirectoryKey::of(&key),
                     };
-                    let locations = page.blocks.iter().map(|listed| {
+                    let needs_record = |block: &&ultrakv_cache::Listed| {
+                        member.parts.reports.listed.contains(&block.key)
+                    };
+                    let locations = page.blocks.iter().filter(needs_record).map(|listed| {
                         (
                             location(listed.key, listed.slot),
                             member.parts.me,
@@ -613,6 +616,13 @@ fn chain_at(fixture: &Fixture, at: usize, from_seed: u32, blocks: u32) -> Vec<Bl
         .map(|seed| chain(seed, blocks))
         .find(is_there)
         .unwrap()
+}
+
+/// Named blocks whose slots have this node as their first target. A reader asks only their listed holders, and no other node.
+fn named_at(fixture: &Fixture, at: usize, count: usize) -> Vec<BlockAddress> {
+    let named = (0..).flat_map(|seed| chain(seed, 1));
+    let there = named.filter(|address| fixture.map.targets(address.slot())[0] == node(at));
+    there.take(count).collect()
 }
 
 fn options() -> BlockOptions {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ultrakv_actors::{Deadline, Domain, RequestError};
 use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::metadata::StoreKind;
-use ultrakv_cluster_protocol::metadata::{MemberState, View};
+use ultrakv_cluster_protocol::metadata::{Command, MemberState, View};
 use ultrakv_wire::NodeId;
 
 use crate::block::Also;
@@ -51,7 +51,7 @@ impl ClusterHandle {
             .remove_also_at(also, domain, addresses, deadline)
             .await?;
         absent.extend(without.iter().filter(|node| silent.contains(node)));
-        let commands = view.record_deletion(domain.tag, addresses, &absent, StoreKind::Any);
+        let commands = Command::record_deletion(domain.tag, addresses, &absent, StoreKind::Any);
         if absent.iter().any(|node| view.may_have_files(*node)) {
             // Those files would bring the blocks back, so the deletion fails unless it is committed.
             let committed = consensus.propose(commands, deadline).await;

@@ -71,7 +71,9 @@ impl Purges {
     /// Applies the metadata's domains, and frees the ended ones in the background, so that a stuck shard does not delay slot handovers.
     pub(crate) fn follow_domains(self: &Arc<Self>, view: &View, is_leaving: bool) {
         let before = self.local.domains.load_full();
-        let (now, ended) = before.follow(view.shared_services(), || self.local.cache.open_arena());
+        let (mut now, ended) =
+            before.follow(view.shared_services(), || self.local.cache.open_arena());
+        now.are_served = self.local.may_serve(view);
         if let Some(disk) = self.local.cache.disk() {
             disk.set_domains(if is_leaving {
                 BTreeMap::new()

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use ultrakv_actors::LostStore;
 use ultrakv_actors::{ChildSpec, Deadline, Deletion, Disk, RequestError};
 use ultrakv_cluster_protocol::metadata::{Backlog, StoreKind};
-use ultrakv_cluster_protocol::metadata::{Command, MemberState, MissedDeletions, View};
+use ultrakv_cluster_protocol::metadata::{Command, MemberState, View};
 
 use super::STEP_TIMEOUT;
 use super::stores::{Stores, save_cursor};
@@ -37,8 +37,6 @@ pub(crate) struct Replay {
     disk: OnceCell<Shared<BoxFuture<'static, ()>>>,
     /// The position up to which deleted blocks are unreadable.
     forgotten: watch::Sender<u64>,
-    /// Before the log begins: how many items of this node's list are among those. A confirmation ends the list, and so sets it to 0.
-    forgotten_items: AtomicUsize,
     /// Set once the disk tier has read its indexes. It replays the earlier records itself.
     has_disk_indexes: AtomicBool,
 }
@@ -50,9 +48,6 @@ impl Replay {
 
     /// Notes that the blocks of this node's records in a view are unreadable.
     fn advance(&self, view: &View, local: &LocalNode, position: u64) {
-        let list = view.missed_deletions(local.me);
-        let items = list.and_then(MissedDeletions::count).unwrap_or(0);
-        self.forgotten_items.store(items, Ordering::SeqCst);
         local.copies.note_applied(view, local.me, position);
         self.forgotten.send_replace(position);
     }
@@ -138,7 +133,7 @@ impl Stores {
         view
     }
 
-    /// Waits for a view that has this incarnation, and so everything that was committed before it started.
+    /// Waits for a view that has this incarnation, and so everything that was committed before it started, and a log to replay.
     async fn await_registration(&self) {
         self.view_where(|view| {
             let me = view.members().get(self.local.me);
@@ -147,7 +142,8 @@ impl Stores {
             };
             // Once the node is up, deletions are sent to it and wait for the restore. Before, they are logged.
             let is_too_early = matches!(me.state, MemberState::Joining | MemberState::Down);
-            self.local.has_registered_services(view)
+            self.local.may_serve(view)
+                && self.local.has_registered_services(view)
                 && !(is_too_early && self.local.awaits_memory())
         })
         .await;
@@ -163,18 +159,7 @@ impl Stores {
     ) -> Result<Records, RequestError> {
         let view = Arc::clone(view);
         let me = self.local.me;
-        let skipped_items = match store {
-            StoreKind::Any if !view.has_deletion_log() => {
-                self.replay.forgotten_items.load(Ordering::SeqCst)
-            }
-            StoreKind::Any | StoreKind::DiskFiles => 0,
-        };
-        let read = move || {
-            Records::new(
-                &view,
-                view.backlog_skipping(skipped_items, me, store, after, until),
-            )
-        };
+        let read = move || Records::new(&view, view.backlog(me, store, after, until));
         let read = tokio::task::spawn_blocking(read).await;
         read.map_err(|_| RequestError::Stopped)
     }
@@ -336,7 +321,6 @@ impl Stores {
                 continue;
             }
             finished = until;
-            self.replay.forgotten_items.store(0, Ordering::SeqCst);
             let mut commands = Vec::from_iter(self.publish_stores(&self.local.consensus.view()));
             commands.push(Command::DeletionsApplied {
                 node: self.local.me,

@@ -379,8 +379,7 @@ impl Shared {
 
     /// Sends replication messages to a peer, in one frame where they fit. Lost messages are resent.
     fn post(&self, peer: NodeId, messages: &[replication_message::ReplicationMessage]) {
-        let is_compact = self.view.load().version() >= replication_message::COMPACT_SINCE;
-        match replication_message::pack(messages, is_compact) {
+        match replication_message::pack(messages) {
             Ok(frames) => {
                 for frame in frames {
                     self.links.callers.post(peer, frame);

@@ -32,8 +32,7 @@ use ultrakv_actors::{Domain, RequestError, telemetry};
 use ultrakv_cache::{EntryClass, entry_slot};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    APPENDS_SINCE, Delay, Found, GUARDS_SINCE, Key, OnlyIf, Op, Ownership, Refusal, Request,
-    SlotResponse, Version,
+    Delay, Found, Key, OnlyIf, Op, Ownership, Refusal, Request, SlotResponse, Version,
 };
 use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::{Incarnation, NodeId};
@@ -237,18 +236,6 @@ impl EntryRouter {
             deadline,
             ttls_from: self.ttls_from,
         }
-    }
-
-    /// Whether every member protects values that begin with [`super::GUARD_MARK`].
-    #[must_use]
-    pub fn has_guards(&self) -> bool {
-        self.inner.shared.view.load().version() >= GUARDS_SINCE
-    }
-
-    /// Whether every member supports [`super::Append`], and gives absent keys a [version](Self::versions).
-    #[must_use]
-    pub fn has_appends(&self) -> bool {
-        self.inner.shared.view.load().version() >= APPENDS_SINCE
     }
 
     /// Reads an entry.
@@ -526,7 +513,7 @@ impl Inner {
             let log = view.entry_log(member.node);
             log.map_or(is_required, |log| log.is_failing)
         };
-        // An older owner would ignore `ack=disk`. Once any log is registered, there is none.
+        // Without any log the write cannot reach a disk, even if its slot has no replica yet.
         let is_unknown = is_required && !view.has_entry_logs();
         let record = view.slots().get(slot);
         is_unknown || record.is_some_and(|record| record.ownership.in_sync.iter().any(lacks))

@@ -18,10 +18,9 @@ impl Stores {
             ..state
         });
         let incarnation = self.local.incarnation();
-        let set = Command::entry_log_set(incarnation, state);
         let mut commands = Vec::new();
-        if set.since() <= view.version() && view.entry_log(self.local.me) != state {
-            commands.push(set);
+        if view.entry_log(self.local.me) != state {
+            commands.push(Command::entry_log_set(incarnation, state));
         }
         let first = view.slots().get(0);
         let is_new =

@@ -9,12 +9,13 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use ultrakv_cluster_protocol::metadata::{
-    COMMANDS_VERSION, ClusterId, FieldName, Found, MemberJoin, MemberState, Outcome, Refusal, View,
+    ClusterId, FieldName, Found, MemberJoin, MemberState, Outcome, Refusal, View,
 };
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
 use super::bootstrap::InitialMembers;
+use super::version::ClusterTooOld;
 use crate::local::LocalNode;
 use crate::network::addresses::resolve;
 
@@ -46,9 +47,11 @@ pub(crate) enum Phase {
     Waiting,
     /// The node is trying to enter the cluster.
     Entering {
-        /// Why the last attempt to enter the cluster failed; empty before the first failure.
+        /// Why the last attempt to enter the cluster failed, or what the node waits for.
         reason: String,
     },
+    /// The node refuses its cluster, and must stop.
+    TooOld(ClusterTooOld),
     /// The node is a member.
     Member,
     /// The node has left the cluster.
@@ -90,12 +93,17 @@ impl Joining {
 
     /// Makes one attempt to enter the cluster, unless this incarnation is already registered.
     pub(super) async fn enter(&self, view: &View) {
+        if self.refusal().is_some() {
+            return;
+        }
         let me = view.members().get(self.local.me);
         if let Some(me) = me.filter(|record| record.boot == self.local.boot) {
             let phase = if me.state == MemberState::Left {
                 Phase::Left
-            } else {
+            } else if self.local.may_serve(view) {
                 Phase::Member
+            } else {
+                self.local.phase_before_raise(view)
             };
             self.set_phase(phase);
             return;
@@ -117,7 +125,9 @@ impl Joining {
         } else {
             self.rejoin(view, &origin).await
         };
-        if let Err(reason) = tried {
+        if let Err(reason) = tried
+            && self.refusal().is_none()
+        {
             tracing::warn!(
                 code = "not_joined",
                 reason,
@@ -137,6 +147,14 @@ impl Joining {
             .await;
     }
 
+    /// Why this node refuses its cluster, if it does.
+    pub(crate) fn refusal(&self) -> Option<ClusterTooOld> {
+        match *self.phase.borrow() {
+            Phase::TooOld(error) => Some(error),
+            _ => None,
+        }
+    }
+
     fn set_phase(&self, phase: Phase) {
         self.phase.send_if_modified(|known| {
             let is_changed = *known != phase;
@@ -153,7 +171,7 @@ impl Joining {
             .map_err(|error| error.to_string())?;
         let found = Found {
             cluster: ClusterId(u128::from_le_bytes(draw)),
-            version: COMMANDS_VERSION,
+            version: self.local.versions.max,
             directory_bytes_max: self.directory_bytes_max,
             at_unix_ms: self.join_info.at_unix_ms,
         };
@@ -252,6 +270,14 @@ impl Joining {
             Outcome::Refused(Refusal::Field {
                 field: FieldName::Shard,
             }) if self.join_info.capacity.is_blocks_only() => Err(ROLE_REFUSED.to_owned()),
+            Outcome::Refused(Refusal::VersionNotSpoken { version })
+                if version < self.local.versions.min =>
+            {
+                let needed = self.local.versions.min;
+                let error = ClusterTooOld { version, needed };
+                self.set_phase(Phase::TooOld(error));
+                Err(error.to_string())
+            }
             Outcome::Refused(refusal) => Err(format!(
                 "{}: {refusal} ({})",
                 refusal.code(),

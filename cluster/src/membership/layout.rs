@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{ArenaId, BlockAddress};
 use ultrakv_cluster_protocol::metadata::StoreKind;
-use ultrakv_cluster_protocol::metadata::{MemberState, Outcome};
+use ultrakv_cluster_protocol::metadata::{Command, MemberState, Outcome};
 use ultrakv_cluster_protocol::placement::block_targets;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
@@ -104,13 +104,12 @@ impl BlockLayout for ClusterView {
         deadline: Deadline,
     ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            let view = self.consensus.view();
             let me = self.consensus.node();
             // A standalone node's metadata ends with its process.
-            if self.is_standalone() || !view.may_defer(me, addresses.len()) {
+            if self.is_standalone() {
                 return false;
             }
-            let commands = view.record_deletion(domain, addresses, &[me], StoreKind::DiskFiles);
+            let commands = Command::record_deletion(domain, addresses, &[me], StoreKind::DiskFiles);
             let outcomes = self.consensus.propose(commands, deadline).await;
             outcomes.is_ok_and(|outcomes| outcomes.iter().all(Outcome::is_applied))
         })

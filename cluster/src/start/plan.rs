@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ultrakv_base::{to_millis, to_usize};
 use ultrakv_cache::{PolicyKind, Quota};
+use ultrakv_cluster_protocol::metadata::{COMMANDS_VERSION, SERVES_SINCE, VersionRange};
 use ultrakv_cluster_protocol::rebalance::RebalancerRules;
 use ultrakv_cluster_raft::RaftTiming;
 use ultrakv_cluster_transport::RdmaOptions;
@@ -15,6 +16,12 @@ use ultrakv_config::{HardwareSettings, ServiceStorage};
 
 use crate::block::{BlockOptions, BlockReports};
 use crate::membership::Origin;
+
+/// The cluster versions at which this build serves.
+pub(crate) const VERSIONS: VersionRange = VersionRange {
+    min: SERVES_SINCE,
+    max: COMMANDS_VERSION,
+};
 
 /// A node's cluster configuration.
 #[derive(Clone, Debug)]
@@ -61,6 +68,8 @@ pub struct MemberPlan {
     pub(crate) shrinks_on_stop: bool,
     /// Whether clients on the member's machine reach it through a Unix socket.
     pub(crate) has_local_socket: bool,
+    /// [`VERSIONS`], except where a test stands in for another release.
+    pub(crate) versions: VersionRange,
 }
 
 impl ClusterPlan {
@@ -84,6 +93,11 @@ impl ClusterPlan {
             member: data.and_then(|data| member(settings, data)),
             reports: None,
         }
+    }
+
+    pub(crate) fn versions(&self) -> VersionRange {
+        let member = self.member.as_ref();
+        member.map_or(VERSIONS, |member| member.versions)
     }
 
     pub(crate) fn is_blocks_only(&self) -> bool {
@@ -162,6 +176,7 @@ fn member(all: &ultrakv_config::Settings, data: PathBuf) -> Option<MemberPlan> {
     let millis = |ms: u32| Duration::from_millis(u64::from(ms));
     let delay_ms = to_millis(settings.repair_delay);
     Some(MemberPlan {
+        versions: VERSIONS,
         certs,
         data,
         bind: listen_address(settings.bind, settings.advertise.as_deref()),

@@ -1,6 +1,6 @@
 //! Tests with several whole members in one process, on real transports and Raft logs, for behaviour that spans their handles.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ultrakv_actors::{Clock, Deadline, Node, NodePlan};
@@ -12,7 +12,7 @@ use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
 use crate::membership::Origin;
-use crate::start::plan::{ClusterPlan, MemberPlan};
+use crate::start::plan::{ClusterPlan, MemberPlan, VERSIONS};
 
 /// Raft timing for tests that share two cores with others, so that no member is declared down for being slow.
 const LENIENT_TIMING: RaftTiming = RaftTiming {
@@ -25,12 +25,12 @@ const LENIENT_TIMING: RaftTiming = RaftTiming {
 /// One member of a test cluster.
 pub(crate) struct Member {
     /// The node, whose actors run until it is dropped.
-    node: Node,
+    pub(super) node: Node,
     pub(crate) cluster: ClusterHandle,
 }
 
 impl Member {
-    fn address(&self) -> String {
+    pub(super) fn address(&self) -> String {
         self.cluster.lanes().unwrap().0.to_string()
     }
 }
@@ -43,7 +43,7 @@ pub(crate) struct Members {
 
 impl Members {
     /// Certificates for `count` members, none of which runs yet.
-    fn prepare(count: usize) -> Self {
+    pub(super) fn prepare(count: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let now = Clock::machine().unix();
         let name = ClusterName::parse("tests").unwrap();
@@ -88,7 +88,20 @@ impl Members {
         self.members.insert(number, member);
     }
 
+    /// The folder of a member's certificates and data.
+    pub(super) fn home(&self, number: usize) -> PathBuf {
+        self.folder.path().join(number.to_string())
+    }
+
     async fn begin(&self, number: usize, data: &str, origin: Origin) -> Member {
+        let member = plan(&self.home(number), data, origin);
+        let (node, plan) = Self::start_node(number, member).await;
+        let cluster = ClusterHandle::start(plan, &node).await.unwrap();
+        Member { node, cluster }
+    }
+
+    /// Starts a member's node, and returns the plan of its cluster components.
+    pub(super) async fn start_node(number: usize, member: MemberPlan) -> (Node, ClusterPlan) {
         let reports = crate::start::block_reports(1);
         let watcher = std::sync::Arc::clone(&reports);
         let node = Node::start(NodePlan {
@@ -102,15 +115,10 @@ impl Members {
             services: [("a".to_owned(), None)].into(),
             storages: [].into(),
             quotas: [].into(),
-            member: Some(plan(
-                &self.folder.path().join(number.to_string()),
-                data,
-                origin,
-            )),
+            member: Some(member),
             reports: Some(reports),
         };
-        let cluster = ClusterHandle::start(plan, &node).await.unwrap();
-        Member { node, cluster }
+        (node, plan)
     }
 
     /// Waits until every member serves, has its part of the slots, and none moves or is about to.
@@ -162,9 +170,10 @@ pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(waited.is_ok(), "not in five minutes: {what}");
 }
 
-fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
+pub(super) fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
     let any_port = "127.0.0.1:0".parse().unwrap();
     MemberPlan {
+        versions: VERSIONS,
         is_blocks_only: false,
         shrinks_on_stop: false,
         has_local_socket: false,

@@ -309,6 +309,13 @@ impl QuicTransport {
         peers.iter().map(|peer| peer.state(now)).collect()
     }
 
+    /// The incarnation of a peer to which this node has an outgoing connection.
+    #[must_use]
+    pub fn connected_boot(&self, node: NodeId) -> Option<BootId> {
+        let peer = self.shared.peers.read().get(&node).map(Arc::clone)?;
+        peer.connected_boot()
+    }
+
     /// Whether a known peer seems unreachable, or has sent nothing for `silence_ms_max`. Very cheap, because it is called for every
     /// block that other nodes hold.
     #[must_use]

@@ -13,8 +13,3 @@ data:
   # All full members, up to the limit of cluster.join: a first pod with an empty volume must find any that still has the cluster.
   seeds: {{ join "," $seeds | quote }}
   forceNewCluster: {{ .Values.forceNewCluster | default "" | quote }}
-  # For the pods of a released chart, until the upgrade has replaced them. They do not know the settings that are left out.
-  {{- $settings := deepCopy (.Values.settings | default dict) }}
-  {{- range list "clear_keeps_work" "retention_is_hint" }}{{ $_ := unset ($settings.cache | default dict) . }}{{ end }}
-  {{- $_ := unset ($settings.persistence | default dict) "drain" }}
-  settings.yaml: {{ toYaml $settings | quote }}

@@ -156,6 +156,10 @@ async fn wait_for_stop(
         () = stdin => Ok("stdin closed"),
         never = heap::purge() => match never {},
         reason = running.node.stopped() => Err(actors_stopped(reason)),
+        error = running.cluster.refused() => {
+            let failure = Failure::caused("joining the cluster", &error);
+            Err(failure.code(error.code()).hint(error.hint()))
+        }
         error = running.cluster.failed() => {
             let failure = Failure::caused("running as a cluster member", &error);
             Err(failure.code(error.code()).hint(error.hint()))

@@ -27,7 +27,7 @@ use crate::{Epoch, replica};
 /// One change to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Founds the cluster; the first command of every cluster. From [`super::BRANCHES_SINCE`] on, a later one for the same cluster
+    /// Founds the cluster; the first command of every cluster. From version 6 on, a later one for the same cluster
     /// changes the directory's limit.
     Found(Found),
     /// A node becomes a member.
@@ -392,7 +392,7 @@ pub struct SlotChange {
     /// The epoch that the slot is expected to be at.
     pub epoch: Epoch,
     /// The slot's new in-sync replicas; the first is the owner, and must be in sync already. From
-    /// [`super::EMPTY_MOVES_SINCE`] on, none means that the owner has no entry and has stopped serving: the slot starts again on its
+    /// version 7 on, none means that the owner has no entry and has stopped serving: the slot starts again on its
     /// targets.
     #[serde(with = "packed")]
     pub in_sync: Vec<Incarnation>,

@@ -10,7 +10,7 @@ use ultrakv_wire::{DomainTag, NodeId};
 use super::outcome::{Done, Outcome};
 
 /// Maximum missed block deletions listed for all members together. Beyond that, the longest list is dropped and marked as overflowed.
-pub const DELETIONS_MAX: usize = 65_536;
+pub(super) const DELETIONS_MAX: usize = 65_536;
 
 /// The key of a deleted block, and that of its run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ impl From<&BlockAddress> for DeletedBlock {
     }
 }
 
-/// The deletion of all blocks of one user, from [`super::ERASURES_SINCE`] on.
+/// The deletion of all blocks of one user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Erasure {
     pub(super) user: UserId,
@@ -74,15 +74,6 @@ impl MissedDeletions {
     #[must_use]
     pub fn count(&self) -> Option<usize> {
         (!self.is_overflowed).then_some(self.blocks.len())
-    }
-
-    /// The deletions after the first `count`. The list only grows until it is confirmed or overflows.
-    #[must_use]
-    pub fn after(&self, count: usize) -> Self {
-        Self {
-            blocks: self.blocks.iter().skip(count).copied().collect(),
-            ..*self
-        }
     }
 
     /// The erasures among the listed deletions.

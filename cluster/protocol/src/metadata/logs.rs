@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
-use super::SICK_MEMBERS_SINCE;
 use super::command::{SlotChange, SlotClaim};
 use super::deletions::Deletions;
 use super::erased::Remains;
@@ -143,7 +142,7 @@ impl View {
         let healthy = self.members().full().filter(|(other, record)| {
             *other != node && record.state == MemberState::Up && !self.has_failing_log(*other)
         });
-        self.version() >= SICK_MEMBERS_SINCE && 2 * healthy.count() > self.members().full().count()
+        2 * healthy.count() > self.members().full().count()
     }
 
     fn has_failing_log(&self, node: NodeId) -> bool {

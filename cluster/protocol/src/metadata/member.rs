@@ -27,10 +27,10 @@ pub struct Addresses {
     pub door: String,
 }
 
-/// The versions of commands that a binary understands.
+/// The cluster versions at which a binary can be a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRange {
-    /// The oldest command version that the binary understands.
+    /// The oldest version at which it may be admitted.
     pub min: u16,
     /// The newest command version that the binary understands.
     pub max: u16,

@@ -9,7 +9,7 @@
 //! | a drain erased its member's files | the job's reason [`DRAIN_ERASED`] |
 //! | change the directory's limit | founding the cluster again |
 
-use ultrakv_cache::{BlockAddress, UserId};
+use ultrakv_cache::UserId;
 use ultrakv_wire::{DomainTag, NodeId};
 
 use super::change::Change;
@@ -74,11 +74,6 @@ pub(super) const fn set_directory_limit(found: Found, directory_bytes_max: u64) 
     })
 }
 
-/// Lists deleted blocks for members that have missed them.
-pub(super) fn list_blocks(nodes: &[NodeId], addresses: &[BlockAddress]) -> Vec<Command> {
-    list(nodes, &Vec::from_iter(addresses.iter().map(Into::into)))
-}
-
 /// Lists erasures for all members.
 pub(super) fn list_erasures(view: &View, erasures: &[Erasure]) -> Vec<Command> {
     let nodes = Vec::from_iter(view.members().present().map(|(node, _)| node));
@@ -116,7 +111,7 @@ impl DeletedBlock {
 }
 
 impl Erasure {
-    /// The deletion of a domain's blocks and cached entries, from [`super::KEPT_WORK_SINCE`] on.
+    /// The deletion of a domain's blocks and cached entries.
     #[must_use]
     pub const fn clearing(domain: DomainTag) -> Self {
         Self::new(EVERYONE, Some(domain))

@@ -10,9 +10,6 @@
 use super::guard::GUARD_MARK;
 use super::types::{Change, Key, Value, Version};
 
-/// The cluster version from which every member understands appends, versions of absent keys, and batches of requests.
-pub const APPENDS_SINCE: u16 = 8;
-
 /// Bytes to add at the end of an entry's value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Append<'a> {

@@ -17,9 +17,6 @@ pub const COMMIT_STEPS_MAX: usize = 512;
 /// The most bytes of all names and values in one multi-key commit.
 pub const COMMIT_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
-/// The cluster version from which every member understands multi-key commits. An older owner would store one as an entry.
-pub const GROUPS_SINCE: u16 = 4;
-
 /// One step of a multi-key commit: a key, its condition and its change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {

@@ -10,9 +10,6 @@ pub const GUARD_MARK: &[u8; 16] = b"\xffultrakv:guard\x9c\x01";
 /// that adds no data, which must work in a full store.
 pub const RESERVE_MARK: &[u8; 17] = b"\xffultrakv:guard\x9c\x01R";
 
-/// The cluster version from which every owner lets only a write that names their version change guarded values.
-pub const GUARDS_SINCE: u16 = 5;
-
 /// How much larger than [`RECORD_BYTES_MAX`] a guarded entry may be, so that a lock can contain the largest plain value.
 pub const GUARD_BYTES_MAX: usize = 256;
 

@@ -319,8 +319,7 @@ impl Replica {
     }
 
     /// If this replica is the serving owner of a slot without entries or pending writes, stops serving and proposes that the slot
-    /// starts again on its targets, which needs no copy. Returns whether it did. The cluster must be at
-    /// [`crate::metadata::EMPTY_MOVES_SINCE`].
+    /// starts again on its targets, which needs no copy. Returns whether it did.
     pub fn move_if_empty(
         &mut self,
         store: &mut dyn Store,

@@ -70,7 +70,7 @@ pub enum Op {
 
 impl Op {
     /// Reads an entry's version without its value. It is a touch that can never apply, and the refusal has the version. An absent key
-    /// has one too, which a later write can name as its condition, unless the owner is older than [`super::APPENDS_SINCE`].
+    /// has one too, which a later write can name as its condition.
     pub const VERSION: Self = Self::Touch {
         ttl_ms: None,
         only_if: OnlyIf::Absent,

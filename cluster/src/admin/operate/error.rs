@@ -5,7 +5,7 @@ use ultrakv_cluster_protocol::metadata::{JobId, JobState, MemberState, Refusal};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
-use crate::AccessError;
+use crate::{AccessError, ClusterTooOld};
 
 /// Why an operation on the cluster was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,6 +64,9 @@ pub enum OperateError {
     /// No majority of the voters is reachable, so the cluster cannot be changed.
     #[error("no majority of the voters is reachable")]
     NoQuorum,
+    /// The cluster to join runs on a release that is too old.
+    #[error(transparent)]
+    TooOld(#[from] ClusterTooOld),
     /// The metadata state machine refused the operation.
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -91,6 +94,7 @@ impl OperateError {
             Self::BadSeed { .. } => "seed_invalid",
             Self::NoSeed { .. } => "no_seed",
             Self::NoQuorum => "no_quorum",
+            Self::TooOld(error) => error.code(),
             Self::Refused(refusal) => refusal.code(),
             Self::Access(error) => error.code(),
             Self::Request(error) => error.code(),
@@ -124,6 +128,7 @@ impl OperateError {
             Self::NoQuorum => {
                 "bring members back until more than half of the voters are reachable; `ultrakv cluster status` shows them"
             }
+            Self::TooOld(error) => error.hint(),
             Self::Refused(refusal) => refusal.hint(),
             Self::Access(error) => error.hint(),
             Self::Request(RequestError::Deadline) => {

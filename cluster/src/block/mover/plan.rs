@@ -96,8 +96,7 @@ impl Inner {
     }
 
     fn is_listed(&self, block: &Listed) -> bool {
-        let listed = &self.parts.reports.listed;
-        !listed.is_sparse() || listed.contains(&block.key)
+        self.parts.reports.listed.contains(&block.key)
     }
 
     /// Whether an unlisted block may need a copy that none of its successors would bring about.

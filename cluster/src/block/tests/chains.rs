@@ -19,14 +19,10 @@ fn prompt(seed: u32, blocks: usize) -> Vec<BlockAddress> {
 }
 
 impl Fixture {
-    /// Starts nodes that hold `blocks` blocks each, and list few of them. Blocks this small are limited by their count, at one per
+    /// Starts nodes that hold `blocks` blocks each. Blocks this small are limited by their count, at one per
     /// 4 KiB.
     async fn with_blocks(options: BlockOptions, blocks: u64) -> Self {
-        let fixture = Self::with_bytes(options, blocks << 12).await;
-        for member in &fixture.members {
-            member.parts.reports.set_sparse();
-        }
-        fixture
+        Self::with_bytes(options, blocks << 12).await
     }
 
     /// Waits until the directory has every record, and then gives each node a router that remembers no write and no announcement.

@@ -213,7 +213,7 @@ async fn unreachable_holder_adds_no_delay() {
 #[tokio::test]
 async fn a_holder_that_is_declared_down_is_waited_for_no_more() {
     let fixture = Fixture::start(options()).await;
-    let blocks = chain_at(&fixture, B, 0, 4);
+    let blocks = named_at(&fixture, B, 4);
     fixture.put_chain(A, &blocks).await;
     fixture.until_listed(&blocks, 1).await;
     // B accepts the request and never responds.
@@ -373,7 +373,7 @@ async fn second_fetch_makes_a_listed_copy_that_keeps_its_ttl() {
 #[tokio::test]
 async fn many_callers_of_one_block_are_one_request_also_when_the_first_leaves() {
     let fixture = Fixture::start(options()).await;
-    let blocks = chain_at(&fixture, B, 0, 3);
+    let blocks = named_at(&fixture, B, 3);
     fixture.put_chain(A, &blocks).await;
     fixture.until_listed(&blocks, 1).await;
     fixture.net.held.send_replace(true);
@@ -424,7 +424,7 @@ async fn blocks_beyond_a_full_response_are_requested_again() {
         ..options()
     })
     .await;
-    let blocks = chain_at(&fixture, B, 0, 16);
+    let blocks = named_at(&fixture, B, 16);
     fixture.put_chain(A, &blocks).await;
     fixture.until_listed(&blocks, 1).await;
     fixture.reads_all(C, &blocks).await;

@@ -28,7 +28,7 @@ async fn remove_at(restarted: &Node) -> Result<usize, RequestError> {
         ..fixture.members[B].parts.clone()
     };
     fixture.net.services.lock().insert(node(B), parts.service());
-    let blocks = chain_at(&fixture, B, 0, 2);
+    let blocks = named_at(&fixture, B, 2);
     let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
     router.remove(&domain, &blocks, fixture.deadline(A)).await
 }

@@ -112,8 +112,7 @@ async fn writer_finds_its_blocks_before_the_directory_lists_them() {
         .exists(&domain, &blocks, Some(100), fixture.deadline(A))
         .await;
     assert_eq!(exists.unwrap().prefix_blocks(), 20);
-    // No other node knows of them yet.
-    assert!(fixture.get(C, &blocks).await.iter().all(Option::is_none));
+    assert_eq!(fixture.members[A].directory.stats().records, 0);
 }
 
 #[tokio::test]

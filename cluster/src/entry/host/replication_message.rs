@@ -4,14 +4,13 @@
 //! Kind `EntryNote`. The payload is the messages as MessagePack, concatenated; each is at most as large as a replica's whole write
 //! list (2 MiB) plus a few numbers.
 //!
-//! Version 2 has a fixed header: `0xc1`, 2, the number of messages (4 bytes), and the sender's and the recipient's boot id (16 bytes
-//! each), little endian. A message is `(slot, message)` with fields by position. Version 1 is sent while any member needs it: its header
-//! is `{notes}`, and a message has named fields and both incarnations.
+//! The header is fixed: `0xc1`, 2, the number of messages (4 bytes), and the sender's and the recipient's boot id (16 bytes each),
+//! little endian. A message is `(slot, message)` with fields by position.
 
 use std::io::Cursor;
 
 use bytes::Buf as _;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use ultrakv_actors::BootId;
 use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::SLOT_COUNT;
@@ -23,14 +22,11 @@ use ultrakv_wire::{Incarnation, NodeId};
 /// The limit on replication messages per frame.
 const MESSAGES_MAX: u32 = 16_384;
 
-/// The first bytes of the compact (version 2) header of a frame of replication messages. No MessagePack value begins with `0xc1`.
-const COMPACT: [u8; 2] = [0xc1, 2];
-
-/// The cluster version from which every member reads the compact (version 2) header of replication frames.
-pub(super) const COMPACT_SINCE: u16 = ultrakv_cluster_protocol::replica::GUARDS_SINCE;
+/// The first bytes of a frame's header: one with which no MessagePack value begins, and the format's version.
+const MAGIC: [u8; 2] = [0xc1, 2];
 
 /// A message from one replica to another.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReplicationMessage {
     /// The slot whose replicas exchange the message.
     pub(super) slot: u16,
@@ -56,11 +52,6 @@ impl ReplicationMessage {
     }
 }
 
-#[derive(Serialize, Deserialize)]
-struct Head {
-    notes: u32,
-}
-
 fn header_error(reason: String) -> WireError {
     WireError::Header {
         kind: Kind::EntryNote,
@@ -69,10 +60,7 @@ fn header_error(reason: String) -> WireError {
 }
 
 /// Packs messages of one sender for one recipient into as few frames as hold them.
-pub(super) fn pack(
-    messages: &[ReplicationMessage],
-    is_compact: bool,
-) -> Result<Vec<PeerMessage>, WireError> {
+pub(super) fn pack(messages: &[ReplicationMessage]) -> Result<Vec<PeerMessage>, WireError> {
     let payload_max = to_usize(Limits::SMALL.payload_bytes_max);
     let Some(ReplicationMessage { from, to, .. }) = messages.first() else {
         return Ok(Vec::new());
@@ -81,52 +69,45 @@ pub(super) fn pack(
     let mut payload = Vec::with_capacity(256);
     let mut count = 0_u32;
     let seal = |payload: Vec<u8>, messages: u32| {
-        if !is_compact {
-            return PeerMessage::new(Kind::EntryNote, &Head { notes: messages }, payload.into());
-        }
         let [from, to] = [from, to].map(|it| it.boot.to_u128().to_le_bytes());
-        let header = [&COMPACT[..], &messages.to_le_bytes(), &from, &to].concat();
-        Ok(PeerMessage {
+        let header = [&MAGIC[..], &messages.to_le_bytes(), &from, &to].concat();
+        PeerMessage {
             kind: Kind::EntryNote,
             header: header.into(),
             payload: payload.into(),
-        })
+        }
     };
     for message in messages {
         let start = payload.len();
-        let encoded = match is_compact {
-            true => rmp_serde::encode::write(&mut payload, &(message.slot, &message.message)),
-            false => rmp_serde::encode::write_named(&mut payload, message),
-        };
+        let encoded = rmp_serde::encode::write(&mut payload, &(message.slot, &message.message));
         encoded.map_err(|error| header_error(error.to_string()))?;
         if count > 0 && (payload.len() > payload_max || count == MESSAGES_MAX) {
             let next = payload.split_off(start);
-            frames.push(seal(std::mem::replace(&mut payload, next), count)?);
+            frames.push(seal(std::mem::replace(&mut payload, next), count));
             count = 0;
         }
         count += 1;
     }
-    frames.push(seal(payload, count)?);
+    frames.push(seal(payload, count));
     Ok(frames)
 }
 
-/// Reads a compact header: the number of messages, and the sender's and the recipient's boot id.
-fn read_compact(header: &[u8]) -> Option<(u32, [BootId; 2])> {
-    let mut header = header.strip_prefix(&COMPACT)?;
+/// Reads a header: the number of messages, and the sender's and the recipient's boot id.
+fn read_header(header: &[u8]) -> Option<(u32, [BootId; 2])> {
+    let mut header = header.strip_prefix(&MAGIC)?;
     let messages = header.try_get_u32_le().ok()?;
     let mut boot = || header.try_get_u128_le().ok().map(BootId::from_u128);
     Some((messages, [boot()?, boot()?]))
 }
 
-/// Unpacks a frame that `peer` sent to node `me`, and checks that every message in it is the peer's own.
+/// Unpacks a frame that `peer` sent to node `me`. The frame names no node, so every message is the peer's own.
 pub(super) fn unpack(
     peer: NodeId,
     me: NodeId,
     frame: &PeerMessage,
 ) -> Result<Vec<ReplicationMessage>, WireError> {
-    let (count, boots) = match read_compact(&frame.header) {
-        Some((count, boots)) => (count, Some(boots)),
-        None => (frame.header::<Head>()?.notes, None),
+    let Some((count, [sender, recipient])) = read_header(&frame.header) else {
+        return Err(header_error("an unknown format".to_owned()));
     };
     if count > MESSAGES_MAX {
         return Err(header_error(format!(
@@ -136,31 +117,25 @@ pub(super) fn unpack(
     let mut from = rmp_serde::Deserializer::new(Cursor::new(&*frame.payload));
     let mut messages = Vec::new();
     for _ in 0..count {
-        let unpacked = match boots {
-            Some([sender, recipient]) => {
-                Deserialize::deserialize(&mut from).map(|(slot, message)| ReplicationMessage {
-                    slot,
-                    from: Incarnation {
-                        node: peer,
-                        boot: sender,
-                    },
-                    to: Incarnation {
-                        node: me,
-                        boot: recipient,
-                    },
-                    message,
-                })
-            }
-            None => ReplicationMessage::deserialize(&mut from),
-        };
-        let unpacked = unpacked.map_err(|error| header_error(error.to_string()))?;
-        if unpacked.from.node != peer || unpacked.slot >= SLOT_COUNT {
+        let (slot, message): (u16, Message) =
+            Deserialize::deserialize(&mut from).map_err(|error| header_error(error.to_string()))?;
+        if slot >= SLOT_COUNT {
             return Err(header_error(format!(
-                "a replication message for slot {} that claims to be from node {}",
-                unpacked.slot, unpacked.from.node
+                "a replication message for slot {slot}"
             )));
         }
-        messages.push(unpacked);
+        messages.push(ReplicationMessage {
+            slot,
+            from: Incarnation {
+                node: peer,
+                boot: sender,
+            },
+            to: Incarnation {
+                node: me,
+                boot: recipient,
+            },
+            message,
+        });
     }
     if from.get_ref().position() != to_u64(frame.payload.len()) {
         return Err(header_error(
@@ -215,44 +190,49 @@ mod tests {
 
     #[test]
     fn messages_keep_their_golden_bytes() {
-        crate::golden::check::<Head>("entry.note.head", rmp_serde::to_vec_named);
-        crate::golden::check::<ReplicationMessage>("entry.note", rmp_serde::to_vec_named);
         crate::golden::check::<Message>("entry.note.compact", rmp_serde::to_vec);
-        let frame = pack(&[message(1, 2)], true).unwrap().remove(0);
+        let frame = pack(&[message(1, 2)]).unwrap().remove(0);
         crate::golden::check_bytes("entry.note.frame", &[frame.header, frame.payload].concat());
     }
 
     #[test]
     fn messages_round_trip_in_frames_that_fit_the_small_transport() {
         let messages: Vec<_> = (0..9).map(|slot| message(slot, 1 << 20)).collect();
-        for is_compact in [false, true] {
-            let frames = pack(&messages, is_compact).unwrap();
-            assert_eq!(frames.len(), 3);
-            let frame_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap();
-            assert!(frames.iter().all(|frame| frame.payload.len() <= frame_max));
-            let arrived = frames
-                .iter()
-                .flat_map(|frame| unpack(PEER, ME, frame).unwrap());
-            assert_eq!(arrived.collect::<Vec<_>>(), messages);
-            assert!(pack(&[], is_compact).unwrap().is_empty());
-        }
+        let frames = pack(&messages).unwrap();
+        assert_eq!(frames.len(), 3);
+        let frame_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap();
+        assert!(frames.iter().all(|frame| frame.payload.len() <= frame_max));
+        let arrived = frames
+            .iter()
+            .flat_map(|frame| unpack(PEER, ME, frame).unwrap());
+        assert_eq!(arrived.collect::<Vec<_>>(), messages);
+        assert!(pack(&[]).unwrap().is_empty());
     }
 
     #[test]
-    fn message_with_a_forged_sender_or_invalid_slot_is_refused() {
-        let frame = pack(&[message(1, 1)], false).unwrap().remove(0);
-        assert!(unpack(PEER, ME, &frame).is_ok());
-        assert!(unpack(ME, ME, &frame).is_err());
-        let beyond = pack(&[message(SLOT_COUNT, 1)], true).unwrap().remove(0);
+    fn a_peer_cannot_send_in_the_name_of_another() {
+        let other = NodeId::from_u128(9);
+        let frame = pack(&[message(1, 1)]).unwrap().remove(0);
+        assert_eq!(unpack(other, ME, &frame).unwrap()[0].from.node, other);
+    }
+
+    #[test]
+    fn an_invalid_slot_or_an_unknown_format_is_refused() {
+        let beyond = pack(&[message(SLOT_COUNT, 1)]).unwrap().remove(0);
         assert!(unpack(PEER, ME, &beyond).is_err());
+        let mut frame = pack(&[message(1, 1)]).unwrap().remove(0);
+        let mut header = frame.header.to_vec();
+        header[1] += 1;
+        frame.header = header.into();
+        assert!(unpack(PEER, ME, &frame).is_err());
     }
 
     proptest! {
         #[test]
         fn damaged_frames_are_refused_or_decoded_without_panic(
-            at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>(), is_compact in any::<bool>(),
+            at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>(),
         ) {
-            let whole = pack(&[message(1, 30), message(2, 300)], is_compact).unwrap().remove(0);
+            let whole = pack(&[message(1, 30), message(2, 300)]).unwrap().remove(0);
             let mut payload = whole.payload.to_vec();
             let index = at.index(payload.len());
             if cut { payload.truncate(index) } else { payload[index] = byte }

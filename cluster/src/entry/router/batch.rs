@@ -150,8 +150,7 @@ impl EntryRouter {
         replies
     }
 
-    /// Reads the versions of entries without their values. An absent key's is [`super::super::Version::is_absent`], or `None` before
-    /// [`Self::has_appends`].
+    /// Reads the versions of entries without their values. An absent key's is [`super::super::Version::is_absent`].
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -280,9 +279,6 @@ impl EntryRouter {
             bytes += ITEM_BYTES + it.key.name.len() + it.op.payload_bytes();
             bytes <= GROUP_BYTES_MAX
         });
-        if !self.has_appends() {
-            return Vec::new();
-        }
         let Some(&(slot, _)) = requests.first() else {
             return Vec::new();
         };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ultrakv_actors::{Deadline, Domain};
 use ultrakv_cache::{EntryClass, entry_slot};
-use ultrakv_cluster_protocol::replica::{Change, GROUPS_SINCE, Key, OnlyIf, Op, Step};
+use ultrakv_cluster_protocol::replica::{Change, Key, OnlyIf, Op, Step};
 
 use super::{EntryAck, EntryError, EntryRefusal, EntryRouter};
 
@@ -71,7 +71,7 @@ impl fmt::Debug for EntryStep {
     }
 }
 
-/// A single put or delete as a conditional write, which older owners understand too.
+/// A single put or delete as a conditional write, which needs no encoded list of steps.
 fn plain_op(steps: &[Step]) -> Option<Op> {
     let [step] = steps else {
         return None;
@@ -98,8 +98,7 @@ impl EntryRouter {
     ///
     /// # Errors
     /// [`EntryError::Conflict`] if a check fails; [`EntryRefusal::TooLarge`] for steps that exceed the limits or span slots;
-    /// [`EntryError::Unavailable`] until every member is upgraded, except for a single put or delete; otherwise as
-    /// [`EntryRouter::put`].
+    /// otherwise as [`EntryRouter::put`].
     pub async fn commit(
         &self,
         domain: &Domain,
@@ -141,9 +140,6 @@ impl EntryRouter {
         let changes = steps.iter().filter(|step| step.change.is_some()).count();
         let (key, op) = match plain_op(&steps) {
             Some(op) => (key.clone(), op),
-            None if self.inner.shared.view.load().version() < GROUPS_SINCE => {
-                return Err(EntryError::Unavailable);
-            }
             None => (key.group(), Op::commit(&steps)),
         };
         // A check alone waits for no disk, and has no outcome to be in doubt about.

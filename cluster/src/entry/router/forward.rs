@@ -77,9 +77,6 @@ impl EntryRouter {
         is_read: bool,
         deadline: Deadline,
     ) -> Result<Option<Bytes>, EntryError> {
-        if !self.has_appends() {
-            return Ok(None);
-        }
         let encode =
             |wait_ms| wire::encode_group(Group::Commands, wait_ms, EntryAck::All, commands);
         match self

@@ -121,7 +121,7 @@ impl EntryRouter {
     /// Counts the entries of domains in these slots. The result's `bytes` always covers only this node.
     ///
     /// # Errors
-    /// [`EntryError::Unavailable`] if a slot is not served at the moment, or its owner is not upgraded yet.
+    /// [`EntryError::Unavailable`] if a slot is not served at the moment.
     pub async fn count(
         &self,
         domains: &[Domain],

@@ -87,11 +87,13 @@ async fn batches_and_commits(fixture: &Fixture, at: usize) {
             step("a", Some(version), EntryChange::Delete),
         ]
     };
-    // This cluster has not reached the version that allows several steps.
-    for other in [EntryChange::Delete, EntryChange::Keep] {
-        let several = router.commit(&fixture.domain, steps(other), deadline);
-        assert_eq!(several.await, Err(EntryError::Unavailable));
-    }
+    let mut stale = steps(EntryChange::Keep);
+    stale[0].expected = Some(version);
+    let several = router.commit(&fixture.domain, stale, deadline).await;
+    assert!(
+        matches!(several, Err(EntryError::Conflict { .. })),
+        "{several:?}"
+    );
     for expected in [Ok(()), Err(EntryError::Conflict { version: None })] {
         let last = steps(EntryChange::Keep).split_off(1);
         let one = router.commit(&fixture.domain, last, deadline);

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, VarInt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{interval, timeout};
-use ultrakv_actors::Deadline;
 use ultrakv_actors::clock::Now;
+use ultrakv_actors::{BootId, Deadline};
 use ultrakv_base::to_micros;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
@@ -125,6 +125,13 @@ impl Peer {
             calls: self.calls.count(),
             failures: slot.backoff.failures(),
             last_error: slot.backoff.reason().cloned(),
+        }
+    }
+
+    pub(super) fn connected_boot(&self) -> Option<BootId> {
+        match &self.slot.lock().link {
+            Link::Up(up) => Some(up.hello.boot),
+            _ => None,
         }
     }
 

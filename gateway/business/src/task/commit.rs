@@ -228,7 +228,7 @@ impl Tasks {
     ) -> Result<Vec<FileRecord>, TaskError> {
         let mut packed = Vec::with_capacity(output.files.len());
         for (index, file) in output.files.iter().enumerate() {
-            let payload = if self.is_renderable(record, output, index) {
+            let payload = if Self::is_renderable(record, output, index) {
                 let bytes = file
                     .bytes
                     .len()

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_cluster::metadata::KEPT_WORK_SINCE;
 use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::export::{
     ExportError, FileFormat, Format, Locale, SectionSource, Source, file_name,
@@ -160,16 +159,10 @@ impl TaskRecord {
 }
 
 impl Tasks {
-    /// Whether a file of a task's output need not be stored. A member of an earlier release could not render it.
-    pub(super) fn is_renderable(
-        &self,
-        task: &TaskRecord,
-        output: &TaskOutput,
-        index: usize,
-    ) -> bool {
+    /// Whether a file of a task's output need not be stored.
+    pub(super) fn is_renderable(task: &TaskRecord, output: &TaskOutput, index: usize) -> bool {
         matches!((task.kind.as_str(), index), (DOCUMENT, 1) | (EXPORT, 0))
             && output.result.get("rendering").is_some()
-            && self.records().cluster().version() >= KEPT_WORK_SINCE
     }
 
     pub(super) async fn render(

@@ -129,20 +129,12 @@ impl From<RetainError> for Problem {
 
 impl From<EraseError> for Problem {
     fn from(error: EraseError) -> Self {
-        match error {
-            EraseError::Unsupported => Self::new(
-                StatusCode::CONFLICT,
-                "erasure_unsupported",
-                error.to_string(),
-            )
-            .hint("upgrade every node first"),
-            _ => Self::new(
-                StatusCode::GATEWAY_TIMEOUT,
-                "erasure_unconfirmed",
-                error.to_string(),
-            )
-            .hint("repeat the request, which is safe"),
-        }
+        Self::new(
+            StatusCode::GATEWAY_TIMEOUT,
+            "erasure_unconfirmed",
+            error.to_string(),
+        )
+        .hint("repeat the request, which is safe")
     }
 }
 
@@ -199,6 +191,7 @@ impl From<OperateError> for Problem {
             | OperateError::JobOver { .. }
             | OperateError::WrongState { .. }
             | OperateError::Member { .. }
+            | OperateError::TooOld(_)
             | OperateError::Refused(_) => StatusCode::CONFLICT,
             OperateError::NoSeed { .. } | OperateError::NoQuorum => StatusCode::SERVICE_UNAVAILABLE,
             OperateError::Access(cause) => Self::from(cause.clone()).status(),

@@ -140,80 +140,34 @@ impl Batch {
     }
 }
 
-/// Runs `MGET`, `EXISTS`, `MSET`, `DEL` or `UNLINK` as a transaction. It works key by key during an upgrade, as the older nodes do, and
-/// to delete from a node that has no memory left for locks.
+/// Runs `MGET`, `EXISTS`, `MSET`, `DEL` or `UNLINK` as a transaction. A deletion works key by key if a node has no memory left for
+/// locks.
 pub(super) async fn several_keys(
     scope: &Scope<'_>,
     command: &Command,
     budget: &mut Budget,
 ) -> Outcome {
-    let entries = &scope.service.entries;
     let arguments = command.arguments();
-    let action = KeyAction::of(command)?;
-    let is_upgraded = entries.has_appends();
-    let is_atomic = match action {
-        KeyAction::Get | KeyAction::Exists => is_upgraded,
-        KeyAction::Set => entries.has_guards() && arguments.len() > action.arguments_per_key(),
-        KeyAction::Delete => is_upgraded || entries.has_guards() && arguments.len() <= CALLS_MAX,
-    };
-    if is_atomic {
-        let outcome = owner::run_one(scope, command, budget).await;
-        let (Ok(reply) | Err(reply)) = &outcome;
-        let can_split = match reply.error_kind() {
-            Some(ErrorKind::TransactionTooLarge) => !is_upgraded,
-            Some(ErrorKind::OutOfMemory) => action == KeyAction::Delete,
-            _ => false,
-        };
-        if !can_split {
-            return outcome;
+    if command.name == "mset" {
+        // Fails if a key lacks its value.
+        let _pairs = command.pairs(0)?;
+        // One key needs no transaction.
+        if arguments.len() == 2 {
+            key_by_key(scope, "set", arguments.chunks(2), budget).await?;
+            return Ok(Reply::OK);
         }
     }
-    let each = arguments.chunks(action.arguments_per_key());
-    if each.len() > 1 {
+    let outcome = owner::run_one(scope, command, budget).await;
+    let (Ok(reply) | Err(reply)) = &outcome;
+    let is_deletion = matches!(command.name, "del" | "unlink");
+    if !is_deletion || reply.error_kind() != Some(ErrorKind::OutOfMemory) {
+        return outcome;
+    }
+    if arguments.len() > 1 {
         report_split(scope.service, command.name);
     }
-    let replies = key_by_key(scope, action.command(), each, budget).await?;
-    Ok(match action {
-        KeyAction::Set => Reply::OK,
-        _ => combine(command.name, replies),
-    })
-}
-
-/// What a command on several keys does to each.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum KeyAction {
-    Get,
-    Exists,
-    Set,
-    Delete,
-}
-
-impl KeyAction {
-    /// Fails if a key of `MSET` lacks its value.
-    fn of(command: &Command) -> Outcome<Self> {
-        match command.name {
-            "mget" => Ok(Self::Get),
-            "exists" => Ok(Self::Exists),
-            "mset" => command.pairs(0).map(|_| Self::Set),
-            _ => Ok(Self::Delete),
-        }
-    }
-
-    const fn command(self) -> &'static str {
-        match self {
-            Self::Get => "get",
-            Self::Exists => "exists",
-            Self::Set => "set",
-            Self::Delete => "del",
-        }
-    }
-
-    const fn arguments_per_key(self) -> usize {
-        match self {
-            Self::Set => 2,
-            _ => 1,
-        }
-    }
+    let replies = key_by_key(scope, "del", arguments.chunks(1), budget).await?;
+    Ok(combine(command.name, replies))
 }
 
 /// Counts a command that is not atomic, and logs ever fewer of them.
@@ -228,7 +182,7 @@ fn report_split(service: &Service, command: &str) {
             service,
             command,
             count,
-            "a command runs key by key, because memory for its locks is lacking or an upgrade is in progress"
+            "a command runs key by key, because memory for its locks is lacking"
         );
     }
 }
@@ -281,8 +235,6 @@ async fn run_into(
 ) -> Outcome<()> {
     let mut error = None;
     let mut sink = |reply: Reply| match reply.error_kind() {
-        // Only `MGET` can meet a key of another type.
-        Some(ErrorKind::WrongType) => replies.push(Reply::Null),
         Some(_) => error = Some(reply),
         None => replies.push(reply),
     };

@@ -20,8 +20,6 @@ pub(super) struct ErrorReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorKind {
     OutOfMemory,
-    TransactionTooLarge,
-    WrongType,
     Other,
 }
 
@@ -31,10 +29,6 @@ impl Reply {
         let line = line.into();
         let kind = match line.split_once(' ') {
             Some(("OOM", _)) => ErrorKind::OutOfMemory,
-            Some(("WRONGTYPE", _)) => ErrorKind::WrongType,
-            Some(("ERR", text)) if text.starts_with("transaction_too_large:") => {
-                ErrorKind::TransactionTooLarge
-            }
             _ => ErrorKind::Other,
         };
         Self::Error(ErrorReply { kind, line })

@@ -76,13 +76,8 @@ pub(super) async fn matching(
 
 /// Deletes the keys of all nodes, whichever listener received the command.
 pub(super) async fn flush(scope: &Scope<'_>) -> Outcome {
-    // A follower may hold a key that the owner has evicted, and would serve it after a failover. Older nodes list no copies.
-    let copies = scope
-        .service
-        .entries
-        .has_guards()
-        .then_some(EntrySlots::Copies);
-    for slots in std::iter::once(EntrySlots::All).chain(copies) {
+    // A follower may hold a key that the owner has evicted, and would serve it after a failover.
+    for slots in [EntrySlots::All, EntrySlots::Copies] {
         let mut pages = Pages(Scope { slots, ..*scope }, Some(0));
         while let Some(names) = pages.next().await? {
             batch::key_by_key(scope, "del", names.chunks(1), &mut scope.budget()).await?;
@@ -99,7 +94,7 @@ async fn size(scope: &Scope<'_>) -> Outcome {
     {
         return Ok(Reply::Integer(keys.cast_signed()));
     }
-    // Fall back to a scan, which waits for moving slots and which older nodes support.
+    // Fall back to a scan, which waits for moving slots.
     let mut pages = Pages(*scope, Some(0));
     let mut count = 0;
     while let Some(names) = pages.next().await? {

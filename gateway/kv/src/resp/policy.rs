@@ -186,8 +186,7 @@ pub(super) async fn set(scope: &Scope<'_>, policy: Policy) -> Result<(), Problem
         if stored == Some(policy) {
             break false;
         }
-        // Older nodes cannot read the mark.
-        let converts = store.entries.has_appends() && !was_never_evicting;
+        let converts = !was_never_evicting;
         let value = [
             if converts {
                 RESERVE_MARK.as_slice()

@@ -32,7 +32,7 @@ const FEW_KEYS_MAX: usize = 1_024;
 /// The most bytes of undeclared keys for which a transaction waits in line. Each counts with the overhead of an argument.
 const UNDECLARED_BYTES_MAX: usize = 1 << 20;
 
-/// Keys and the versions that they must still have; none for a key that was absent during an upgrade.
+/// Keys and the versions that they must still have. An absent key has one too.
 pub(super) type Watched = BTreeMap<Name, Option<u64>>;
 
 /// Commands that run together.
@@ -161,7 +161,6 @@ impl<'a> Transaction<'a> {
             // The keys have moved, or their owner did not take the transaction. From here it would lose against every one that runs there.
             let entries = &scope.service.entries;
             if attempts.conflicts > CONFLICTS_WITHOUT_DELAY + 1
-                && entries.has_appends()
                 && !self.all_names().any(|it| entries.owns(&it.1))
             {
                 return Ok(Ended::Undeclared(self.undeclared.clone()));
@@ -185,7 +184,7 @@ impl<'a> Transaction<'a> {
         let mut snapshot = Snapshot::new(scope, scope.state.clock.unix_us());
         snapshot.is_slow = attempts.is_slow;
         snapshot.defers_check = attempts.conflicts == 0 && self.only_adds();
-        let may_append = scope.service.entries.has_appends() && !attempts.is_full;
+        let may_append = !attempts.is_full;
         let mut held = scope.budget();
         let mut written = Written::new();
         let tried = async {
@@ -201,7 +200,7 @@ impl<'a> Transaction<'a> {
             let has_appends = steps
                 .iter()
                 .any(|it| matches!(it.change, Change::Append(_) | Change::PutInParts(_)));
-            let terms = self.terms(scope, attempts, steps.len());
+            let terms = self.terms(attempts, steps.len());
             match scope.store().attempt(steps, terms).await {
                 Ok(Attempt::Committed(versions)) => written = versions,
                 Ok(Attempt::Conflict) => return Ok(None),
@@ -269,9 +268,9 @@ impl<'a> Transaction<'a> {
         steps.map(Some)
     }
 
-    fn terms(&self, scope: &Scope<'_>, attempts: &Attempts, keys: usize) -> Terms {
+    fn terms(&self, attempts: &Attempts, keys: usize) -> Terms {
         // A lock changes a key's version, which a watched key must keep.
-        let may_lock = keys > 1 && self.watched.is_empty() && scope.service.entries.has_appends();
+        let may_lock = keys > 1 && self.watched.is_empty();
         let locks_reads = may_lock && attempts.conflicts > CONFLICTS_WITHOUT_DELAY;
         let may_repeat = locks_reads || may_lock && keys > FEW_KEYS_MAX;
         Terms {

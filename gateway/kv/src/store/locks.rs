@@ -85,28 +85,16 @@ impl Store<'_> {
         steps: Vec<Step>,
         terms: Terms,
     ) -> Result<Attempt, Problem> {
-        // During an upgrade an absent key has no version, so a check shows its state at one instant only.
-        let is_absent = |step: &Step| step.version.is_none() && step.change == Change::Keep;
-        let locks_absent =
-            !self.entries.has_appends() && steps.iter().filter(|it| is_absent(it)).count() > 1;
-        let (mut locks, checks): (Vec<_>, Vec<_>) = steps.into_iter().partition(|step| {
-            step.change != Change::Keep
-                || terms.locks_reads && fits(step)
-                || locks_absent && is_absent(step)
-        });
+        let (mut locks, checks): (Vec<_>, Vec<_>) = steps
+            .into_iter()
+            .partition(|step| step.change != Change::Keep || terms.locks_reads && fits(step));
         if locks.is_empty() {
             let checked = self.check(checks).await;
             return conflict_as_attempt(checked.map(|()| Attempt::Committed(Written::new())));
         }
-        if !self.entries.has_guards() {
-            return Err(EntryError::Unavailable.into());
-        }
         let (mut transaction, mut calls) = self.plan(&mut locks, terms);
-        let lists = self
-            .entries
-            .has_appends()
-            .then(|| transaction.record.split());
-        for (index, list) in lists.into_iter().flatten().enumerate() {
+        let lists = transaction.record.split();
+        for (index, list) in lists.into_iter().enumerate() {
             let value = list.encode();
             let options = EntryOptions::kept(None);
             calls.push((

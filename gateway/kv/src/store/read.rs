@@ -35,7 +35,7 @@ impl Store<'_> {
         results.into_iter().map(found).collect()
     }
 
-    /// Reads the versions of the raw entries. An absent key has one too, except during an upgrade.
+    /// Reads the versions of the raw entries. An absent key has one too.
     pub(crate) async fn versions(&self, names: &[Name]) -> Result<Vec<Option<u64>>, EntryError> {
         if let [(space, key)] = names {
             let domain = self.domain(*space)?;

@@ -74,26 +74,13 @@ impl View {
     /// The deletions after one position and up to another that a store of this node must apply. It may take a second.
     #[must_use]
     pub fn backlog(&self, node: NodeId, store: StoreKind, after: u64, until: u64) -> Backlog {
-        self.backlog_skipping(0, node, store, after, until)
-    }
-
-    /// As [`Self::backlog`], without the first items of the node's list.
-    #[must_use]
-    pub fn backlog_skipping(
-        &self,
-        listed: usize,
-        node: NodeId,
-        store: StoreKind,
-        after: u64,
-        until: u64,
-    ) -> Backlog {
         let mut backlog = Backlog::default();
         let positions = after.saturating_add(1)..=until;
         // A list has only the position of its last item. One that has grown beyond `until` still has earlier items.
         if let Some(list) = self.missed_deletions(node)
             && list.index > after
         {
-            backlog.add_list(&list.after(listed));
+            backlog.add_list(list);
         }
         let Some(log) = &self.core.log else {
             return backlog;

@@ -1,4 +1,4 @@
-//! Builds the commands that record deletions: in the log, or in the members' lists until that has begun.
+//! Builds the commands that record deletions in the log.
 
 use ultrakv_cache::{BlockAddress, EffectiveDomain, SALT_BYTES_MAX, UserId};
 use ultrakv_wire::{DomainTag, Incarnation, NodeId};
@@ -8,7 +8,7 @@ use super::blocks::{BlockDeletion, key_prefix};
 use super::erasures::{ErasedUser, GENERATIONS_MAX, erasures, names};
 use super::readers::MemberStores;
 use crate::metadata::change::Change;
-use crate::metadata::{Command, DELETIONS_MAX, Erasure, Keyring, MissedDeletions, View, released};
+use crate::metadata::{Command, Erasure, Keyring, View, released};
 
 /// The most blocks in a record, which must fit in one Raft log entry together with the ids of 2 048 readers.
 const RECORD_BLOCKS_MAX: usize = 2_048;
@@ -22,27 +22,17 @@ pub struct ErasureCommands {
     pub erasures: Vec<Erasure>,
 }
 
-impl View {
-    /// Whether the cluster's deletion log has begun.
-    #[must_use]
-    pub const fn has_deletion_log(&self) -> bool {
-        self.core.log.is_some()
-    }
-
+impl Command {
     /// The commands that record a deletion of blocks for the nodes that have not confirmed it.
     #[must_use]
     pub fn record_deletion(
-        &self,
         domain: DomainTag,
         addresses: &[BlockAddress],
         missed_by: &[NodeId],
         store: StoreKind,
-    ) -> Vec<Command> {
+    ) -> Vec<Self> {
         if missed_by.is_empty() {
             return Vec::new();
-        }
-        if !self.has_deletion_log() {
-            return released::list_blocks(missed_by, addresses);
         }
         let record = |addresses: &[BlockAddress]| BlockDeletion {
             domain,
@@ -54,28 +44,14 @@ impl View {
         records.map(|it| Change::Delete(it).into()).collect()
     }
 
-    /// Whether a running node may record so many blocks for its own disk. In the members' lists it leaves half of the space free,
-    /// because their overflow empties a whole disk tier.
+    /// The command that has every member drop a domain's blocks and cached entries.
     #[must_use]
-    pub fn may_defer(&self, node: NodeId, blocks: usize) -> bool {
-        let count = |node| {
-            let list = self.missed_deletions(node);
-            list.map_or(Some(0), MissedDeletions::count)
-        };
-        let members = self.members().present();
-        let listed: usize = members.filter_map(|(node, _)| count(node)).sum();
-        self.has_deletion_log() || count(node).is_some() && listed + blocks <= DELETIONS_MAX / 2
+    pub fn record_clearing(domain: DomainTag) -> Self {
+        Change::Clear(domain).into()
     }
+}
 
-    /// The commands that have every member drop a domain's blocks and cached entries.
-    #[must_use]
-    pub fn record_clearing(&self, domain: DomainTag) -> Vec<Command> {
-        if self.has_deletion_log() {
-            return vec![Change::Clear(domain).into()];
-        }
-        released::list_erasures(self, &[Erasure::clearing(domain)])
-    }
-
+impl View {
     /// The erasure of a user of the service with this keyring. `unnamed_salt` derives the salt that model servers get from a service
     /// without named salts.
     #[must_use]
@@ -92,11 +68,12 @@ impl View {
         // The readers of a record derive all salts themselves.
         let fits_record = cache_salt.len() <= SALT_BYTES_MAX
             && unnamed_salt(&domain) == keys.unnamed_salt(cache_salt);
-        if self.has_deletion_log() && fits_record {
+        if fits_record {
             let user = ErasedUser::new(keyring.secret(), cache_salt, now_unix_ms);
             let commands = vec![Change::Erase(user).into()];
             return ErasureCommands { commands, erasures };
         }
+        // Any other erasure goes into the members' lists.
         let mut excluded = Vec::new();
         for keys in keyring.all_key_sources().take(GENERATIONS_MAX) {
             let salt = unnamed_salt(&keys.effective(cache_salt.as_bytes()));
@@ -111,14 +88,15 @@ impl View {
         ErasureCommands { commands, erasures }
     }
 
-    /// The command that publishes a member's stores, unless the log has them or has not begun.
+    /// The command that publishes a member's stores, unless the log has them or the member is no reader.
     #[must_use]
     pub fn publish_stores(
         &self,
         incarnation: Incarnation,
         stores: MemberStores,
     ) -> Option<Command> {
-        if !self.has_deletion_log() || self.stores_of(incarnation.node) == Some(&stores) {
+        let node = incarnation.node;
+        if self.reader(node).is_none() || self.stores_of(node) == Some(&stores) {
             return None;
         }
         let change = Change::PublishStores {

@@ -226,10 +226,8 @@ impl View {
     /// The members, and the former members for which deletions are still logged.
     #[must_use]
     pub fn deletion_readers(&self) -> Vec<NodeId> {
-        match &self.core.log {
-            Some(log) => log.readers.nodes().collect(),
-            None => self.members().present().map(|(node, _)| node).collect(),
-        }
+        let log = self.core.log.iter();
+        log.flat_map(|log| log.readers.nodes()).collect()
     }
 
     /// The position up to which a node has confirmed its deletions.
@@ -263,7 +261,6 @@ impl View {
                 Some(saved.position.max(applied))
             }
             (Some(reader), None) if reader.is_inherited => Some(applied),
-            (None, None) if self.core.log.is_none() => Some(applied),
             _ => None,
         }
     }

@@ -34,6 +34,13 @@ fn with_folder() -> MemberStores {
 impl Rig {
     /// With the services `a` and `b`, whose salts name them.
     fn with_log(members: u128) -> Self {
+        let mut rig = Self::before_log(members);
+        rig.begin_log();
+        rig
+    }
+
+    /// As [`Self::with_log`], at the last version without the log.
+    fn before_log(members: u128) -> Self {
         let versions = VersionRange {
             min: 1,
             max: LOG_SINCE,
@@ -49,10 +56,17 @@ impl Rig {
                 secret: Secret::generate([byte; 32]),
             }));
         }
-        for from in 1..LOG_SINCE {
+        for from in 1..LOG_SINCE - 1 {
             rig.assert_applied(&Command::VersionRaise { from, to: from + 1 });
         }
         rig
+    }
+
+    fn begin_log(&mut self) {
+        self.assert_applied(&Command::VersionRaise {
+            from: LOG_SINCE - 1,
+            to: LOG_SINCE,
+        });
     }
 
     fn commit(&mut self, commands: impl IntoIterator<Item = Command>) {
@@ -81,8 +95,7 @@ impl Rig {
         missed_by: &[NodeId],
     ) -> Vec<Command> {
         let addresses = Vec::from_iter(numbers.map(address));
-        let view = self.state.view();
-        view.record_deletion(self.domain(service), &addresses, missed_by, StoreKind::Any)
+        Command::record_deletion(self.domain(service), &addresses, missed_by, StoreKind::Any)
     }
 
     fn erasure(&self, service: &str, salt: &str, at_unix_ms: u64) -> Vec<Command> {
@@ -124,6 +137,56 @@ fn a_change_waits_for_its_version_and_older_builds_stop_at_it() {
         Rig::with_log(1).apply(&cut),
         Outcome::Refused(Refusal::DirectoryBatch)
     );
+}
+
+#[test]
+fn a_store_from_before_the_log_replays_its_list_and_then_the_log() {
+    let mut rig = Rig::before_log(2);
+    let cleared = rig.domain("b");
+    let erasure = Erasure::new(user_of("ann"), Some(rig.domain("a")));
+    rig.assert_applied(&Command::DeletionsMissed {
+        nodes: vec![node(2)],
+        blocks: vec![
+            DeletedBlock::from(&address(1)),
+            DeletedBlock::from(&erasure),
+            DeletedBlock::from(&Erasure::clearing(cleared)),
+        ],
+    });
+    rig.begin_log();
+    rig.commit(rig.deletion("a", 2..3, &[node(2)]));
+
+    let view = rig.state.view();
+    let after = view.replay_after(node(2), None).unwrap();
+    let until = view.deletions_due(node(2));
+    let expected = Backlog {
+        blocks: BTreeMap::from([
+            (None, vec![key_prefix(&address(1).key)]),
+            (Some(rig.domain("a")), vec![key_prefix(&address(2).key)]),
+        ]),
+        erasures: vec![erasure],
+        lacks_namespaces: true,
+        cleared: BTreeSet::from([cleared]),
+        ..Backlog::default()
+    };
+    assert_eq!(
+        view.backlog(node(2), StoreKind::Any, after, until),
+        expected
+    );
+    assert_eq!(rig.backlog(1), Backlog::default());
+    rig.confirm(2);
+    assert_eq!(rig.backlog(2), Backlog::default());
+}
+
+#[test]
+fn a_member_that_was_forgotten_before_the_log_keeps_no_block() {
+    let mut rig = Rig::before_log(2);
+    rig.forget(2);
+    rig.begin_log();
+    let mut join = join_request(2, 2);
+    join.versions.max = LOG_SINCE;
+    rig.assert_applied(&Command::MemberJoin(join));
+    assert_eq!(rig.state.view().replay_after(node(2), None), None);
+    assert!(rig.backlog(2).is_unknown);
 }
 
 #[test]
@@ -333,7 +396,7 @@ fn changes_the_log_and_cursors_keep_their_golden_bytes() {
     rig.forget(2);
     let view = rig.state.view();
     let mut commands = rig.deletion("a", 1..3, &[node(2)]);
-    commands.extend(view.record_clearing(rig.domain("b")));
+    commands.push(Command::record_clearing(rig.domain("b")));
     commands.extend(rig.erasure("a", "ann", 5));
     commands.extend(view.publish_stores(incarnation(1, 1), with_folder()));
     commands.extend(view.expire_former_members(6));

@@ -2,6 +2,7 @@
 
 use ultrakv_cache::{BlockAddress, BlockKey};
 
+use super::super::deletions::DELETIONS_MAX;
 use super::*;
 
 const BLOCK: BlockAddress = BlockAddress {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ultrakv_actors::ExtensionContext;
 use ultrakv_cache::{EntryBox, Now};
-use ultrakv_cluster_protocol::metadata::EMPTY_MOVES_SINCE;
 use ultrakv_cluster_protocol::replica::{
     Event, Message, PlanAction, Replica, is_giving_up, is_moving, next_action,
 };
@@ -194,7 +193,7 @@ impl EntryShard {
             let replicas = view.slots().planned_replicas(slot, view.members());
             replicas.filter(|replicas| !replicas.iter().any(|it| view.is_sick(it.node)))
         };
-        if view.version() < EMPTY_MOVES_SINCE || self.logging.is_closed || planned().is_none() {
+        if self.logging.is_closed || planned().is_none() {
             return false;
         }
         self.feed(slot, Event::Tick, world);

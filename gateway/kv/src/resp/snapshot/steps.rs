@@ -1,7 +1,6 @@
 //! Turns a snapshot into the steps of a commit, and keeps its collections for the next transaction.
 
 use axum::http::StatusCode;
-use ultrakv_cluster::EntryError;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::{Key, Snapshot, Value};
@@ -15,8 +14,6 @@ use crate::store::{Change, HEAD_BYTES_MAX, PARTS_GRACE_MS, Step, Written, is_one
 /// The size limits of a collection. Decoded, it must leave half of a transaction's memory free.
 const ENCODED_BYTES_MAX: usize = 16 << 20;
 const HELD_BYTES_MAX: usize = 32 << 20;
-/// Older nodes refuse to change a larger one.
-const UPGRADING_BYTES_MAX: usize = 4 << 20;
 /// A smaller collection is decoded and written whole each time, which costs no more than the alternative.
 const LARGE_BYTES: usize = 512;
 /// In a lock, an entry may have this fraction of its collection, or a size that costs no more than parts would.
@@ -86,7 +83,7 @@ impl Key {
         };
         let is_collection = value.data.size().is_some();
         if is_collection {
-            check_collection(scope, &value.data)?;
+            check_collection(&value.data)?;
         }
         let content = |bytes| value.content(bytes, scope.policy);
         let bytes = value.data.encoded_bytes();
@@ -175,21 +172,13 @@ impl Snapshot {
     }
 }
 
-fn check_collection(scope: &Scope<'_>, data: &Data) -> Outcome<()> {
-    // An older node would serve it as a string.
-    if !scope.service.entries.has_guards() {
-        return Err(failed(EntryError::Unavailable));
-    }
-    let bytes_max = match scope.service.entries.has_appends() {
-        true => ENCODED_BYTES_MAX,
-        false => UPGRADING_BYTES_MAX,
-    };
-    if data.encoded_bytes() <= bytes_max && data.held_bytes() <= HELD_BYTES_MAX {
+fn check_collection(data: &Data) -> Outcome<()> {
+    if data.encoded_bytes() <= ENCODED_BYTES_MAX && data.held_bytes() <= HELD_BYTES_MAX {
         return Ok(());
     }
     let detail = format!(
         "a hash, list, set or sorted set is limited to {} MiB and about 600 000 elements",
-        bytes_max >> 20
+        ENCODED_BYTES_MAX >> 20
     );
     Err(failed(
         Problem::new(
