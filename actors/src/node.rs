@@ -86,30 +86,11 @@ impl Node {
     /// # Errors
     /// When the plan is empty, the machine has no randomness, or an actor does not start.
     pub async fn start(plan: NodePlan) -> Result<Self, StartError> {
-        Self::start_with(plan, None).await
+        Self::start_in(plan, None, Gpus::default(), None).await
     }
 
-    /// As [`Node::start`], with a disk tier and its persistence actors.
-    ///
-    /// # Errors
-    /// As [`Node::start`].
-    pub async fn start_with(plan: NodePlan, disk: Option<Disk>) -> Result<Self, StartError> {
-        Self::start_with_gpus(plan, disk, Gpus::default()).await
-    }
-
-    /// As [`Node::start_with`], with a shard for each of these GPUs.
-    ///
-    /// # Errors
-    /// As [`Node::start`].
-    pub async fn start_with_gpus(
-        plan: NodePlan,
-        disk: Option<Disk>,
-        gpus: Gpus,
-    ) -> Result<Self, StartError> {
-        Self::start_in(plan, disk, gpus, None).await
-    }
-
-    /// As [`Node::start_with_gpus`], with the blocks in a folder that was opened for this plan and these GPUs.
+    /// As [`Node::start`], with a disk tier, a shard for each of these GPUs, and the blocks in a folder that was opened for this plan
+    /// and these GPUs.
     ///
     /// # Errors
     /// As [`Node::start`].

@@ -70,5 +70,5 @@ pub use metadata::{JobId, JobState, QuotaRecord, TokenDigest, TokenRecord};
 pub use network::routing::RouterHandler;
 pub use rate::{Allowance, ClientKey, crowd};
 pub use start::plan::{ClusterPlan, MemberPlan};
-pub use start::{ClusterStartError, block_reports, block_reports_with_gpus};
+pub use start::{ClusterStartError, block_reports};
 pub use throttle::Throttle;

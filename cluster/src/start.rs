@@ -584,7 +584,7 @@ fn block_parts(
         .as_ref()
         .map_or_else(BlockOptions::default, |member| member.blocks);
     let reports = plan.reports.clone();
-    let reports = reports.unwrap_or_else(|| block_reports(node.cache().shards()));
+    let reports = reports.unwrap_or_else(|| block_reports(node.cache().shards(), 0));
     if plan
         .member
         .as_ref()
@@ -617,13 +617,7 @@ fn block_parts(
 
 /// Creates the buffer for a node's block changes. A member's node must be started with it as its watcher.
 #[must_use]
-pub fn block_reports(shards: usize) -> Arc<BlockReports> {
-    block_reports_with_gpus(shards, 0)
-}
-
-/// As [`block_reports`], for a node that also has GPU shards.
-#[must_use]
-pub fn block_reports_with_gpus(shards: usize, gpus: usize) -> Arc<BlockReports> {
+pub fn block_reports(shards: usize, gpus: usize) -> Arc<BlockReports> {
     let waiting_max = BlockOptions::default().report_waiting_max;
     Arc::new(BlockReports::new(shards, Tier::Host, waiting_max).with_gpus(gpus))
 }

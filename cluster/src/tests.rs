@@ -595,7 +595,7 @@ async fn a_scan_returns_each_name_of_batches_and_commits_once() {
             change,
         });
     }
-    for reply in router.batch(&domain, calls, fixture.deadline()).await {
+    for reply in router.batch(&domain, &calls, fixture.deadline()).await {
         assert_matches!(reply, Ok(EntryReply::Written(_)));
     }
     router

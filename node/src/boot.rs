@@ -113,7 +113,7 @@ async fn start_actors(
     let reports = settings
         .cluster
         .is_member()
-        .then(|| ultrakv_cluster::block_reports_with_gpus(plan.devices.len(), gpus.count()));
+        .then(|| ultrakv_cluster::block_reports(plan.devices.len(), gpus.count()));
     if let Some(reports) = &reports {
         let watcher = Arc::clone(reports);
         plan.watcher = Some(watcher);

@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use ultrakv_actors::{
-    BlockPut, BlockWatcher, BootId, Deadline, Disk, Domain, DomainTag, Node, NodePlan, Stored,
+    BlockPut, BlockWatcher, BootId, Deadline, Disk, Domain, DomainTag, Gpus, Node, NodePlan, Stored,
 };
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{
@@ -197,7 +197,7 @@ impl Member {
     ) -> Result<Self> {
         let memory_bytes = blocks / 4 * MEMORY_BYTES_PER_BLOCK;
         let mut plan = NodePlan::host(Budget::of_bytes(memory_bytes), PAGE_BYTES, 1);
-        let reports = ultrakv_cluster::block_reports(1);
+        let reports = ultrakv_cluster::block_reports(1, 0);
         plan.watcher = if lists_all {
             Some(Arc::new(ListAll(Arc::clone(&reports))))
         } else {
@@ -208,7 +208,7 @@ impl Member {
             blocks / 4 * 3 * u64::from(PAGE_BYTES),
         );
         let disk = Disk::open(&folder, Some(disk_bytes), memory_bytes, plan.clock.clone())?;
-        let node = Node::start_with(plan, Some(disk.clone())).await?;
+        let node = Node::start_in(plan, Some(disk.clone()), Gpus::default(), None).await?;
         let arena = node.cache().open_arena();
         disk.set_domains([(arena, TAG)].into());
         ensure!(

@@ -130,22 +130,8 @@ impl CacheHandle {
         }
     }
 
-    /// Copies a block from this GPU's shard to `to` on the same GPU. Returns whether the shard has it, unencoded and of that length.
-    ///
-    /// # Errors
-    /// When the copy fails.
-    pub async fn copy_on_gpu(
-        &self,
-        domain: &Domain,
-        key: &BlockKey,
-        gpu: Uuid,
-        to: DeviceRanges,
-    ) -> Result<bool, GpuError> {
-        let copied = self.copy_all_on_gpu(domain, gpu, vec![(*key, to)]).await?;
-        Ok(copied == [true])
-    }
-
-    /// As [`Self::copy_on_gpu`], for several blocks in one transfer.
+    /// Copies blocks from this GPU's shard to ranges on the same GPU, in one transfer. Returns for each whether the shard has it,
+    /// unencoded and of that length.
     ///
     /// # Errors
     /// When the copy fails.

@@ -17,7 +17,7 @@ mod open;
 mod read;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,31 +112,16 @@ impl Disk {
         memory_bytes: u64,
         clock: Clock,
     ) -> Result<Self, OpenError> {
-        Self::open_folders(path, &[], bytes_max, memory_bytes, clock)
-    }
-
-    /// As [`Disk::open`], but the blocks are in `block_paths`, if there are any. These may include `path`. The tier runs without one that
-    /// cannot be used.
-    ///
-    /// # Errors
-    /// If `path` cannot be used, a folder has a newer format, or two block folders are the same.
-    pub fn open_folders(
-        path: &Path,
-        block_paths: &[PathBuf],
-        bytes_max: Option<u64>,
-        memory_bytes: u64,
-        clock: Clock,
-    ) -> Result<Self, OpenError> {
         let mut settings = PersistenceSettings::default();
-        settings.block_paths = block_paths.to_vec();
         settings.bytes_max = bytes_max;
         Self::from_settings(path, &settings, memory_bytes, clock)
     }
 
-    /// As [`Disk::open_folders`], with all settings of the disk tier.
+    /// As [`Disk::open`], with all settings of the disk tier. The blocks are in their `block_paths`, if there are any. These may include
+    /// `path`. The tier runs without one that cannot be used.
     ///
     /// # Errors
-    /// As that function.
+    /// If `path` cannot be used, a folder has a newer format, or two block folders are the same.
     pub fn from_settings(
         path: &Path,
         settings: &PersistenceSettings,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use ultrakv_cache::PinOutcome;
+use ultrakv_config::PersistenceSettings;
 use ultrakv_disk::simulation::Simulated;
 use ultrakv_disk::{Member, Stores};
 
@@ -14,6 +15,13 @@ use crate::{ActorState, Clock, Disk, DiskError, DiskStatus};
 
 /// Memory for 32 blocks.
 const MEMORY_BYTES: u64 = 32 * BLOCK_BYTES;
+
+fn in_folders(block_paths: &[PathBuf], bytes_max: Option<u64>) -> PersistenceSettings {
+    let mut settings = PersistenceSettings::default();
+    settings.block_paths = block_paths.to_vec();
+    settings.bytes_max = bytes_max;
+    settings
+}
 
 async fn start(storage: &Arc<Simulated>, shards: u32) -> (Rig, Disk) {
     let stores = simulated(std::slice::from_ref(storage));
@@ -37,7 +45,11 @@ fn simulated(disks: &[Arc<Simulated>]) -> Stores {
 
 async fn start_on(plan: NodePlan, open: impl FnOnce(Clock) -> Disk) -> (Rig, Disk) {
     let disk = open(plan.clock.clone());
-    let rig = Rig::of(Node::start_with(plan, Some(disk.clone())).await.unwrap());
+    let rig = Rig::of(
+        Node::start_in(plan, Some(disk.clone()), crate::Gpus::default(), None)
+            .await
+            .unwrap(),
+    );
     disk.set_domains([(rig.domain.arena, rig.domain.tag)].into());
     assert!(disk.load(Some(Vec::new())).await);
     (rig, disk)
@@ -257,7 +269,8 @@ async fn a_chain_stays_in_one_of_the_real_folders_that_can_be_opened() {
     let root = tempfile::tempdir().unwrap();
     let paths = ["main", "a", "file/b"].map(|name| root.path().join(name));
     std::fs::write(root.path().join("file"), "").unwrap();
-    let open = |clock| Disk::open_folders(&paths[0], &paths, Some(60 << 20), 0, clock).unwrap();
+    let settings = in_folders(&paths, Some(60 << 20));
+    let open = |clock| Disk::from_settings(&paths[0], &settings, 0, clock).unwrap();
     let (rig, disk) = start_on(plan(MEMORY_BYTES, 1), open).await;
     let chain = rig.chain(1, 320);
     rig.put_chain(&chain).await;
@@ -280,7 +293,12 @@ fn two_paths_of_one_folder_are_refused() {
     std::os::unix::fs::symlink(root.path(), path("link")).unwrap();
     for name in ["main", "other"] {
         let paths: [PathBuf; 2] = [path(name), path("link").join(name)];
-        let opened = Disk::open_folders(&path("main"), &paths, None, 0, Clock::machine());
+        let opened = Disk::from_settings(
+            &path("main"),
+            &in_folders(&paths, None),
+            0,
+            Clock::machine(),
+        );
         assert_matches!(opened, Err(DiskError::SameFolder { .. }));
     }
 }

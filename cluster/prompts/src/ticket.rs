@@ -154,17 +154,4 @@ impl Prompts {
     pub fn has_outcomes(&self) -> bool {
         self.has_outcomes.load(Ordering::Relaxed)
     }
-
-    /// Tells a ticket's gateway how much of its prompt is retained.
-    pub fn report_retention(
-        self: &Arc<Self>,
-        ticket: &Ticket,
-        kept_tokens: Result<u64, RetainError>,
-    ) {
-        let outcome = PromptOutcome {
-            kept_tokens: Some(kept_tokens),
-            ..PromptOutcome::default()
-        };
-        self.notify(ticket, outcome);
-    }
 }

@@ -102,7 +102,7 @@ impl Members {
 
     /// Starts a member's node, and returns the plan of its cluster components.
     pub(super) async fn start_node(number: usize, member: MemberPlan) -> (Node, ClusterPlan) {
-        let reports = crate::start::block_reports(1);
+        let reports = crate::start::block_reports(1, 0);
         let watcher = std::sync::Arc::clone(&reports);
         let node = Node::start(NodePlan {
             watcher: Some(watcher),

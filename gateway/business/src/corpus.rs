@@ -308,11 +308,7 @@ impl Corpus {
     async fn run(&self, calls: &[(Bytes, EntryCall)]) -> Vec<Result<EntryReply, EntryError>> {
         let mut replies = Vec::with_capacity(calls.len());
         for calls in calls.chunks(CALLS_MAX) {
-            replies.extend(
-                self.entries
-                    .run_all(&self.domain, calls, self.deadline)
-                    .await,
-            );
+            replies.extend(self.entries.batch(&self.domain, calls, self.deadline).await);
         }
         replies
     }

@@ -196,7 +196,7 @@ impl<'a> Store<'a> {
                 Ok(domain) => {
                     results.extend(
                         self.timed_entries()
-                            .batch(&domain, batch, self.deadline)
+                            .batch(&domain, &batch, self.deadline)
                             .await,
                     );
                 }

@@ -38,7 +38,9 @@ async fn deletion_fails_until_the_disk_is_loaded() {
     let folder = tempfile::tempdir().unwrap();
     let plan = plan();
     let disk = Disk::open(folder.path(), Some(64 << 20), BYTES_MAX, plan.clock.clone()).unwrap();
-    let restarted = Node::start_with(plan, Some(disk.clone())).await.unwrap();
+    let restarted = Node::start_in(plan, Some(disk.clone()), Gpus::default(), None)
+        .await
+        .unwrap();
     assert_eq!(remove_at(&restarted).await, Err(RequestError::Busy));
 
     assert!(disk.load(Some(Vec::new())).await);

@@ -116,16 +116,6 @@ impl EntryRouter {
     pub async fn batch(
         &self,
         domain: &Domain,
-        calls: Vec<(Bytes, EntryCall)>,
-        deadline: Deadline,
-    ) -> Vec<Result<EntryReply, EntryError>> {
-        self.run_all(domain, &calls, deadline).await
-    }
-
-    /// As [`Self::batch`], for a caller that keeps the calls.
-    pub async fn run_all(
-        &self,
-        domain: &Domain,
         calls: &[(Bytes, EntryCall)],
         deadline: Deadline,
     ) -> Vec<Result<EntryReply, EntryError>> {

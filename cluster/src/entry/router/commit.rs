@@ -95,26 +95,12 @@ fn plain_op(steps: &[Step]) -> Option<Op> {
 
 impl EntryRouter {
     /// Checks and changes distinct names of one slot, all or none. Without a change it is a linearizable read of their versions.
+    /// Returns the version of the entries that it wrote.
     ///
     /// # Errors
     /// [`EntryError::Conflict`] if a check fails; [`EntryRefusal::TooLarge`] for steps that exceed the limits or span slots;
     /// otherwise as [`EntryRouter::put`].
     pub async fn commit(
-        &self,
-        domain: &Domain,
-        steps: Vec<EntryStep>,
-        deadline: Deadline,
-    ) -> Result<(), EntryError> {
-        self.commit_for_version(domain, steps, deadline)
-            .await
-            .map(drop)
-    }
-
-    /// As [`Self::commit`], and returns the version of the entries that it wrote.
-    ///
-    /// # Errors
-    /// As [`Self::commit`].
-    pub async fn commit_for_version(
         &self,
         domain: &Domain,
         steps: Vec<EntryStep>,

@@ -67,8 +67,8 @@ async fn batches_and_commits(fixture: &Fixture, at: usize) {
         value: Bytes::new(),
         options: EntryOptions::kept(None),
     };
-    let calls = vec![(b, EntryCall::Get), (a, put)];
-    let replies = router.batch(&fixture.domain, calls, deadline).await;
+    let calls = [(b, EntryCall::Get), (a, put)];
+    let replies = router.batch(&fixture.domain, &calls, deadline).await;
     let [
         Ok(EntryReply::Found(None)),
         Ok(EntryReply::Written(version)),
@@ -97,7 +97,7 @@ async fn batches_and_commits(fixture: &Fixture, at: usize) {
     for expected in [Ok(()), Err(EntryError::Conflict { version: None })] {
         let last = steps(EntryChange::Keep).split_off(1);
         let one = router.commit(&fixture.domain, last, deadline);
-        assert_eq!(one.await, expected);
+        assert_eq!(one.await.map(drop), expected);
     }
 }
 

@@ -100,7 +100,7 @@ impl Batch {
         let mut misses = 0;
         let results = service
             .entries
-            .run_all(&scope.domain, &self.calls, scope.deadline)
+            .batch(&scope.domain, &self.calls, scope.deadline)
             .await;
         self.calls.clear();
         for (index, command) in self.commands.drain(..) {

@@ -220,7 +220,7 @@ impl Store<'_> {
         let steps = steps.into_iter().map(step).collect();
         let version = self
             .timed_entries()
-            .commit_for_version(&domain, steps, self.deadline)
+            .commit(&domain, steps, self.deadline)
             .await?;
         written.iter_mut().for_each(|it| it.1.version = version);
         Ok(Attempt::Committed(written))
