@@ -284,7 +284,7 @@ pub(crate) struct ServicesArguments {
 #[command(after_help = "\
 Examples:
   ultrakv demo
-  ultrakv demo --services    call every route of the six business services on three nodes
+  ultrakv demo --services    show what the cache saves the business services, on three nodes
   ultrakv demo --keep        leave the nodes up until Ctrl-C, and print where they listen
   ultrakv demo --model HuggingFaceTB/SmolLM2-135M-Instruct    use a small real model
   ultrakv demo -o json

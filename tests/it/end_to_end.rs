@@ -604,21 +604,11 @@ fn the_demo_loses_a_node_gains_one_and_leaves_nothing_running() {
 }
 
 #[test]
-fn the_services_serve_all_that_they_document_and_profit_from_the_cache() {
-    let within = Duration::from_secs(980);
+fn the_demo_of_the_services_profits_from_the_cache() {
+    let within = Duration::from_secs(680);
     let output = ultrakv(&["demo", "--services", "-o", "json"], &[], within).expect("it runs");
     assert_eq!(output.code, Some(0), "{}{}", output.out, output.err);
     let report: Value = serde_json::from_str(&output.out).expect("one JSON object");
-    let calls = report["calls"].as_array().expect("calls");
-    assert!(calls.len() > 300, "{}", calls.len());
-    for call in calls {
-        let status = number(call, "/status");
-        assert!((200..300).contains(&status) || status == 501, "{call}");
-    }
-    let nodes = ["node-1", "node-2", "node-3"];
-    for node in nodes {
-        assert!(calls.iter().any(|call| call["node"] == node), "{node}");
-    }
     let reuses = report["reuses"].as_array().expect("reuses");
     assert_eq!(reuses.len(), 4, "{report}");
     for reuse in reuses {

@@ -1,5 +1,5 @@
 //! `ultrakv demo`: runs real requests against a temporary cluster, and cleans up afterwards. One scenario kills a node and adds
-//! another; the other calls every documented route of the business services.
+//! another; the other shows what the cache saves the business services.
 
 mod child;
 mod client;
@@ -52,10 +52,9 @@ pub(super) fn run(arguments: &DemoArguments) -> Result<(), Failure> {
         };
         let model = model.as_deref();
         if arguments.services {
-            let scenario = services::demo(&clock, model);
-            run_scenario(arguments, scenario, services::DONE_WITHIN).await
+            run_scenario(arguments, services::demo(&clock, model)).await
         } else {
-            run_scenario(arguments, demo(&clock, model), DEMO_TIMEOUT).await
+            run_scenario(arguments, demo(&clock, model)).await
         }
     })
 }
@@ -64,11 +63,10 @@ pub(super) fn run(arguments: &DemoArguments) -> Result<(), Failure> {
 async fn run_scenario<F: Findings>(
     arguments: &DemoArguments,
     scenario: impl Future<Output = Result<(DemoCluster, F), Failure>>,
-    limit: Duration,
 ) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
     let (mut cluster, findings) = tokio::select! {
-        found = tokio::time::timeout(limit, scenario) => found.map_err(|_| timed_out(limit))??,
+        found = tokio::time::timeout(DEMO_TIMEOUT, scenario) => found.map_err(|_| timed_out())??,
         // The scenario is dropped here, and with it the nodes.
         name = interrupts.next() => {
             let message = format!("{name}: stopped the demo and its nodes");
@@ -90,8 +88,8 @@ async fn run_scenario<F: Findings>(
     Ok(())
 }
 
-fn timed_out(limit: Duration) -> Failure {
-    let limit = humantime::format_duration(limit);
+fn timed_out() -> Failure {
+    let limit = humantime::format_duration(DEMO_TIMEOUT);
     Failure::new(
         Status::Failed,
         format!("the demo took longer than {limit} and was stopped"),

@@ -48,15 +48,12 @@ pub(super) const LONG_TIMEOUTS: [&str; 3] = [
 ];
 
 /// The settings for nodes with service listeners. Responses are short, because the model's text is meaningless, and rate limits are
-/// off, because the demo exceeds them. Webhooks go to the host that the services' OpenAPI examples name, which never resolves:
-/// `.example` is reserved.
-const WITH_SERVICES: [&str; 6] = [
+/// off, because the demo exceeds them.
+const WITH_SERVICES: [&str; 4] = [
     "service_doors.open=true",
     "limits.rates=false",
     "process.default_max_length=32",
     "process.max_length_max=32",
-    "outbound.targets.hooks.url=http://hooks.example",
-    "outbound.targets.hooks.system=true",
 ];
 
 /// The nodes, in the order of their start; killed ones stay.

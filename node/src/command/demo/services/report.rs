@@ -8,12 +8,8 @@ use serde::Serialize;
 use super::super::Findings;
 use super::super::cluster::DemoCluster;
 use super::reuse::{CacheSample, Reuse};
-use super::survey::Call;
 use crate::exit::{Failure, Status};
 use crate::{format, output};
-
-/// The maximum number of failed checks in the error message; the report lists all.
-const MESSAGES_MAX: usize = 20;
 
 /// The results of the services scenario.
 #[derive(Debug, Serialize)]
@@ -28,12 +24,6 @@ pub(in crate::command::demo) struct Report {
     nodes: Vec<NodeLine>,
     /// What the cache saved each service that generates text.
     reuses: Vec<Reuse>,
-    /// The number of paths called, each once.
-    paths: usize,
-    /// The number of paths that returned "not implemented", as documented.
-    paths_not_built: usize,
-    /// The result of each call.
-    calls: Vec<Call>,
     /// The time from the start of the first process to the last response.
     seconds: f64,
 }
@@ -48,12 +38,7 @@ struct NodeLine {
 }
 
 impl Report {
-    pub(super) fn new(
-        cluster: &DemoCluster,
-        reuses: Vec<Reuse>,
-        calls: Vec<Call>,
-        seconds: f64,
-    ) -> Self {
+    pub(super) fn new(cluster: &DemoCluster, reuses: Vec<Reuse>, seconds: f64) -> Self {
         let nodes: Vec<NodeLine> = cluster
             .nodes()
             .iter()
@@ -64,64 +49,15 @@ impl Report {
                 services: node.announced.services.clone(),
             })
             .collect();
-        let mut complaints: Vec<String> = reuses.iter().flat_map(Reuse::failed_checks).collect();
-        complaints.extend(calls.iter().filter_map(|call| call.amiss.clone()));
-        let listeners = nodes
-            .first()
-            .into_iter()
-            .flat_map(|node| node.services.keys());
-        for listener in listeners {
-            if !calls.iter().any(|call| call.door == *listener) {
-                complaints.push(format!("{listener} documents no routes"));
-            }
-        }
+        let complaints: Vec<String> = reuses.iter().flat_map(Reuse::failed_checks).collect();
         Self {
             version: 1,
             right: complaints.is_empty(),
             complaints,
             nodes,
             reuses,
-            paths: calls.len(),
-            paths_not_built: calls.iter().filter(|call| call.not_built).count(),
-            calls,
             seconds,
         }
-    }
-
-    /// Returns one row per route: its shortest path, its number of paths, and the response status.
-    fn routes(&self) -> Vec<Vec<String>> {
-        let mut routes: Vec<(&Call, usize)> = Vec::new();
-        for call in &self.calls {
-            match routes
-                .iter_mut()
-                .find(|(first, _)| first.has_same_route_and_status(call))
-            {
-                None => routes.push((call, 1)),
-                Some((first, paths)) => {
-                    *paths += 1;
-                    if call.path.len() < first.path.len() {
-                        *first = call;
-                    }
-                }
-            }
-        }
-        routes.sort_by(|(one, _), (other, _)| {
-            (&one.service, &one.path).cmp(&(&other.service, &other.path))
-        });
-        let row = |(call, paths): &(&Call, usize)| {
-            vec![
-                call.service.clone(),
-                format!("{} {}", call.method, call.path),
-                if call.not_built {
-                    format!("{}, not implemented", call.status)
-                } else {
-                    call.status.to_string()
-                },
-                paths.to_string(),
-                format::milliseconds(call.milliseconds),
-            ]
-        };
-        routes.iter().map(row).collect()
     }
 
     fn savings(&self) -> Vec<Vec<String>> {
@@ -157,7 +93,6 @@ impl Report {
 
 impl Findings for Report {
     fn print(&self) -> Result<(), Failure> {
-        const ROUTES: [&str; 5] = ["service", "route", "status", "paths", "time"];
         const SAVINGS: [&str; 5] = [
             "cache_hit",
             "first request",
@@ -165,21 +100,12 @@ impl Findings for Report {
             "at another node",
             "tokens reused by a different request",
         ];
-        output::print_records(&ROUTES, &self.routes(), 3)?;
-        output::data("")?;
         let names = self.nodes.iter().map(|node| node.name.as_str());
         let names: Vec<&str> = std::iter::once("listeners").chain(names).collect();
         output::print_records(&names, &self.listener_rows(), usize::MAX)?;
         output::data("")?;
         output::print_number_table(&SAVINGS, &self.savings())?;
         output::data("")?;
-        let paths = self.paths;
-        let amiss = self.calls.iter().filter(|call| call.amiss.is_some());
-        let right = paths.saturating_sub(amiss.count());
-        output::data(&format!(
-            "{right} of {paths} documented paths respond as documented, {} of them with \"not implemented\"; {:.1} seconds",
-            self.paths_not_built, self.seconds
-        ))?;
         output::data(if self.right {
             "every service that generates text hit the cache on a repeated request and reused its shared prompt prefix"
         } else {
@@ -191,14 +117,8 @@ impl Findings for Report {
         if self.right {
             return Ok(());
         }
-        let messages: Vec<&str> = self
-            .complaints
-            .iter()
-            .take(MESSAGES_MAX)
-            .map(String::as_str)
-            .collect();
         let count = self.complaints.len();
-        let message = format!("{count} checks failed:\n  {}", messages.join("\n  "));
+        let message = format!("{count} checks failed:\n  {}", self.complaints.join("\n  "));
         Err(Failure::new(Status::Failed, message))
     }
 }

@@ -118,8 +118,10 @@ impl Writer {
         at: usize,
         subject: &str,
     ) -> Result<CacheSample, Failure> {
-        let mut request = Request::post(self.path, (self.body)(subject));
-        request.accepts_stale = true;
+        let request = Request {
+            path: self.path,
+            body: Some((self.body)(subject)),
+        };
         let response = client.send(at, self.service, &request).await?;
         let milliseconds = response.elapsed.as_secs_f64() * 1_000.0;
         match response.body.get("task_id").and_then(Value::as_str) {
@@ -181,7 +183,10 @@ impl Writer {
         at: usize,
         task: &str,
     ) -> Result<Value, Failure> {
-        let poll = Request::get(&format!("/tasks/{task}/status"));
+        let poll = Request {
+            path: &format!("/tasks/{task}/status"),
+            body: None,
+        };
         for _ in 0..POLLS_MAX {
             let response = client.send(at, self.service, &poll).await?;
             if response.body.get("result").is_some_and(Value::is_object) {
