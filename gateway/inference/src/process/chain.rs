@@ -1,12 +1,11 @@
 //! The block chain of one generation: the addresses of its full blocks, which of them may be looked up, and whether a cached
 //! block is usable. No I/O.
 
+use ultrakv_actors::{BlockPut, LeasedBlock};
 use ultrakv_base::to_usize;
-use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Codec, KeyInputs, KeySpace};
+use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Codec, KeyInputs, KeySpace, Pin};
 
 use crate::backend::SealedBlock;
-use crate::process::request::KeepHints;
-use crate::process::store::{CachedBlock, NewBlock};
 
 /// The block addresses of one request's token sequence, which grows as tokens are generated.
 #[derive(Debug)]
@@ -46,14 +45,14 @@ impl Chain {
 
     /// Returns the leading blocks that can be restored: those that have this model's layout, and are raw, whole, and lossless unless
     /// `allows_lossy`. The first unusable block ends the prefix, as a miss would.
-    pub(crate) fn usable(&self, blocks: Vec<CachedBlock>, allows_lossy: bool) -> Vec<CachedBlock> {
+    pub(crate) fn usable(&self, blocks: Vec<LeasedBlock>, allows_lossy: bool) -> Vec<LeasedBlock> {
         blocks
             .into_iter()
             .take_while(|block| self.is_usable(block, allows_lossy))
             .collect()
     }
 
-    fn is_usable(&self, block: &CachedBlock, allows_lossy: bool) -> bool {
+    fn is_usable(&self, block: &LeasedBlock, allows_lossy: bool) -> bool {
         let BlockHeader {
             layout,
             tokens,
@@ -71,7 +70,7 @@ impl Chain {
     }
 
     /// Prepares a completely computed block for storing; `None` if `tokens` does not cover the block.
-    pub(crate) fn seal(&mut self, block: SealedBlock, tokens: &[u32]) -> Option<NewBlock> {
+    pub(crate) fn seal(&mut self, block: SealedBlock, tokens: &[u32]) -> Option<BlockPut> {
         self.extend(block.index, tokens)?;
         let address = *self.addresses.get(block.index)?;
         let parent = block
@@ -84,13 +83,14 @@ impl Chain {
             ..
         } = self.inputs;
         let header = BlockHeader::seal(layout, block_tokens, &address.key, &block.payload);
-        Some(NewBlock {
+        Some(BlockPut {
             address,
             parent,
             depth: u32::try_from(block.index).unwrap_or(u32::MAX),
             header,
             payload: block.payload.into(),
-            hints: KeepHints::default(),
+            pin: Pin::None,
+            ttl_ms: None,
         })
     }
 
@@ -192,7 +192,7 @@ mod tests {
         let all = tokens(12);
         let mut chain = Chain::new(space(), inputs(), &all);
         let mut sealed = |index| {
-            let NewBlock {
+            let BlockPut {
                 header, payload, ..
             } = chain
                 .seal(
@@ -203,12 +203,16 @@ mod tests {
                     &all,
                 )
                 .unwrap();
-            CachedBlock { header, payload }
+            LeasedBlock {
+                header,
+                payload,
+                ttl_ms: None,
+            }
         };
         let good = [sealed(0), sealed(1)];
         let chain = Chain::new(space(), inputs(), &all);
         assert_eq!(chain.usable(good.to_vec(), false).len(), 2);
-        let spoil: [fn(&mut CachedBlock); 5] = [
+        let spoil: [fn(&mut LeasedBlock); 5] = [
             |block| block.header.layout.dtype = Dtype::F16,
             |block| block.header.tokens = 3,
             |block| block.header.error_max = 0.5,

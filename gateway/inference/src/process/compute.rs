@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use ultrakv_actors::Domain;
 use ultrakv_actors::clock::{Deadline, Now, Stopwatch};
-use ultrakv_base::to_u64;
-use ultrakv_cache::prefetch::{SessionHint, SessionName};
-use ultrakv_cache::{BlockAddress, KeySpace};
+use ultrakv_actors::{BlockPut, Domain, LeasedBlock};
+use ultrakv_base::{to_millis, to_u64};
+use ultrakv_cache::{KeySpace, Pin};
+use ultrakv_cluster::EntryOptions;
 use ultrakv_cluster::prompt::PromptLookup;
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::limits::quota::Bucket;
@@ -29,10 +29,7 @@ use crate::process::flight::{FlightResult, Lead};
 use crate::process::generate::{BLOCKS_IN_FLIGHT_MAX, GenerationEvent, Job, elapsed_us, generate};
 use crate::process::output::{CacheUse, ModelOutput};
 use crate::process::request::{CacheControl, ProcessRequest};
-use crate::process::store::{
-    CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, WrittenChain,
-};
-use crate::process::store_cluster::prefix_hash;
+use crate::process::store::{WrittenChain, prefix_hash};
 use crate::process::{Extension, Inner, response};
 
 /// How long a cache lookup may take before the request is computed instead.
@@ -101,7 +98,7 @@ impl RequestContext {
         &self,
         backend: &Arc<dyn Backend>,
         lead: &Lead,
-    ) -> Result<Option<(Prepared, Vec<CachedBlock>)>, ProcessError> {
+    ) -> Result<Option<(Prepared, Vec<LeasedBlock>)>, ProcessError> {
         if let Some(found) = self.found_meanwhile().await {
             lead.finish(Ok(found));
             return Ok(None);
@@ -162,7 +159,9 @@ impl RequestContext {
         let chain = prompt.chain.matchable();
         let cached = if inner.limits.cache && !chain.is_empty() {
             let deadline = inner.clock.deadline(LOOKUP_TIMEOUT).min(self.deadline);
-            inner.store.cached(self.domain, chain, deadline).await
+            let matched = inner.cluster.match_prefix(&self.domain, &chain, deadline);
+            // This is only an estimate, so a failure counts as a miss.
+            matched.await.unwrap_or(0)
         } else {
             0
         };
@@ -189,13 +188,9 @@ impl RequestContext {
         let backend = Arc::clone(backend);
         let domain = self.domain;
         let prompt = self.request.prompt.clone();
-        let user = self
-            .inner
-            .store
-            .cluster()
-            .zip(self.request.cache_salt.as_ref());
-        let user =
-            user.and_then(|(cluster, salt)| cluster.prompts().user_keys(&self.service, salt));
+        let prompts = self.inner.cluster.prompts();
+        let salt = self.request.cache_salt.as_ref();
+        let user = salt.and_then(|salt| prompts.user_keys(&self.service, salt));
         let encoded = tokio::task::spawn_blocking(move || {
             let tokens = backend.encode(&prompt)?;
             let inputs = *backend.key_inputs();
@@ -207,20 +202,7 @@ impl RequestContext {
             tracing::error!(code = "panic", %panicked, "tokenizing a prompt panicked");
             Err(ProcessError::Lost)
         })?;
-        let chain = tokenized.chain.matchable();
-        // Prefetching for the queue has shown no gain with this engine, so it is left to clients that ask for it.
-        let is_asked =
-            self.request.session_id.is_some() && self.request.hints.next_use_ms.is_some();
-        if self.inner.limits.cache && !chain.is_empty() && is_asked {
-            let prefetch_hint = self.prefetch_hint(chain, block_tokens);
-            self.inner.store.arriving(self.domain, prefetch_hint);
-        } else if let Some(session) = self.prefetch_hint(Vec::new(), block_tokens).session
-            && let Some(cluster) = self.inner.store.cluster()
-        {
-            // An earlier turn may have announced this one, whose blocks would be fetched again.
-            let prefetch = cluster.prefetch();
-            let _busy = prefetch.hinted(&self.domain, SessionName(session), SessionHint::Over);
-        }
+        self.announce_arrival(tokenized.chain.matchable(), block_tokens);
         Ok(tokenized)
     }
 
@@ -254,7 +236,7 @@ impl RequestContext {
         })
     }
 
-    async fn longest_prefix(&self, chain: &Chain) -> Vec<CachedBlock> {
+    async fn longest_prefix(&self, chain: &Chain) -> Vec<LeasedBlock> {
         let matchable = chain.matchable();
         if matchable.is_empty() || !self.inner.limits.cache {
             return Vec::new();
@@ -266,15 +248,12 @@ impl RequestContext {
             ..PromptLookup::default()
         };
         let _span = Span::step("ultrakv.load");
-        match inner.store.prefix(self.domain, matchable, deadline).await {
+        let cluster = &inner.cluster;
+        match cluster.get_prefix(&self.domain, &matchable, deadline).await {
             Ok(blocks) => {
                 lookup.cached = blocks.len();
                 let usable = chain.usable(blocks, self.domain.encoding().takes_loss());
-                if let Some(cluster) = inner
-                    .store
-                    .cluster()
-                    .filter(|it| it.prompts().explains_misses())
-                {
+                if cluster.prompts().explains_misses() {
                     lookup.model.clone_from(&inner.model.card().name);
                     lookup.usable = usable.len();
                     lookup.block_tokens = chain.inputs().block_tokens;
@@ -283,14 +262,14 @@ impl RequestContext {
                 usable
             }
             Err(error) => {
-                inner.record_lookup_failure("prefix", error);
+                inner.record_lookup_failure("prefix", error.code());
                 Vec::new()
             }
         }
     }
 
     /// Runs the generation and handles the blocks and the output that it produces.
-    async fn run(&self, prepared: Prepared, restored: Vec<CachedBlock>, lead: &Arc<Lead>) {
+    async fn run(&self, prepared: Prepared, restored: Vec<LeasedBlock>, lead: &Arc<Lead>) {
         let Prepared {
             generation,
             chain,
@@ -300,7 +279,6 @@ impl RequestContext {
             addresses: chain.matchable(),
             writer: None,
         };
-        let block_tokens = chain.inputs().block_tokens;
         let (event_tx, mut event_rx) = mpsc::channel(BLOCKS_IN_FLIGHT_MAX);
         let blocks_unwanted = CancellationToken::new();
         if self.request.cache == CacheControl::NoStore || !self.inner.limits.cache {
@@ -340,7 +318,12 @@ impl RequestContext {
                     tokens,
                     before,
                     elapsed_us,
-                } => self.inner.store.computed(tokens, before, elapsed_us),
+                } => {
+                    let elapsed = Duration::from_micros(elapsed_us);
+                    self.inner
+                        .cluster
+                        .note_computed(tokens, before.into(), elapsed);
+                }
                 GenerationEvent::Failed(error) => lead.finish(Err(error)),
                 GenerationEvent::Abandoned => self.inner.recorder.cancelled(),
             }
@@ -352,18 +335,7 @@ impl RequestContext {
                 lead.finish(Err(ProcessError::Lost));
             }
         }
-        self.expect_next_use(written.addresses, block_tokens).await;
-    }
-
-    /// Passes on the request's hint of when its blocks will be used again.
-    async fn expect_next_use(&self, used: Vec<BlockAddress>, block_tokens: u32) {
-        if self.inner.limits.cache
-            && !used.is_empty()
-            && let Some(ms) = self.request.hints.next_use_ms
-        {
-            let hint = self.prefetch_hint(used, block_tokens);
-            self.inner.store.expected(self.domain, hint, ms).await;
-        }
+        self.expect_next_use(&written.addresses).await;
     }
 
     /// Charges computed tokens, in the background, to the quotas of the request that started the computation, and not to those that joined.
@@ -373,8 +345,9 @@ impl RequestContext {
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
-        for (client, rate) in &self.quotas {
-            runtime.spawn(self.inner.store.charge(*client, *rate, tokens));
+        for &(client, rate) in &self.quotas {
+            let cluster = self.inner.cluster.clone();
+            runtime.spawn(async move { cluster.count_used(&client, rate, tokens).await });
         }
     }
 
@@ -383,33 +356,28 @@ impl RequestContext {
         self.inner.is_erased(&self.domain, salt, &self.stopwatch)
     }
 
-    /// Builds the prefetch hint for a chain and the request's session.
-    fn prefetch_hint(&self, chain: Vec<BlockAddress>, block_tokens: u32) -> PrefetchHint {
-        let session = self.request.session_id.as_ref();
-        PrefetchHint {
-            chain,
-            block_tokens,
-            session: session.map(|session| digest(session)),
-        }
-    }
-
-    async fn put(&self, written: &mut WrittenChain, block: NewBlock, unwanted: &CancellationToken) {
+    async fn put(&self, written: &mut WrittenChain, block: BlockPut, unwanted: &CancellationToken) {
         let inner = &self.inner;
-        let block = NewBlock {
-            hints: self.request.hints,
+        let hints = self.request.hints;
+        let block = BlockPut {
+            pin: if hints.pin { Pin::Soft } else { Pin::None },
+            ttl_ms: hints.ttl_ms,
             ..block
         };
         if unwanted.is_cancelled() || self.is_erased() {
             return;
         }
         let deadline = inner.clock.deadline(STORE_TIMEOUT);
-        match inner.store.put(self.domain, written, block, deadline).await {
+        match written
+            .put(&inner.cluster, &self.domain, block, deadline)
+            .await
+        {
             Ok(true) => {
                 inner.recorder.blocks_stored.fetch_add(1, Ordering::Relaxed);
                 return;
             }
             Ok(false) => tracing::debug!("the cache did not admit a block"),
-            Err(CacheUnavailable(code)) => tracing::warn!(code, "a block could not be stored"),
+            Err(error) => tracing::warn!(code = error.code(), "a block could not be stored"),
         }
         inner
             .recorder
@@ -433,16 +401,13 @@ impl RequestContext {
         {
             let (domain, key) =
                 inner.response_entry(&self.service, &self.request, self.domain, &self.key);
-            let entry = NewEntry {
-                key,
-                value,
-                ttl: self.response_ttl,
-            };
+            let options = EntryOptions::cached(Some(to_millis(self.response_ttl)));
             let deadline = inner.clock.deadline(STORE_TIMEOUT);
-            if let Err(CacheUnavailable(code)) =
-                inner.store.put_entry(domain, entry, deadline).await
-            {
-                tracing::warn!(code, "a response could not be stored");
+            let put = inner
+                .cluster
+                .entry_put(&domain, &key, value, options, deadline);
+            if let Err(error) = put.await {
+                tracing::warn!(code = error.code(), "a response could not be stored");
             }
         }
     }
@@ -451,16 +416,13 @@ impl RequestContext {
 impl Inner {
     /// Whether a request's user was erased after it began, so that it must store nothing.
     pub(super) fn is_erased(&self, domain: &Domain, salt: Option<&str>, began: &Stopwatch) -> bool {
-        self.store
-            .cluster()
-            .zip(salt)
-            .is_some_and(|(cluster, salt)| {
-                let age_ms = elapsed_us(began).div_ceil(1_000);
-                let began = Now(self.clock.now().0.saturating_sub(age_ms));
-                cluster
-                    .prompts()
-                    .is_erased_since(domain.tag, salt, Some(began))
-            })
+        let Some(salt) = salt else {
+            return false;
+        };
+        let age_ms = elapsed_us(began).div_ceil(1_000);
+        let began = Now(self.clock.now().0.saturating_sub(age_ms));
+        let prompts = self.cluster.prompts();
+        prompts.is_erased_since(domain.tag, salt, Some(began))
     }
 
     /// Returns the cached response to a request, if there is one and the request may read it.
@@ -477,10 +439,10 @@ impl Inner {
         }
         let deadline = self.clock.deadline(LOOKUP_TIMEOUT);
         let (domain, key) = self.response_entry(service, request, domain, key);
-        match self.store.entry(domain, key, deadline).await {
-            Ok(value) => response::decode(&value?),
+        match self.cluster.entry_get(&domain, &key, deadline).await {
+            Ok(entry) => response::decode(&entry?.value),
             Err(error) => {
-                self.record_lookup_failure("response", error);
+                self.record_lookup_failure("response", error.code());
                 None
             }
         }
@@ -494,19 +456,10 @@ impl Inner {
         self.limits.cache && self.limits.response_cache
     }
 
-    fn record_lookup_failure(&self, what: &'static str, CacheUnavailable(code): CacheUnavailable) {
+    fn record_lookup_failure(&self, what: &'static str, code: &'static str) {
         self.recorder
             .lookups_in_doubt
             .fetch_add(1, Ordering::Relaxed);
         tracing::warn!(what, code, "a cache lookup failed and counts as a miss");
     }
-}
-
-/// Hashes a session id to eight bytes. A collision only makes two sessions be prefetched as one.
-fn digest(session: &str) -> u64 {
-    let digest = blake3::hash(session.as_bytes());
-    let low = &digest.as_bytes()[..8];
-    low.iter()
-        .rev()
-        .fold(0, |sum, byte| sum << 8 | u64::from(*byte))
 }

@@ -8,12 +8,12 @@
 use bytes::Bytes;
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::{Deadline, Stopwatch};
-use ultrakv_cluster::EntryError;
+use ultrakv_base::to_millis;
+use ultrakv_cluster::{EntryAck, EntryError, EntryOptions, OnlyIf};
 use ultrakv_gateway_core::auth::Caller;
 
 use crate::process::error::ProcessError;
 use crate::process::request::{ProcessRequest, Prompt};
-use crate::process::store::NewEntry;
 use crate::process::stream::ProcessStream;
 use crate::process::{Inner, Processor};
 
@@ -63,7 +63,7 @@ impl Processor {
             return self.open(caller, request, deadline).await;
         };
         let salt = request.cache_salt.as_deref();
-        let domain = inner.store.lasting_domain(&caller.service, salt)?;
+        let domain = inner.cluster.domain(&caller.service, salt)?;
         let key = entry_key(caller.identity.person(), session);
         let conversation = Conversation::resume(inner, domain, salt, key, text, deadline).await?;
         request.prompt = Prompt::Text(conversation.history.clone());
@@ -83,14 +83,14 @@ impl Conversation {
         deadline: Deadline,
     ) -> Result<Self, ProcessError> {
         let began = inner.clock.stopwatch();
-        let before = inner.store.kept(domain, key.clone(), deadline).await;
+        let before = inner.cluster.entry_get(&domain, &key, deadline).await;
         let before = before.map_err(ProcessError::Entry)?;
         let (version, mut history) = match before {
             None => (None, String::new()),
-            Some((history, version)) => (
-                Some(version),
+            Some(entry) => (
+                Some(entry.version),
                 // Nothing else writes under this key, so the value is expected to be UTF-8.
-                String::from_utf8_lossy(&history).into_owned(),
+                String::from_utf8_lossy(&entry.value).into_owned(),
             ),
         };
         history.push_str(text);
@@ -114,18 +114,19 @@ impl Conversation {
         if inner.is_erased(&self.domain, self.salt.as_deref(), &self.began) {
             return Ok(());
         }
-        let entry = NewEntry {
-            key: self.key,
-            value: Bytes::from([&self.history, response].concat()),
-            ttl: inner.limits.session_ttl,
+        let value = Bytes::from([&self.history, response].concat());
+        let options = EntryOptions {
+            only_if: self.version.map_or(OnlyIf::Absent, OnlyIf::Version),
+            ..EntryOptions::kept(Some(to_millis(inner.limits.session_ttl)))
         };
         let deadline = inner.clock.deadline(super::compute::STORE_TIMEOUT);
-        let store = &inner.store;
-        let kept = store.keep(self.domain, entry, self.version, deadline).await;
-        kept.map_err(|error| match error {
-            EntryError::Conflict { .. } => ProcessError::ConversationMoved,
-            error => ProcessError::Entry(error),
-        })
+        let entries = inner.cluster.entries(EntryAck::DiskIfWorking);
+        let kept = entries.put(&self.domain, &self.key, value, options, deadline);
+        match kept.await {
+            Ok(_version) => Ok(()),
+            Err(EntryError::Conflict { .. }) => Err(ProcessError::ConversationMoved),
+            Err(error) => Err(ProcessError::Entry(error)),
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use ultrakv_cluster::EntryError;
+use ultrakv_cluster::{EntryError, UnknownService};
 use ultrakv_gateway_core::problem::Problem;
 
 /// Why an inference request failed.
@@ -108,6 +108,12 @@ pub enum ProcessError {
         /// The model's error message; for the log, not for the caller.
         reason: String,
     },
+}
+
+impl From<UnknownService> for ProcessError {
+    fn from(UnknownService { service }: UnknownService) -> Self {
+        Self::UnknownService { service }
+    }
 }
 
 impl ProcessError {

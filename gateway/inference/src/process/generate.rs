@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::Stopwatch;
+use ultrakv_actors::{BlockPut, LeasedBlock};
 use ultrakv_base::to_micros;
 
 use crate::admission::{GenerationPermit, Spent};
@@ -18,7 +19,6 @@ use crate::process::chain::Chain;
 use crate::process::error::ProcessError;
 use crate::process::flight::Lead;
 use crate::process::output::{Finish, ModelOutput};
-use crate::process::store::{CachedBlock, NewBlock};
 
 /// The capacity of the channel of blocks to the cache. It is small because a generation usually produces blocks more slowly than
 /// the cache stores them. If not, the generation waits instead of using more memory.
@@ -28,7 +28,7 @@ pub(super) const BLOCKS_IN_FLIGHT_MAX: usize = 4;
 #[derive(Debug)]
 pub(super) enum GenerationEvent {
     /// The generation has computed a whole block, ready to be stored.
-    Block(NewBlock),
+    Block(BlockPut),
     /// The prompt is computed: `tokens` tokens after `before` restored ones, in `elapsed_us`.
     Prefilled {
         tokens: u32,
@@ -50,7 +50,7 @@ pub(super) enum GenerationEvent {
 pub(super) struct Job {
     pub(super) generation: Box<dyn Generation>,
     pub(super) chain: Chain,
-    pub(super) restored: Vec<CachedBlock>,
+    pub(super) restored: Vec<LeasedBlock>,
     /// Texts to score instead of generating.
     pub(super) candidates: Option<Vec<String>>,
     pub(super) lead: Arc<Lead>,

@@ -23,13 +23,13 @@ mod error;
 mod extension;
 mod flight;
 mod generate;
+mod hints;
 mod output;
 mod request;
 mod response;
 mod span;
 mod stats;
 mod store;
-mod store_cluster;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -68,7 +68,6 @@ use crate::process::compute::RequestContext;
 use crate::process::flight::{FlightKey, Flights, Joined};
 use crate::process::response::ResponseLookup;
 use crate::process::stats::Recorder;
-use crate::process::store::Store;
 use crate::service_actor::Services;
 
 /// The settings of the inference pipeline.
@@ -126,7 +125,7 @@ ultrakv_actors::impl_send_sync!(Processor: inner);
 
 /// The processor's state, which all its clones share.
 struct Inner {
-    store: Arc<dyn Store>,
+    cluster: ClusterHandle,
     model: Model,
     model_identity: Vec<u8>,
     admission: Admission,
@@ -164,7 +163,7 @@ impl Processor {
             .prefetch()
             .set_reads_ahead(settings.remote_read_ahead());
         Ok(Self::from_parts(
-            Arc::new(cluster),
+            cluster,
             model,
             admission,
             services,
@@ -175,13 +174,13 @@ impl Processor {
 
     /// Whether a duration in this service's `prompt_cache_retention` guarantees nothing.
     pub(crate) fn is_retention_hint(&self, service: &str) -> bool {
-        let cluster = self.inner.store.cluster();
-        cluster.is_some_and(|it| it.prompts().settings().is_retention_hint(service))
+        let prompts = self.inner.cluster.prompts();
+        prompts.settings().is_retention_hint(service)
     }
 
-    /// Creates a pipeline over any store and any model.
+    /// Creates a pipeline whose actors the caller starts.
     fn from_parts(
-        store: Arc<dyn Store>,
+        cluster: ClusterHandle,
         model: Model,
         admission: Admission,
         services: Services,
@@ -189,7 +188,7 @@ impl Processor {
         clock: Clock,
     ) -> Self {
         let inner = Inner {
-            store,
+            cluster,
             model_identity: identity(&model),
             model,
             admission,
@@ -277,7 +276,7 @@ impl Processor {
         service: &str,
         purpose: &[u8],
     ) -> Result<[u8; 32], ProcessError> {
-        let domain = self.inner.store.lasting_domain(service, None)?;
+        let domain = self.inner.cluster.domain(service, None)?;
         Ok(*opaque_key(&domain.effective, purpose).as_bytes())
     }
 
@@ -326,9 +325,9 @@ impl Processor {
     ) -> Result<ProcessStream, ProcessError> {
         let inner = &self.inner;
         let stopwatch = inner.clock.stopwatch();
-        let domain = inner
-            .store
-            .domain(&caller.service, request.cache_salt.as_deref());
+        let salt = request.cache_salt.as_deref();
+        let domain = inner.cluster.numbers_domain(&caller.service, salt);
+        let domain = domain.map_err(ProcessError::from);
         let domain = domain.inspect_err(|error| inner.recorder.failed(error))?;
         let lookup = inner.look_up(caller, &request, &extension, domain).await;
         let mut stream =
@@ -429,8 +428,7 @@ impl Processor {
     /// Whether a request with this use of the cache involves a GPU of this node.
     pub(crate) fn uses_gpu(&self, cache: CacheUse) -> bool {
         let is_embedded = matches!(self.inner.model, Model::Own(_));
-        let is_cached =
-            cache == CacheUse::Prefix && is_embedded && self.inner.store.has_blocks_on_gpu();
+        let is_cached = cache == CacheUse::Prefix && is_embedded && self.inner.has_blocks_on_gpu();
         is_cached || self.model().gpu && cache != CacheUse::Response
     }
 
@@ -521,13 +519,20 @@ impl Inner {
         }
         let quotas = buckets(caller, Measure::Tokens);
         for (client, rate) in &quotas {
-            if let Some(retry_after) = self.store.charge(*client, *rate, 0).await {
-                return Err(ProcessError::QuotaUsedUp {
-                    room_in: retry_after,
-                });
+            let allowance = self.cluster.count_used(client, *rate, 0).await;
+            if !allowance.is_granted {
+                let room_in = Duration::from_millis(allowance.wait_ms);
+                return Err(ProcessError::QuotaUsedUp { room_in });
             }
         }
         Ok(quotas)
+    }
+
+    /// Whether blocks that are read here are also kept on a GPU.
+    fn has_blocks_on_gpu(&self) -> bool {
+        let gpus = self.cluster.cache().gpus();
+        gpus.iter()
+            .any(|gpu| gpu.loss().is_none() && gpu.used() > 0)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the whole pipeline with a model that can be paused and a store that can fail: reuse, coalescing, cancellation,
+//! Tests of the whole pipeline on a standalone node, with a model that can be paused: reuse, coalescing, cancellation,
 //! rejection and statistics.
 
 mod fake;
@@ -11,10 +11,16 @@ use std::time::Duration;
 
 use ractor::{Actor, ActorRef};
 use tokio::task::JoinHandle;
-use ultrakv_cluster::EntryError;
+use ultrakv_actors::NodePlan;
+use ultrakv_cache::{Dtype, KeySpace};
+use ultrakv_cluster::ClusterPlan;
+use ultrakv_config::{Devices, ServiceSettings};
 
-use self::fake::{BLOCK_TOKENS, FakeModel, FakeStore, Fault};
+use self::fake::{BLOCK_TOKENS, FakeModel, Fault};
+use super::chain::Chain;
+use super::store::WrittenChain;
 use super::*;
+use crate::backend::{Backend as _, SealedBlock};
 use crate::gateway_actor::{GatewayActor, GatewayMessage};
 
 const WITHIN: Duration = Duration::from_secs(60);
@@ -24,7 +30,8 @@ const PROMPT_BLOCKS: u32 = 5;
 struct Rig {
     processor: Processor,
     model: Arc<FakeModel>,
-    store: Arc<FakeStore>,
+    node: Arc<Node>,
+    cluster: ClusterHandle,
     admission: Admission,
     clock: Clock,
     actor: ActorRef<GatewayMessage>,
@@ -41,9 +48,29 @@ async fn rig() -> Rig {
     rig_of(2, 8).await
 }
 
+/// The services `a` and `b` are isolated, `left` and `right` share their blocks, and `full` has room for none.
 async fn rig_of(slots: usize, queue: usize) -> Rig {
-    let (model, store) = (Arc::new(FakeModel::new()), Arc::new(FakeStore::default()));
-    let clock = Clock::machine();
+    let mut settings = Settings::default();
+    settings.cache.bytes_max = 16 << 20;
+    settings.cache.devices = Devices::Count(1);
+    for name in ["a", "b", "left", "right", "full"] {
+        let service = ServiceSettings {
+            share_group: matches!(name, "left" | "right").then(|| "pair".to_owned()),
+            bytes_max: (name == "full").then_some(1),
+            ..ServiceSettings::default()
+        };
+        settings.services.insert(name.to_owned(), service);
+    }
+    let plan = NodePlan::from_settings(&settings.cache).unwrap();
+    let node = Node::start(plan).await.unwrap();
+    let plan = ClusterPlan::from_settings(&settings, "test");
+    let cluster = ClusterHandle::start(plan, &node).await.unwrap();
+    rig_on(Arc::new(node), cluster, slots, queue).await
+}
+
+async fn rig_on(node: Arc<Node>, cluster: ClusterHandle, slots: usize, queue: usize) -> Rig {
+    let model = Arc::new(FakeModel::new());
+    let clock = node.clock().clone();
     let admission = Admission::new(AdmissionPlan {
         slots_max: slots,
         queue_max: queue,
@@ -61,7 +88,7 @@ async fn rig_of(slots: usize, queue: usize) -> Rig {
         quotas: true,
     };
     let processor = Processor::from_parts(
-        Arc::<FakeStore>::clone(&store),
+        cluster.clone(),
         Model::Own(Arc::<FakeModel>::clone(&model)),
         admission.clone(),
         Services::default(),
@@ -74,7 +101,8 @@ async fn rig_of(slots: usize, queue: usize) -> Rig {
     Rig {
         processor,
         model,
-        store,
+        node,
+        cluster,
         admission,
         clock,
         actor,
@@ -126,6 +154,10 @@ impl Rig {
     fn spawn(&self, request: ProcessRequest) -> JoinHandle<Result<ProcessOutcome, ProcessError>> {
         let (processor, deadline) = (self.processor.clone(), self.clock.deadline(WITHIN));
         tokio::spawn(async move { processor.run(&Caller::itself("a"), request, deadline).await })
+    }
+
+    async fn stop_cache(&self) {
+        assert!(self.node.stop(self.clock.deadline(WITHIN)).await);
     }
 
     fn begun(&self) -> usize {
@@ -202,25 +234,18 @@ async fn no_store_leaves_nothing_behind_and_no_cache_computes_afresh() {
     };
     let first = rig.run_ok("a", secret.clone()).await;
     assert_eq!(first.cache, CacheUse::None);
-    assert_eq!(
-        (
-            rig.store.blocks.lock().len(),
-            rig.store.entries.lock().len()
-        ),
-        (0, 0)
-    );
     let stored = rig.run_ok("a", request(TEXT)).await;
-    assert_eq!(stored.cache, CacheUse::None);
+    assert_eq!(stored.cache, CacheUse::None, "nothing was left behind");
     let not_read = rig.run_ok("a", secret).await;
     assert_eq!(
         not_read.cache,
         CacheUse::Prefix,
         "no stored response, but others' blocks"
     );
-    rig.store.entries.lock().clear();
     assert_eq!(rig.run_ok("a", fresh(TEXT)).await.cache, CacheUse::Prefix);
+    rig.run_ok("b", fresh(TEXT)).await;
     assert_eq!(
-        rig.run_ok("a", request(TEXT)).await.cache,
+        rig.run_ok("b", request(TEXT)).await.cache,
         CacheUse::Response,
         "it was written"
     );
@@ -276,7 +301,6 @@ async fn services_and_salts_share_nothing_and_groups_share_everything() {
         rig.run_ok("right", fresh(TEXT)).await.cache,
         CacheUse::Prefix
     );
-    assert_eq!(rig.store.domains(), 5);
     let unknown = rig.run("nobody", request(TEXT)).await.unwrap_err();
     assert_eq!(
         unknown,
@@ -441,15 +465,13 @@ async fn more_than_slots_and_queue_hold_is_refused_at_once() {
 #[tokio::test]
 async fn queued_request_rechecks_the_response_cache() {
     let rig = rig_of(1, 8).await;
-    let known = rig.run_ok("a", request(TEXT)).await;
-    let stored = std::mem::take(&mut *rig.store.entries.lock());
+    let other_gateway = rig_on(Arc::clone(&rig.node), rig.cluster.clone(), 1, 8).await;
     rig.model.turnstile.close();
     let running = rig.spawn(request("the running request"));
     rig.held(1).await;
     let waiting = rig.spawn(request(TEXT));
     eventually(|| rig.admission.queued() == 1).await;
-    // As another node would.
-    *rig.store.entries.lock() = stored;
+    let known = other_gateway.run_ok("a", request(TEXT)).await;
     tokio::time::sleep(compute::RECHECK_AFTER * 5).await;
     rig.model.turnstile.open();
     running.await.unwrap().unwrap();
@@ -458,14 +480,14 @@ async fn queued_request_rechecks_the_response_cache() {
         (found.cache, found.output()),
         (CacheUse::Response, known.output())
     );
-    assert_eq!(rig.begun(), 2);
+    assert_eq!(rig.begun(), 1);
 }
 
 #[tokio::test]
 async fn unavailable_cache_only_costs_a_computation() {
     let rig = rig().await;
     let baseline = rig.run_ok("a", request(TEXT)).await;
-    rig.store.is_unavailable.store(true, Ordering::SeqCst);
+    rig.stop_cache().await;
     let degraded = rig.run_ok("a", request(TEXT)).await;
     assert_eq!(degraded.cache, CacheUse::None);
     assert_eq!(degraded.output(), baseline.output());
@@ -475,23 +497,39 @@ async fn unavailable_cache_only_costs_a_computation() {
 #[tokio::test]
 async fn full_cache_is_not_offered_unreachable_blocks() {
     let rig = rig().await;
-    rig.store.full.store(true, Ordering::SeqCst);
-    rig.run_ok("a", request(TEXT)).await;
+    rig.run_ok("full", request(TEXT)).await;
     let stats = rig.processor.stats();
     assert_eq!((stats.blocks_stored, stats.blocks_refused), (0, 1));
-    assert_eq!(rig.store.puts_offered.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
 async fn blocks_of_another_form_are_misses() {
     let rig = rig().await;
-    let cold = rig.run_ok("a", fresh(TEXT)).await;
-    rig.store.corrupt_layouts();
-    let recomputed = rig.run_ok("a", fresh(TEXT)).await;
-    assert_eq!(
-        (recomputed.cache, recomputed.output()),
-        (CacheUse::None, cold.output())
-    );
+    let inputs = *rig.model.key_inputs();
+    let tokens = Vec::from_iter(TEXT.bytes().map(u32::from));
+    for (service, dtype, cache) in [
+        ("a", Dtype::F32, CacheUse::Prefix),
+        ("b", Dtype::F16, CacheUse::None),
+    ] {
+        let domain = rig.cluster.numbers_domain(service, None).unwrap();
+        let space = KeySpace::new(&domain.effective, &inputs);
+        // The keys are those of the model, whatever the form.
+        let mut form = inputs;
+        form.layout.dtype = dtype;
+        let mut payload = fake::payload(&tokens, 0);
+        payload.truncate(if dtype == Dtype::F16 { 32 } else { 64 });
+        let mut chain = Chain::new(space, form, &tokens);
+        let block = chain
+            .seal(SealedBlock { index: 0, payload }, &tokens)
+            .unwrap();
+        let mut written = WrittenChain {
+            addresses: chain.matchable(),
+            writer: None,
+        };
+        let put = written.put(&rig.cluster, &domain, block, rig.clock.deadline(WITHIN));
+        assert!(put.await.unwrap());
+        assert_eq!(rig.run_ok(service, fresh(TEXT)).await.cache, cache);
+    }
 }
 
 #[tokio::test]
@@ -618,13 +656,9 @@ async fn conversation_continues_its_history_and_computes_only_new_text() {
         slow.whole().await.unwrap_err(),
         ProcessError::ConversationMoved
     );
-    rig.store.is_unavailable.store(true, Ordering::SeqCst);
+    rig.stop_cache().await;
     let degraded = send("s", " again").await.unwrap_err();
-    assert_eq!(
-        degraded,
-        ProcessError::Entry(EntryError::Unavailable),
-        "never begun anew"
-    );
+    assert_matches!(degraded, ProcessError::Entry(_), "never begun anew");
 }
 
 #[tokio::test]

@@ -12,7 +12,6 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_base::to_u64;
 use ultrakv_cache::EffectiveDomain;
-use ultrakv_cluster::metadata::TENANTS_SINCE;
 use ultrakv_cluster::metadata::unnamed_salt;
 use ultrakv_cluster::prompt::IN_MEMORY_SUFFIX;
 
@@ -196,18 +195,14 @@ impl RequestContext {
 
     /// The `cache_salt` that the servers get.
     fn salt_for(&self, raw: &RawRequest) -> Result<String, ProcessError> {
-        let store = &self.inner.store;
+        let cluster = &self.inner.cluster;
         let own = self.request.cache_salt.as_deref();
-        let cluster = store.cluster().filter(|it| it.version() >= TENANTS_SINCE);
-        let named = cluster.and_then(|it| {
-            it.prompts()
-                .named_salt(&self.service, own.unwrap_or_default())
-        });
-        let mut salt = match named {
+        let prompts = cluster.prompts();
+        let mut salt = match prompts.named_salt(&self.service, own.unwrap_or_default()) {
             Some(salt) => salt,
-            None => server_salt(&store.lasting_domain(&self.service, own)?.effective),
+            None => server_salt(&cluster.domain(&self.service, own)?.effective),
         };
-        if cluster.is_some() && raw.keep.as_ref().is_some_and(|it| it.is_in_memory) {
+        if raw.keep.as_ref().is_some_and(|it| it.is_in_memory) {
             salt.push_str(IN_MEMORY_SUFFIX);
         }
         Ok(salt)
@@ -232,16 +227,13 @@ impl RequestContext {
             .recorder
             .generations_started
             .fetch_add(1, Ordering::Relaxed);
-        let store = &self.inner.store;
         let salt = self.salt_for(&raw)?;
         let api = raw.api;
         let request = UpstreamRequest {
             raw,
             form,
             salt: &salt,
-            tenant: store
-                .cluster()
-                .map(|cluster| (cluster, self.service.as_str())),
+            tenant: Some((&self.inner.cluster, &self.service)),
             is_reproducible: self.request.sampling.is_reproducible(),
             is_kept: self.is_kept,
             may_store: self.request.cache != CacheControl::NoStore,

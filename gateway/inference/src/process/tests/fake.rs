@@ -1,28 +1,17 @@
-//! Test doubles: a model with four-token blocks that pauses on demand, and a store that fails on demand.
+//! A model with four-token blocks that pauses or fails on demand.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use parking_lot::{Condvar, Mutex};
-use ultrakv_actors::Domain;
-use ultrakv_cache::{
-    ArenaId, BlockAddress, BlockKey, BlockKind, BlockLayout, Dtype, EffectiveDomain,
-};
-
-use ultrakv_cluster::{ClientKey, EntryError};
-use ultrakv_config::Rate;
+use ultrakv_cache::{BlockKind, BlockLayout, Dtype};
 
 use super::*;
 use crate::backend::{Backend, Generation, Prefill, SealedBlock, Step};
-use crate::process::store::{CacheUnavailable, CachedBlock, NewBlock, NewEntry};
 
 pub(super) const BLOCK_TOKENS: u32 = 4;
 const WIDTH: usize = 4;
 const CONTEXT_TOKENS: usize = 64;
-const BLOCK_BYTES: usize = 64;
 
 /// A gate at which a test pauses generations.
 #[derive(Debug, Default)]
@@ -164,7 +153,7 @@ struct FakeGeneration {
 }
 
 /// Derives a block's fake K/V from the tokens up to its end, so that a wrong block is detected.
-fn payload(tokens: &[u32], index: usize) -> Vec<u8> {
+pub(super) fn payload(tokens: &[u32], index: usize) -> Vec<u8> {
     let digest = |part: u8| {
         let mut hash = blake3::Hasher::new();
         hash.update(&[part]);
@@ -240,178 +229,5 @@ impl Generation for FakeGeneration {
 
     fn tokens(&self) -> &[u32] {
         &self.tokens
-    }
-}
-
-type Table<K, V> = Arc<Mutex<BTreeMap<(EffectiveDomain, K), V>>>;
-
-/// A store with the isolated services `a` and `b`, and the services `left` and `right`, which share a domain.
-#[derive(Debug, Default)]
-pub(super) struct FakeStore {
-    pub(super) blocks: Table<BlockKey, CachedBlock>,
-    pub(super) entries: Table<Vec<u8>, Bytes>,
-    pub(super) kept: Table<Vec<u8>, (Bytes, u64)>,
-    pub(super) is_unavailable: AtomicBool,
-    pub(super) full: AtomicBool,
-    pub(super) puts_offered: Arc<AtomicUsize>,
-    /// Tokens that were charged to quotas.
-    pub(super) tokens_charged: AtomicU64,
-    /// Seconds until the quota has tokens again; 0 while it has some.
-    pub(super) quota_empty_s: AtomicU64,
-}
-
-impl FakeStore {
-    fn check_available(&self) -> Result<(), CacheUnavailable> {
-        if self.is_unavailable.load(Ordering::SeqCst) {
-            Err(CacheUnavailable("told_to"))
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Makes every stored block claim another layout, as an older node's might.
-    pub(super) fn corrupt_layouts(&self) {
-        for block in self.blocks.lock().values_mut() {
-            block.header.layout.dtype = Dtype::F16;
-        }
-    }
-
-    pub(super) fn domains(&self) -> usize {
-        let blocks = self.blocks.lock();
-        blocks
-            .keys()
-            .map(|(domain, _)| *domain)
-            .collect::<BTreeSet<_>>()
-            .len()
-    }
-}
-
-impl Store for FakeStore {
-    fn lasting_domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError> {
-        self.domain(service, salt)
-    }
-
-    fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError> {
-        let group = match service {
-            "a" | "b" => service,
-            "left" | "right" => "pair",
-            other => {
-                return Err(ProcessError::UnknownService {
-                    service: other.to_owned(),
-                });
-            }
-        };
-        let name = format!("{group}/{}", salt.unwrap_or_default());
-        let effective = EffectiveDomain::from_bytes(*blake3::hash(name.as_bytes()).as_bytes());
-        let tag = ultrakv_cluster::DomainTag::default();
-        Ok(Domain::new(effective, ArenaId(0), tag))
-    }
-
-    fn charge(
-        &self,
-        _client: ClientKey,
-        _rate: Rate,
-        tokens: u32,
-    ) -> BoxFuture<'static, Option<Duration>> {
-        self.tokens_charged
-            .fetch_add(u64::from(tokens), Ordering::SeqCst);
-        let seconds = self.quota_empty_s.load(Ordering::SeqCst);
-        let wait = (seconds > 0).then(|| Duration::from_secs(seconds));
-        async move { wait }.boxed()
-    }
-
-    fn prefix(
-        &self,
-        domain: Domain,
-        chain: Vec<BlockAddress>,
-        _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Vec<CachedBlock>, CacheUnavailable>> {
-        let blocks = self.blocks.lock();
-        let found = chain
-            .iter()
-            .map_while(|at| blocks.get(&(domain.effective, at.key)).cloned());
-        let found = self.check_available().map(|()| found.collect());
-        async move { found }.boxed()
-    }
-
-    fn put(
-        &self,
-        domain: Domain,
-        _written: &mut store::WrittenChain,
-        block: NewBlock,
-        _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<bool, CacheUnavailable>> {
-        self.puts_offered.fetch_add(1, Ordering::SeqCst);
-        assert_eq!(block.payload.len(), BLOCK_BYTES);
-        if let Err(error) = self.check_available() {
-            return async move { Err(error) }.boxed();
-        }
-        if self.full.load(Ordering::SeqCst) {
-            return async { Ok(false) }.boxed();
-        }
-        let cached = CachedBlock {
-            header: block.header,
-            payload: block.payload,
-        };
-        self.blocks
-            .lock()
-            .insert((domain.effective, block.address.key), cached);
-        async { Ok(true) }.boxed()
-    }
-
-    fn entry(
-        &self,
-        domain: Domain,
-        key: Vec<u8>,
-        _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Option<Bytes>, CacheUnavailable>> {
-        let found = self.entries.lock().get(&(domain.effective, key)).cloned();
-        let found = self.check_available().map(|()| found);
-        async move { found }.boxed()
-    }
-
-    fn kept(
-        &self,
-        domain: Domain,
-        key: Vec<u8>,
-        _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<Option<(Bytes, u64)>, EntryError>> {
-        let found = self.kept.lock().get(&(domain.effective, key)).cloned();
-        let found = self.check_available().map(|()| found);
-        async move { found.map_err(|_| EntryError::Unavailable) }.boxed()
-    }
-
-    fn keep(
-        &self,
-        domain: Domain,
-        entry: NewEntry,
-        replaces: Option<u64>,
-        _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<(), EntryError>> {
-        let mut kept = self.kept.lock();
-        let key = (domain.effective, entry.key);
-        let version = kept.get(&key).map(|(_, version)| *version);
-        let outcome = if version == replaces {
-            kept.insert(key, (entry.value, version.unwrap_or(0) + 1));
-            Ok(())
-        } else {
-            Err(EntryError::Conflict { version })
-        };
-        async move { outcome }.boxed()
-    }
-
-    fn put_entry(
-        &self,
-        domain: Domain,
-        entry: NewEntry,
-        _deadline: Deadline,
-    ) -> BoxFuture<'static, Result<(), CacheUnavailable>> {
-        let stored = self.check_available();
-        if stored.is_ok() {
-            self.entries
-                .lock()
-                .insert((domain.effective, entry.key), entry.value);
-        }
-        async move { stored }.boxed()
     }
 }

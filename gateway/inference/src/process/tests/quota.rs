@@ -13,11 +13,38 @@ use ultrakv_gateway_core::outbound::Outbound;
 use super::*;
 use crate::backend::Servers;
 
+/// The tokens of a day. One of them comes back in three minutes, which is longer than a test takes.
+const QUOTA: u32 = 500;
+
 fn caller_with_quota() -> Caller {
-    let scopes = Scopes::among(["a:write", "rate:500tokens/day"]).unwrap();
+    let rate = format!("rate:{QUOTA}tokens/day");
+    let scopes = Scopes::among(["a:write", &rate]).unwrap();
     Caller {
         scopes: scopes.into(),
         ..Caller::itself("a")
+    }
+}
+
+impl Rig {
+    /// Charges more tokens to the quota, and returns how many it has been charged.
+    async fn charge(&self, tokens: u32) -> u32 {
+        let (client, rate) = buckets(&caller_with_quota(), Measure::Tokens)[0];
+        QUOTA - self.cluster.count_used(&client, rate, tokens).await.left
+    }
+
+    async fn charged(&self) -> u32 {
+        self.charge(0).await
+    }
+
+    /// Waits for the charge of a generation, which comes after its response, and returns the new sum.
+    async fn charged_after(&self, before: u32) -> u32 {
+        let wait = async {
+            while self.charged().await == before {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(WITHIN, wait).await.expect("a charge");
+        self.charged().await
     }
 }
 
@@ -29,14 +56,16 @@ async fn token_quota_is_charged_only_for_computed_tokens() {
         let deadline = rig.clock.deadline(WITHIN);
         rig.processor.run(&caller, request, deadline).await
     };
-    let charged = || rig.store.tokens_charged.load(Ordering::SeqCst);
     run(request(TEXT)).await.unwrap();
-    eventually(|| charged() == 21 + 6).await;
+    assert_eq!(rig.charged_after(0).await, 21 + 6);
     assert_eq!(run(request(TEXT)).await.unwrap().cache, CacheUse::Response);
     run(fresh(TEXT)).await.unwrap();
-    eventually(|| charged() == 27 + 1 + 6).await;
+    assert_eq!(rig.charged_after(27).await, 27 + 1 + 6);
+    rig.run_ok("a", request("a text of another caller")).await;
+    eventually(|| rig.admission.running() == 0).await;
+    assert_eq!(rig.charged().await, 34, "others have no quota");
 
-    rig.store.quota_empty_s.store(7, Ordering::SeqCst);
+    rig.charge(QUOTA - 34).await;
     let found = run(request(TEXT)).await.unwrap();
     assert_eq!(
         found.cache,
@@ -44,15 +73,9 @@ async fn token_quota_is_charged_only_for_computed_tokens() {
         "what is found costs nothing"
     );
     let refused = run(request("another text")).await.unwrap_err();
-    let retry_after = Duration::from_secs(7);
-    assert_eq!(
-        refused,
-        ProcessError::QuotaUsedUp {
-            room_in: retry_after
-        }
-    );
+    let one_token = Duration::from_hours(24) / QUOTA;
+    assert_matches!(refused, ProcessError::QuotaUsedUp { room_in } if room_in > one_token - 2 * WITHIN && room_in <= one_token);
     rig.run_ok("a", request("another text")).await;
-    assert_eq!(charged(), 34, "others have no quota");
     assert_eq!(rig.processor.stats().errors, 1);
 }
 
@@ -65,7 +88,7 @@ async fn caller_that_leaves_is_charged_for_the_tokens_computed_so_far() {
     let mut stream = opened.unwrap();
     assert_matches!(stream.next().await, Ok(ProcessEvent::Delta(_)));
     drop(stream);
-    eventually(|| rig.store.tokens_charged.load(Ordering::SeqCst) > 21).await;
+    assert!(rig.charged_after(0).await > 21);
 }
 
 #[tokio::test]
@@ -81,8 +104,7 @@ async fn caller_that_leaves_during_prefill_is_charged_for_the_computed_part() {
     drop(opened.unwrap());
     rig.model.turnstile.open();
     eventually(|| rig.processor.stats().generations_cancelled == 1).await;
-    let chunk = u64::from(BLOCK_TOKENS);
-    eventually(|| rig.store.tokens_charged.load(Ordering::SeqCst) == chunk).await;
+    assert_eq!(rig.charged_after(0).await, BLOCK_TOKENS);
 }
 
 /// Returns the same pipeline with a model server at this address instead of the in-process model.
@@ -100,7 +122,7 @@ fn with_server(rig: &Rig, address: SocketAddr) -> Processor {
     };
     let servers = Servers::new(&settings, &outbound).unwrap().unwrap();
     Processor::from_parts(
-        Arc::<FakeStore>::clone(&rig.store),
+        rig.cluster.clone(),
         Model::Servers(Arc::new(servers)),
         rig.admission.clone(),
         Services::default(),
@@ -116,7 +138,6 @@ async fn caller_that_leaves_before_the_servers_first_token_is_charged_for_the_pr
     let address = listener.local_addr().unwrap();
     let processor = with_server(&rig, address);
     let deadline = rig.clock.deadline(WITHIN);
-    let charged = || rig.store.tokens_charged.load(Ordering::SeqCst);
 
     let opened = processor
         .open(&caller_with_quota(), request(TEXT), deadline)
@@ -131,15 +152,15 @@ async fn caller_that_leaves_before_the_servers_first_token_is_charged_for_the_pr
     drop(listing);
     let (mut socket, _) = listener.accept().await.unwrap();
     assert!(socket.read(&mut [0; 1_024]).await.unwrap() > 0);
-    assert_eq!(charged(), 0);
+    assert_eq!(rig.charged().await, 0);
     drop(opened.unwrap());
     // The estimate is four bytes per token.
-    eventually(|| charged() == 21 / 4).await;
+    assert_eq!(rig.charged_after(0).await, 21 / 4);
 
     drop((socket, listener));
     let unavailable = processor
         .run(&caller_with_quota(), request(TEXT), deadline)
         .await;
     assert_eq!(unavailable.unwrap_err(), ProcessError::ServersAway);
-    assert_eq!(charged(), 21 / 4, "nobody has read it");
+    assert_eq!(rig.charged().await, 21 / 4, "nobody has read it");
 }
