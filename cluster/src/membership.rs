@@ -48,6 +48,7 @@ use crate::local::LocalNode;
 use crate::membership::layout::ClusterView;
 use crate::membership::worker::Failed;
 use crate::network::addresses::PeerAddresses;
+use crate::network::whereabouts;
 use crate::prompt::Prompts;
 use crate::throttle::Throttle;
 
@@ -254,7 +255,19 @@ impl Reconciler {
             }
             let parts = Arc::clone(parts);
             self.resolving = Some(tokio::spawn(async move {
-                tokio::join!(parts.control.resolve_due(), parts.bulk.resolve_due());
+                let names = parts.control.names_due();
+                let ask_leader = async {
+                    if !names.is_empty()
+                        && let Some(reported) = whereabouts::ask_leader(&parts.local, names).await
+                    {
+                        parts.control.add_reported(reported);
+                    }
+                };
+                tokio::join!(
+                    ask_leader,
+                    parts.control.resolve_due(),
+                    parts.bulk.resolve_due()
+                );
             }));
         }
         self.resolved_ms = Some(now_ms);

@@ -4,3 +4,4 @@ pub(crate) mod addresses;
 pub(crate) mod dispatch;
 pub(crate) mod routing;
 mod subject;
+pub(crate) mod whereabouts;

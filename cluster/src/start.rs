@@ -178,7 +178,7 @@ pub(crate) async fn start(
     let blocks = block_parts(&plan, node, &network, &cluster_view);
     let _ = handlers.blocks.set(blocks.service());
     let local = local_node(&plan, node, host, &cluster_view);
-    let _ = handlers.backup.set(Arc::downgrade(&local));
+    let _ = handlers.local.set(Arc::downgrade(&local));
     let member = plan.member.as_ref();
     let mover = member.map(|_| blocks.mover());
     let report_source = report_source(&plan, node, &consensus, &tenures, mover.as_ref());

@@ -13,6 +13,8 @@ use parking_lot::RwLock;
 use ultrakv_cluster_transport::AddressBook;
 use ultrakv_wire::{BootId, NodeId};
 
+use super::whereabouts::Whereabouts;
+
 /// The timeout for resolving one host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -26,6 +28,7 @@ pub(crate) type Advertised = (String, BootId);
 struct Listed {
     advertised: Advertised,
     resolved: Vec<SocketAddr>,
+    reported: Option<SocketAddr>,
     lookups_due: u8,
 }
 
@@ -34,6 +37,7 @@ impl Listed {
         let mut listed = Self {
             advertised,
             resolved: Vec::new(),
+            reported: None,
             lookups_due: 1,
         };
         if let Ok(address) = listed.advertised.0.parse() {
@@ -83,6 +87,23 @@ impl PeerAddresses {
         join_all(lookups).await;
     }
 
+    /// The members whose names may have a new address.
+    pub(crate) fn names_due(&self) -> Vec<NodeId> {
+        let mut due = self.due();
+        due.retain(|(_, (advertised, _))| advertised.parse::<SocketAddr>().is_err());
+        due.into_iter().map(|(node, _)| node).collect()
+    }
+
+    /// Notes where another node reaches these members. Such an address is tried after those of the member's name.
+    pub(crate) fn add_reported(&self, reported: Whereabouts) {
+        let mut all = self.listed.write();
+        for (node, address) in reported {
+            if let Some(listed) = all.get_mut(&node) {
+                listed.reported = Some(address);
+            }
+        }
+    }
+
     fn due(&self) -> Vec<(NodeId, Advertised)> {
         let all = self.listed.read();
         let due = all.iter().filter(|(_, listed)| listed.lookups_due > 0);
@@ -93,11 +114,13 @@ impl PeerAddresses {
 
 impl AddressBook for PeerAddresses {
     fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
-        let listed = self.listed.read();
-        listed
-            .get(&node)
-            .map(|listed| listed.resolved.clone())
-            .unwrap_or_default()
+        let all = self.listed.read();
+        let Some(listed) = all.get(&node) else {
+            return Vec::new();
+        };
+        let mut addresses = listed.resolved.clone();
+        addresses.extend(listed.reported.filter(|it| !listed.resolved.contains(it)));
+        addresses
     }
 
     fn report_unreachable(&self, node: NodeId) {

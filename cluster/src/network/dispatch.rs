@@ -25,6 +25,7 @@ use ultrakv_wire::frame::Kind;
 
 use super::routing::RouterHandler;
 use super::subject::Subject;
+use super::whereabouts;
 use crate::backup;
 use crate::block::BlockService;
 use crate::entry::{EntryHost, EntryRouter};
@@ -137,7 +138,7 @@ pub(crate) struct Handlers {
     pub(crate) blocks: OnceLock<BlockService>,
     pub(crate) mesh: OnceLock<Mesh>,
     pub(crate) rates: OnceLock<Rates>,
-    pub(crate) backup: OnceLock<Weak<LocalNode>>,
+    pub(crate) local: OnceLock<Weak<LocalNode>>,
     pub(crate) prompts: OnceLock<Weak<Prompts>>,
     pub(crate) router: OnceLock<Weak<RouterHandler>>,
 }
@@ -198,7 +199,7 @@ impl Handlers {
             }
             Subject::Blocks => return started(&self.blocks)?.respond(peer, request, payload).await,
             Subject::Backup => {
-                let node = running(&self.backup)?;
+                let node = running(&self.local)?;
                 backup::serve(&node, &request).await
             }
             Subject::Router => {
@@ -208,6 +209,11 @@ impl Handlers {
             }
             Subject::Prompts => {
                 let payload = running(&self.prompts)?.respond(request.payload).await;
+                Ok(response_with(request.header, payload))
+            }
+            Subject::Whereabouts => {
+                let payload = whereabouts::respond(&*running(&self.local)?, &request.payload);
+                let payload = payload.ok_or_else(|| misplaced(request.kind))?;
                 Ok(response_with(request.header, payload))
             }
             Subject::RateLoan => started(&self.rates)?.serve(&request),

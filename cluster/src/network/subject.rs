@@ -5,7 +5,7 @@
 use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::frame::Kind;
 
-use super::routing;
+use super::{routing, whereabouts};
 use crate::prompt;
 
 /// The subject of a request, which selects its handler.
@@ -18,6 +18,7 @@ pub(super) enum Subject {
     Backup,
     Router,
     Prompts,
+    Whereabouts,
     RateLoan,
 }
 
@@ -33,6 +34,7 @@ impl Subject {
             Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk => Self::Blocks,
             Kind::Rate if message.header == routing::HEADER => Self::Router,
             Kind::Rate if message.header == prompt::HEADER => Self::Prompts,
+            Kind::Rate if message.header == whereabouts::HEADER => Self::Whereabouts,
             Kind::Rate => Self::RateLoan,
             Kind::Hello
             | Kind::RaftSnapshot

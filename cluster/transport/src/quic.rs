@@ -316,6 +316,13 @@ impl QuicTransport {
         peer.connected_boot()
     }
 
+    /// The address of a peer to which this node has an outgoing connection.
+    #[must_use]
+    pub fn connected_address(&self, node: NodeId) -> Option<SocketAddr> {
+        let peer = self.shared.peers.read().get(&node).map(Arc::clone)?;
+        peer.connected_address()
+    }
+
     /// Whether a known peer seems unreachable, or has sent nothing for `silence_ms_max`. Very cheap, because it is called for every
     /// block that other nodes hold.
     #[must_use]

@@ -135,6 +135,13 @@ impl Peer {
         }
     }
 
+    pub(super) fn connected_address(&self) -> Option<SocketAddr> {
+        match &self.slot.lock().link {
+            Link::Up(up) => Some(canonical(up.connection.remote_address())),
+            _ => None,
+        }
+    }
+
     /// Whether the peer seems unreachable: there is no connection after a failed dial, or nothing was received for longer than
     /// `silence_ms_max`. It does not query the connections, whose locks the transport may hold.
     pub(super) fn is_silent(&self, now: Now, silence_ms_max: u64) -> bool {
