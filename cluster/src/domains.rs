@@ -11,24 +11,33 @@ use ultrakv_cluster_protocol::metadata::{Keyring, SaltPrefix, Services, Sharing}
 
 use crate::block::domain_of;
 
-/// A name that no service of this cluster has.
+/// A name that no service of this cluster has, as far as this node knows yet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("there is no service named {service:?}")]
+#[error("{} {service:?}", if *is_early { "this node does not yet serve" } else { "there is no service named" })]
 pub struct UnknownService {
     /// The service name that was given, and that the cluster does not have.
     pub service: String,
+    /// Whether the node serves no service yet, because it has not joined its cluster or waits for that to raise its version.
+    pub is_early: bool,
 }
 
 impl UnknownService {
     /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
-        "unknown_service"
+        if self.is_early {
+            "cluster_starting"
+        } else {
+            "unknown_service"
+        }
     }
 
     /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
+        if self.is_early {
+            return "retry shortly; `ultrakv cluster status` says what the node waits for";
+        }
         "name a service that the settings list under `services`; `ultrakv doctor` names those that the cluster has no room for"
     }
 }
@@ -160,6 +169,7 @@ impl Domains {
         let found = found.and_then(|(sharing, keyring)| Some((keyring, self.held.get(sharing)?)));
         let (keyring, held) = found.ok_or_else(|| UnknownService {
             service: service.to_owned(),
+            is_early: !self.are_served,
         })?;
         let effective = salt.map_or(held.unsalted, |salt| keyring.effective(salt.as_bytes()));
         Ok(Domain::new(effective, held.arena, held.tag))
@@ -189,6 +199,7 @@ impl Domains {
         let found = found.map(|(sharing, keyring)| (sharing, keyring.generation));
         found.ok_or_else(|| UnknownService {
             service: service.to_owned(),
+            is_early: !self.are_served,
         })
     }
 

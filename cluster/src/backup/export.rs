@@ -199,6 +199,7 @@ fn manifest(
         Some(name) => {
             let unknown = || UnknownService {
                 service: name.to_owned(),
+                is_early: false,
             };
             Some(services.find(name).ok_or_else(unknown)?.0)
         }

@@ -31,7 +31,7 @@ impl ClusterTooOld {
     /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
-        "upgrade the running members to 0.3.0 first, one by one; or stop them all, and start them all on this release"
+        "upgrade all members to 0.3.0 first, one by one, and forget those that are gone; or stop them all, and start them all on this release"
     }
 }
 

@@ -208,15 +208,15 @@ async fn nothing_is_served_until_a_member_that_blocks_the_raise_is_removed() {
     until("it waits", || cluster.members.iter().all(awaits_third)).await;
     for member in &cluster.members {
         assert_eq!(version(member), RELEASE_0_1_0.max);
-        assert!(member.cluster.domain("a", None).is_err());
+        assert!(member.cluster.domain("a", None).unwrap_err().is_early);
         assert!(!member.cluster.is_up());
         assert_eq!(member.cluster.status().slots_owned, 0);
     }
 
     first.remove_dead(third, cluster.deadline()).await.unwrap();
     cluster.until_raised().await;
-    cluster.write_entry().await;
     cluster.assert_entry().await;
+    cluster.write_entry().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

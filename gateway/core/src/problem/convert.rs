@@ -99,8 +99,13 @@ impl From<EntryRefusal> for Problem {
 
 impl From<UnknownService> for Problem {
     fn from(error: UnknownService) -> Self {
-        // The caller was admitted under this name, so the settings must have changed since.
-        Self::new(StatusCode::FORBIDDEN, error.code(), error.to_string()).hint(error.hint())
+        let status = if error.is_early {
+            StatusCode::SERVICE_UNAVAILABLE
+        } else {
+            // The caller was admitted under this name, so the settings must have changed since.
+            StatusCode::FORBIDDEN
+        };
+        Self::new(status, error.code(), error.to_string()).hint(error.hint())
     }
 }
 

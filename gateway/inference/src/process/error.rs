@@ -111,8 +111,12 @@ pub enum ProcessError {
 }
 
 impl From<UnknownService> for ProcessError {
-    fn from(UnknownService { service }: UnknownService) -> Self {
-        Self::UnknownService { service }
+    fn from(UnknownService { service, is_early }: UnknownService) -> Self {
+        if is_early {
+            Self::Stopped
+        } else {
+            Self::UnknownService { service }
+        }
     }
 }
 
