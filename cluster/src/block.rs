@@ -1,12 +1,12 @@
 //! The distributed block cache: locates, reads, writes and replicates blocks across nodes.
 //!
 //! It handles everything about a block beyond this node's own cache. The transport, the way to commit directory batches and the
-//! slot layout are passed in as traits. [`crate::ClusterHandle`] is above it, and forwards to [`BlockRouter`].
+//! slot layout are passed in as traits. [`crate::ClusterHandle::blocks`] hands out its interface, [`Blocks`].
 //!
 //! ```text
 //!   shards ──changes──► BlockReports ──► DirectoryReporting ──RecordSink──► Raft log ──► Directory on every node
 //!                           ▲ corrections                                                     │ holders
-//!   API ──► BlockRouter ────┴─ local cache first ◄────────────────────────────────────────────┘
+//!   API ──► Blocks ────┴─ local cache first ◄────────────────────────────────────────────┘
 //!               └─ Fetcher: one fetch per block, hedged ──BlockRead──► BlockService of a holder
 //!   ChainWriter: surveys a chain, chooses its nodes, copies its head ──Probe, BlockWrite──► BlockService of a peer
 //!   BlockMover: compares own blocks with targets and holders ──BlockWrite──► BlockService of a target
@@ -70,7 +70,7 @@ pub use reader::{
     BlockReader, CountUse, Destination, ReadBlock, ReadItem, ReadRequest, window_length,
 };
 pub use reporting::DirectoryReporting;
-pub use router::{BlockParts, BlockRouter};
+pub use router::{BlockParts, Blocks};
 pub use serve::BlockService;
 pub(crate) use serve::domain_of;
 pub use shortfall::Shortfall;

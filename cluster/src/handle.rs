@@ -2,7 +2,7 @@
 //!
 //! Callers name services and keys, never nodes. The handle finds the nodes.
 
-mod blocks;
+mod endpoints;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use ultrakv_wire::NodeId;
 
 use crate::admin::lookups::LookupCounters;
 use crate::admin::report::ReportSource;
-use crate::block::BlockRouter;
+use crate::block::Blocks;
 use crate::deletion::purge::Purges;
 use crate::deletion::stores::Stores;
 use crate::domains::UnknownService;
@@ -76,7 +76,7 @@ pub(crate) struct Inner {
     pub(crate) report_source: ReportSource,
     pub(crate) tenures: Arc<Tenures>,
     pub(crate) entries: EntryRouter,
-    pub(crate) blocks: BlockRouter,
+    pub(crate) blocks: Blocks,
     pub(crate) rates: Rates,
     pub(crate) prompts: Arc<Prompts>,
     pub(crate) handlers: Arc<Handlers>,
@@ -252,6 +252,18 @@ impl ClusterHandle {
             arena,
             ultrakv_actors::DomainTag(secret.tag(0)),
         ))
+    }
+
+    /// The blocks of the whole cluster.
+    #[must_use]
+    pub fn blocks(&self) -> &Blocks {
+        &self.inner.blocks
+    }
+
+    /// This node's cache, for its limits.
+    #[must_use]
+    pub fn cache(&self) -> &ultrakv_actors::CacheHandle {
+        &self.inner.local.cache
     }
 
     /// Returns the entry router, with writes that are acknowledged as `ack` specifies.

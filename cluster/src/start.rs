@@ -36,7 +36,7 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::admin::lookups::LookupCounters;
 use crate::admin::report::ReportSource;
-use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, BlockRouter};
+use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, Blocks};
 use crate::deletion::purge::Purges;
 use crate::deletion::stores::Stores;
 use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, TenureCheck};
@@ -225,7 +225,7 @@ pub(crate) async fn start(
     }))
 }
 
-fn block_router(parts: &BlockParts, is_member: bool) -> BlockRouter {
+fn block_router(parts: &BlockParts, is_member: bool) -> Blocks {
     let blocks = parts.router();
     // A standalone node has no peers to prefetch from.
     if is_member {

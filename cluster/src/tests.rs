@@ -93,7 +93,8 @@ impl Fixture {
                 ttl_ms: None,
             };
             self.cluster
-                .put(&domain, put, self.deadline())
+                .blocks()
+                .store(&domain, put, block::Ack::One, self.deadline())
                 .await
                 .unwrap();
             parent = Some(address.key);
@@ -103,7 +104,10 @@ impl Fixture {
     async fn held(&self, service: &str, salt: Option<&str>) -> usize {
         let domain = self.cluster.domain(service, salt).unwrap();
         let chain = self.chain(service, salt);
-        let held = self.cluster.match_prefix(&domain, &chain, self.deadline());
+        let held = self
+            .cluster
+            .blocks()
+            .match_prefix(&domain, &chain, self.deadline());
         held.await.unwrap()
     }
 }
@@ -136,7 +140,8 @@ async fn a_service_cannot_read_another_ones_blocks_even_with_their_keys() {
     let stolen = fixture.chain("a", None);
     let found = fixture
         .cluster
-        .get(&thief, &stolen, fixture.deadline())
+        .blocks()
+        .read_named(&thief, &stolen, fixture.deadline())
         .await
         .unwrap();
     assert!(found.iter().all(Option::is_none));

@@ -22,7 +22,7 @@ use ultrakv_cache::{
 };
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::block::{
-    BlockArenas, BlockLayout, BlockOptions, BlockParts, BlockReports, BlockRouter, BlockService,
+    BlockArenas, BlockLayout, BlockOptions, BlockParts, BlockReports, BlockService, Blocks,
     NodeAvailability, RecordSink, SinkError,
 };
 use ultrakv_cluster::directory::{Applied, Directory, decode};
@@ -183,7 +183,7 @@ impl Caller for Link {
 struct Member {
     _node: Node,
     parts: BlockParts,
-    router: BlockRouter,
+    router: Blocks,
     domain: Domain,
 }
 
@@ -321,8 +321,12 @@ async fn replay(
         let chain = namespace.chain(names);
         fleet.probed.lock().clear();
         let router = &engine.router;
-        let found =
-            router.locate_chain(&engine.domain, &chain, Affinity::Machine, engine.deadline());
+        let found = router.locate_chain(
+            &engine.domain,
+            (&chain, 0),
+            Affinity::Machine,
+            engine.deadline(),
+        );
         let found = found.await?;
         probed += fleet.probed.lock().len();
         let mut loaded = 0;

@@ -80,7 +80,9 @@ impl ClusterHandle {
         let mut outcomes = Vec::with_capacity(keys.len());
         for key in keys {
             // Read each block to check that it exists and get its size; one at a time, since each may be large.
-            let found = blocks.get(domain, &[address(key)], deadline).await?;
+            let found = blocks
+                .read_encoded(domain, &[address(key)], deadline)
+                .await?;
             let found = found.into_iter().flatten().next();
             let outcome = match found.map(|block| block.header.payload_bytes) {
                 Some(bytes) => self.pin_one(service, domain, key, bytes, deadline).await?,

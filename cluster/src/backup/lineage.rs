@@ -148,7 +148,7 @@ impl<'a> Lineage<'a> {
             let until = cluster.clock().deadline(RETRY_FOR);
             loop {
                 let write =
-                    blocks.put_with(domain, put.clone(), Ack::All, cluster.request_deadline());
+                    blocks.store_encoded(domain, put.clone(), Ack::All, cluster.request_deadline());
                 match write.await {
                     Ok(outcome) => return Ok(is_stored(outcome)),
                     Err(PutError::Refused(_)) => return Ok(false),
@@ -215,6 +215,7 @@ impl<'a> Lineage<'a> {
                 let chain = (self.path.as_slice(), first);
                 let size = (bytes, Affinity::None);
                 self.cluster
+                    .blocks()
                     .write_chain(domain, chain, size, deadline)
                     .await?
             }

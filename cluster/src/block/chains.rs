@@ -12,7 +12,7 @@ use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_wire::NodeId;
 
 use super::branch::Branch;
-use super::router::{BlockRouter, Inner};
+use super::router::{Blocks, Inner};
 use super::serve::domain_of;
 use super::survey::{Probe, Survey};
 
@@ -73,28 +73,16 @@ impl Inner {
     }
 }
 
-impl BlockRouter {
-    /// As [`crate::ClusterHandle::locate_chain`], from the root.
+impl Blocks {
+    /// Locates the blocks of a chain from depth `start` on, and chooses a node for the missing ones. It sees every completed store,
+    /// and does not count as an access. `affinity` is that of this node to the client.
     ///
     /// # Errors
     /// If this node's cache did not respond.
     pub async fn locate_chain(
         &self,
         domain: &Domain,
-        chain: &[BlockAddress],
-        affinity: Affinity,
-        deadline: Deadline,
-    ) -> Result<ChainLocation, RequestError> {
-        self.locate_chain_from(domain, chain, 0, affinity, deadline)
-            .await
-    }
-
-    /// See [`crate::ClusterHandle::locate_chain`].
-    pub(crate) async fn locate_chain_from(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        start: usize,
+        (chain, start): (&[BlockAddress], usize),
         affinity: Affinity,
         deadline: Deadline,
     ) -> Result<ChainLocation, RequestError> {
@@ -151,8 +139,8 @@ impl BlockRouter {
         Ok(outcomes)
     }
 
-    /// See [`crate::ClusterHandle::expect_branch_here`].
-    pub(crate) async fn expect_branch_here(&self, domain: &Domain, first: BlockAddress) {
+    /// Has placement prefer this node for the blocks of a chain from `first` on.
+    pub async fn expect_branch_here(&self, domain: &Domain, first: BlockAddress) {
         let router = &self.inner;
         if !router.is_alone() {
             Branch::announce_here(router, domain, first).await;
@@ -213,14 +201,16 @@ impl BlockRouter {
         Ok(held)
     }
 
-    /// See [`crate::ClusterHandle::write_chain`].
-    pub(crate) async fn write_chain(
+    /// Prepares to store the blocks of a chain from depth `first` on, which have about `block_bytes` each. `chain` reaches at least
+    /// to that block, and `affinity` is that of this node to the writer.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
+    pub async fn write_chain(
         &self,
         domain: &Domain,
-        chain: &[BlockAddress],
-        first: usize,
-        block_bytes: u64,
-        affinity: Affinity,
+        (chain, first): (&[BlockAddress], usize),
+        (block_bytes, affinity): (u64, Affinity),
         deadline: Deadline,
     ) -> Result<ChainWriter, RequestError> {
         let router = &self.inner;
@@ -261,7 +251,7 @@ impl ChainWriter {
     /// blocks that need a codec or go to another node: collect their payloads and call [`Self::put`].
     ///
     /// # Errors
-    /// As [`crate::ClusterHandle::put`].
+    /// As [`Blocks::store`].
     pub async fn reserve(
         &self,
         run: &[BlockPut],
@@ -279,7 +269,7 @@ impl ChainWriter {
     /// Commits the blocks of `run` with their filled pages, and makes their further copies.
     ///
     /// # Errors
-    /// As [`crate::ClusterHandle::put`].
+    /// As [`Blocks::store`].
     pub async fn commit(
         &mut self,
         run: &[BlockPut],
@@ -300,7 +290,7 @@ impl ChainWriter {
     /// Encodes and stores sealed blocks, which must fit one frame between nodes.
     ///
     /// # Errors
-    /// As [`crate::ClusterHandle::put`], for the first block.
+    /// As [`Blocks::store`], for the first block.
     pub async fn put(
         &mut self,
         run: &[BlockPut],

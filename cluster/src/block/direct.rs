@@ -1,18 +1,14 @@
-//! The block path for clients that connect directly to the holders: block locations, reads from leased pages and writes into
-//! reserved pages.
+//! The block path for clients that connect directly to the holders: block locations, and writes into reserved pages.
 //!
 //! Blocks that are on another node, or that need a codec, take the normal relayed path.
 
 use serde::Serialize;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{
-    Admission, BlockLease, BlockPut, Domain, Encoding, PutError, RequestError, Stored,
-};
+use ultrakv_actors::{Admission, BlockPut, Domain, Encoding, PutError, RequestError, Stored};
 use ultrakv_cache::BlockAddress;
 use ultrakv_wire::NodeId;
 
-use super::reader::{CountedBy, Destination, Selection, Window};
-use super::router::{BlockRouter, has_runs};
+use super::router::{Blocks, has_runs};
 
 /// Where a block is, or where it belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,9 +28,13 @@ pub struct Endpoint {
     pub address: String,
 }
 
-impl BlockRouter {
-    /// See [`crate::ClusterHandle::locate`].
-    pub(crate) async fn locate(
+impl Blocks {
+    /// Locates each block from this node's cache and directory. It makes no network request and does not count as an access. The
+    /// directory lists few blocks of a chain: see [`Self::locate_chain`].
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
+    pub async fn locate(
         &self,
         addresses: &[BlockAddress],
         deadline: Deadline,
@@ -66,8 +66,11 @@ impl BlockRouter {
         Ok(addresses.iter().zip(is_here).map(locate).collect())
     }
 
-    /// See [`crate::ClusterHandle::find_attachments`].
-    pub(crate) async fn find_attachments(
+    /// Returns which of these attachments of a chain's blocks are cached. It does not count as an access.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
+    pub async fn find_attachments(
         &self,
         domain: &Domain,
         chain: &[BlockAddress],
@@ -87,41 +90,12 @@ impl BlockRouter {
         Ok(found)
     }
 
-    /// See [`crate::ClusterHandle::lend_or_fetch`].
-    pub(crate) async fn lend_or_fetch(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        addresses: &[BlockAddress],
-        is_use: bool,
-        deadline: Deadline,
-    ) -> Result<(Vec<Option<BlockLease>>, Vec<usize>), RequestError> {
-        let window = Window {
-            domain,
-            addresses,
-            selection: match chain {
-                [] => Selection::Loose,
-                chain => Selection::OfChain(chain),
-            },
-            counted_by: match is_use {
-                true => CountedBy::Window,
-                false => CountedBy::Peers,
-            },
-            deadline,
-        };
-        let mut leases = Vec::with_capacity(addresses.len());
-        let mut fetched = Vec::new();
-        for block in self.read_decoded(&window, Destination::Memory).await? {
-            if block.as_ref().is_some_and(|block| block.is_fetched) {
-                fetched.push(leases.len());
-            }
-            leases.push(block.map(|block| block.lease));
-        }
-        Ok((leases, fetched))
-    }
-
-    /// See [`crate::ClusterHandle::reserve`].
-    pub(crate) async fn reserve(
+    /// Reserves pages for a block that is stored only on this node and without encoding. Returns `None` for any other block:
+    /// collect the payload and call [`Self::store`].
+    ///
+    /// # Errors
+    /// As [`Self::store`].
+    pub async fn reserve(
         &self,
         domain: &Domain,
         put: &BlockPut,
@@ -136,7 +110,7 @@ impl BlockRouter {
         }
         let admission = router.parts.cache.reserve(domain, put, deadline).await?;
         if !matches!(admission, Admission::Settled(Stored::Known)) {
-            self.traffic().count_write();
+            router.traffic.count_write();
         }
         Ok(Some(admission))
     }

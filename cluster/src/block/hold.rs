@@ -12,7 +12,7 @@ use ultrakv_cache::{BlockAddress, Pin, PinOutcome};
 use ultrakv_wire::NodeId;
 
 use super::message::{BlockAction, Code, CodesResponse, NAMES_MAX, pin_number};
-use super::router::{BlockRouter, Inner, has_runs};
+use super::router::{Blocks, Inner, has_runs};
 use super::serve::{act_here, held_here};
 use super::survey::{PROBE_TIMEOUT, Probe, Survey};
 use super::write::request_error;
@@ -35,7 +35,7 @@ impl Exists {
     }
 }
 
-impl BlockRouter {
+impl Blocks {
     /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint, which for listed blocks needs no
     /// network request. With one, a holder has confirmed each block of the leading cached sequence, at one round trip per
     /// node.
@@ -179,7 +179,7 @@ impl BlockRouter {
         Ok(removed.await?.0)
     }
 
-    /// As [`BlockRouter::remove`], on further nodes. Also returns those of the optional ones that have not confirmed it.
+    /// As [`Blocks::remove`], on further nodes. Also returns those of the optional ones that have not confirmed it.
     pub(crate) async fn remove_also_at(
         &self,
         also: Also<'_>,

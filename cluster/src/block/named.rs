@@ -13,7 +13,7 @@ use super::branch::{Access, Branch};
 use super::chains::ChainWriter;
 use super::message::{AncestorsResponse, BlockAction, NAMES_MAX, unpack_addresses};
 use super::options::Ack;
-use super::router::{BlockRouter, Inner};
+use super::router::{Blocks, Inner};
 use super::survey::HOLDER_TIMEOUT;
 
 /// The most ancestors that are collected. A branch behind more gets a copy of only these.
@@ -42,10 +42,14 @@ impl NamedChain {
     }
 }
 
-impl BlockRouter {
-    /// See [`crate::ClusterHandle::write_named`].
+impl Blocks {
+    /// Prepares to store a named block and its successors with the chain of its parent, or where it is already. Returns `None` if the
+    /// block belongs on its slot's targets.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
     #[boxed]
-    pub(crate) async fn write_named(
+    pub async fn write_named(
         &self,
         domain: &Domain,
         put: &BlockPut,

@@ -12,12 +12,12 @@ use std::ops::Range;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockLease, Domain, RequestError};
+use ultrakv_actors::{BlockLease, Domain, LeasedBlock, RequestError};
 use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockAddress, Codec};
 
 pub(super) use self::window::{CountedBy, Selection, Window};
-use super::router::BlockRouter;
+use super::router::Blocks;
 
 const WINDOW_BLOCKS_MAX: usize = 1_024;
 /// How many windows of blocks that are not in memory are on their way at once.
@@ -144,7 +144,7 @@ type WindowResult = Result<Vec<Option<ReadBlock>>, RequestError>;
 
 /// A read in progress.
 pub struct BlockReader<'a> {
-    router: &'a BlockRouter,
+    router: &'a Blocks,
     request: ReadRequest<'a>,
     counted_by: CountedBy,
     /// The items of each window that has not been started.
@@ -213,9 +213,12 @@ impl BlockReader<'_> {
     }
 }
 
-impl BlockRouter {
-    /// See [`crate::ClusterHandle::read`].
-    pub(crate) async fn read<'a>(
+impl Blocks {
+    /// Counts a read's use, and returns its reader.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
+    pub async fn read<'a>(
         &'a self,
         request: ReadRequest<'a>,
     ) -> Result<BlockReader<'a>, RequestError> {
@@ -253,6 +256,49 @@ impl BlockRouter {
         })
     }
 
+    /// Reads each of these blocks from any node that has it, as one window.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond; the caller treats all blocks as missing.
+    pub async fn read_named(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
+        let window = Window::whole(domain, addresses, Selection::Loose, deadline);
+        let blocks = self.read_decoded(&window, Destination::Memory).await?;
+        Ok(blocks.into_iter().map(|block| Some(block?.lease)).collect())
+    }
+
+    /// Reads the leading blocks of a chain that are cached on any node, as one window.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond; the caller proceeds as if none were cached.
+    pub async fn read_prefix(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<LeasedBlock>, RequestError> {
+        let window = Window::whole(domain, chain, Selection::Prefix, deadline);
+        let blocks = self.read_decoded(&window, Destination::Memory).await?;
+        let leading = blocks.into_iter().map_while(|block| block);
+        Ok(leading.map(|block| block.lease.into()).collect())
+    }
+
+    /// As [`Self::read_named`], with each block as it is stored. It does not count as a client's read.
+    pub(crate) async fn read_encoded(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
+        let window = Window::whole(domain, addresses, Selection::Loose, deadline);
+        let blocks = self.inner.read_window(&window).await?.into_iter();
+        Ok(blocks.map(|block| Some(block?.lease.into())).collect())
+    }
+
     /// Reads a window, and decodes the blocks that the destination cannot take as they are stored.
     pub(super) async fn read_decoded(
         &self,
@@ -273,8 +319,7 @@ impl BlockRouter {
             true => blocks,
             false => self.decode(window, blocks, is_usable).await,
         };
-        self.traffic()
-            .count_reads(window.addresses.len(), blocks.iter().flatten().count());
+        self.count_reads(window.addresses.len(), blocks.iter().flatten().count());
         Ok(blocks)
     }
 

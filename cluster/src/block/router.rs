@@ -8,9 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use ultrakv_actors::clock::{Clock, Deadline};
-use ultrakv_actors::{
-    BlockPut, CacheHandle, ChildSpec, Domain, LeasedBlock, PutError, RequestError, Stored,
-};
+use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::directory::{BlockHolder, RecordLocation};
 use ultrakv_cluster_transport::peer::Callers;
@@ -25,12 +23,11 @@ use super::mover::{BlockMover, MoverParts};
 use super::options::{Ack, BlockOptions};
 use super::peer_limits::PeerLimits;
 use super::prefetch::RouterSink;
-use super::reader::{CountedBy, Selection, Window};
 use super::recent::{RecentWrites, SeenOnce};
 use super::reporting::DirectoryReporting;
 use super::serve::BlockService;
 use super::slow::SlowPeers;
-use super::traffic::TrafficCounters;
+use super::traffic::{BlockTraffic, TrafficCounters};
 use super::write::Writer;
 use crate::throttle::Throttle;
 
@@ -77,7 +74,7 @@ impl BlockParts {
 
     /// Creates the router that this node's client APIs use.
     #[must_use]
-    pub fn router(&self) -> BlockRouter {
+    pub fn router(&self) -> Blocks {
         // Leave a quarter of the peer's limit unused: half of it for requests whose response is no longer needed, and the rest for
         // probes, the mover and recently cancelled requests.
         let peer_max = self.options.peer_requests_max;
@@ -102,11 +99,11 @@ impl BlockParts {
             copiers: Arc::new(Semaphore::new(COPIERS_MAX)),
             traffic: TrafficCounters::default(),
         });
-        BlockRouter { inner }
+        Blocks { inner }
     }
 
     /// Connects the node's prefetch actor to other nodes through `router`. Call it once per node.
-    pub fn prefetch_through(&self, router: &BlockRouter) {
+    pub fn prefetch_through(&self, router: &Blocks) {
         let sink = RouterSink(Arc::downgrade(&router.inner));
         self.cache.prefetch().connect(Arc::new(sink));
     }
@@ -153,7 +150,7 @@ impl fmt::Debug for BlockParts {
 
 /// Reads and writes blocks across the cluster. Clones share the same state.
 #[derive(Clone)]
-pub struct BlockRouter {
+pub struct Blocks {
     pub(super) inner: Arc<Inner>,
 }
 
@@ -170,9 +167,16 @@ pub(super) struct Inner {
     pub(super) traffic: TrafficCounters,
 }
 
-impl BlockRouter {
-    pub(crate) fn traffic(&self) -> &TrafficCounters {
-        &self.inner.traffic
+impl Blocks {
+    /// Counts a client's read of `requested` blocks, if it did not pass through a reader.
+    pub fn count_reads(&self, requested: usize, found: usize) {
+        self.inner.traffic.count_reads(requested, found);
+    }
+
+    /// Returns the block reads and writes of this node's clients.
+    #[must_use]
+    pub fn traffic(&self) -> BlockTraffic {
+        self.inner.traffic.totals()
     }
 
     /// Returns how many leading blocks of a chain are cached on any node. The result is a hint.
@@ -193,71 +197,36 @@ impl BlockRouter {
         Ok(self.inner.survey(domain, chain, here, deadline).await?.end)
     }
 
-    /// Reads each of these blocks from any node that has it.
+    /// Encodes a block, stores it on its slot's target nodes, and returns when `ack` is satisfied. For chains, see [`Self::write_chain`].
     ///
-    /// # Errors
-    /// If this node's cache did not respond; the caller treats all blocks as missing.
-    pub async fn get(
-        &self,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        let window = Window {
-            domain,
-            addresses,
-            selection: Selection::Loose,
-            counted_by: CountedBy::Window,
-            deadline,
-        };
-        let blocks = self.inner.read_window(&window).await?.into_iter();
-        Ok(blocks.map(|block| Some(block?.lease.into())).collect())
-    }
-
-    /// Reads the leading blocks of a chain that are cached on any node.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond; the caller proceeds as if none were cached.
-    pub async fn get_prefix(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<Vec<LeasedBlock>, RequestError> {
-        let window = Window {
-            domain,
-            addresses: chain,
-            selection: Selection::Prefix,
-            counted_by: CountedBy::Window,
-            deadline,
-        };
-        let blocks = self.inner.read_window(&window).await?.into_iter();
-        Ok(blocks
-            .map_while(|block| Some(block?.lease.into()))
-            .collect())
-    }
-
-    /// Stores a block. When this returns it can be read from here, and from everywhere once its directory record is committed, some
-    /// milliseconds later; see [`Ack::Committed`].
-    ///
-    /// # Errors
-    /// As [`BlockRouter::put_with`].
-    pub async fn put(
-        &self,
-        domain: &Domain,
-        put: BlockPut,
-        deadline: Deadline,
-    ) -> Result<Stored, PutError> {
-        self.put_with(domain, put, Ack::default(), deadline).await
-    }
-
-    /// Stores a block on its slot's target nodes, and returns when `ack` is satisfied. For chains, see [`super::ChainWriter`].
-    ///
-    /// `Copies` has the number of nodes that hold the block when this returns.
+    /// It can then be read through this node, and through every node once its directory record is committed. `Copies` has the number
+    /// of nodes that hold it by then.
     ///
     /// # Errors
     /// If the block fits on no node, or all capacity is in use. Also if no response arrived, in which case it may or may not be stored.
-    pub async fn put_with(
+    pub async fn store(
+        &self,
+        domain: &Domain,
+        put: BlockPut,
+        ack: Ack,
+        deadline: Deadline,
+    ) -> Result<Stored, PutError> {
+        // A standalone node has no peers to inform, so every client finds the block as soon as it is stored.
+        let ack = match ack {
+            Ack::Committed if self.inner.is_alone() => Ack::One,
+            ack => ack,
+        };
+        let coder = self.inner.parts.cache.coder();
+        let put = coder.encode(domain, put, deadline).await;
+        let stored = self.store_encoded(domain, put, ack, deadline).await?;
+        if stored != Stored::Known {
+            self.inner.traffic.count_write();
+        }
+        Ok(stored)
+    }
+
+    /// As [`Self::store`], for a block that is encoded already. It does not count as a client's write.
+    pub(crate) async fn store_encoded(
         &self,
         domain: &Domain,
         put: BlockPut,
@@ -341,9 +310,9 @@ pub(super) fn has_runs(addresses: &[BlockAddress]) -> bool {
     addresses.iter().any(|address| address.run != address.key)
 }
 
-impl fmt::Debug for BlockRouter {
+impl fmt::Debug for Blocks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlockRouter")
+        f.debug_struct("Blocks")
             .field("me", &self.inner.parts.me)
             .finish_non_exhaustive()
     }

@@ -275,7 +275,7 @@ struct Member {
     node: Node,
     cache: CacheHandle,
     parts: BlockParts,
-    router: BlockRouter,
+    router: Blocks,
     mover: BlockMover,
     tags: Arc<Tags>,
     log_sink: Arc<LogSink>,
@@ -287,6 +287,18 @@ struct Fixture {
     log: Arc<Log>,
     map: Arc<Map>,
     members: Vec<Member>,
+}
+
+/// These tests write blocks as they are stored, without codecs.
+impl Blocks {
+    async fn put(
+        &self,
+        domain: &Domain,
+        put: BlockPut,
+        deadline: Deadline,
+    ) -> Result<Stored, ultrakv_actors::PutError> {
+        self.store_encoded(domain, put, Ack::One, deadline).await
+    }
 }
 
 impl Fixture {
@@ -338,7 +350,9 @@ impl Fixture {
     async fn get(&self, at: usize, addresses: &[BlockAddress]) -> Vec<Option<LeasedBlock>> {
         let domain = self.domain(at, 1);
         let router = &self.members[at].router;
-        let blocks = router.get(&domain, addresses, self.deadline(at)).await;
+        let blocks = router
+            .read_encoded(&domain, addresses, self.deadline(at))
+            .await;
         blocks.unwrap()
     }
 

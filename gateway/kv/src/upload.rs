@@ -129,7 +129,7 @@ impl<'a> Upload<'a> {
         let mut admission = None;
         if share.is_some() && ack != Ack::Committed {
             admission = retry(state, deadline, || {
-                state.cluster.reserve(domain, &put, deadline)
+                state.cluster.blocks().reserve(domain, &put, deadline)
             })
             .await?;
         }
@@ -322,7 +322,11 @@ impl<'a> Upload<'a> {
         };
         let cluster = &self.state.cluster;
         let deadline = self.deadline;
-        let put = || cluster.put_with(self.domain, put.clone(), self.ack, deadline);
+        let put = || {
+            cluster
+                .blocks()
+                .store(self.domain, put.clone(), self.ack, deadline)
+        };
         retry(self.state, deadline, put).await
     }
 

@@ -27,7 +27,7 @@ pub(super) const TASKS_FAILED: &str = "tasks_failed";
 /// Reads the node's counters. `metrics` is the recorder's output.
 pub(super) async fn read(sources: &StatsSources, metrics: &str) -> Counts {
     let process = sources.processor.stats();
-    let blocks = sources.cluster.block_traffic();
+    let blocks = sources.cluster.blocks().traffic();
     let totals = [
         (
             "request_hits",

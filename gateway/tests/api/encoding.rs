@@ -75,7 +75,8 @@ async fn kv_blocks(fixture: &Fixture, service: &str) -> Vec<Vec<u8>> {
     let deadline = fixture.cluster().clock().deadline(Duration::from_secs(60));
     let found = fixture
         .cluster()
-        .get_prefix(&domain, &chain, deadline)
+        .blocks()
+        .read_prefix(&domain, &chain, deadline)
         .await;
     let found = found.expect("an answer");
     found.iter().map(|block| block.payload.to_vec()).collect()

@@ -65,7 +65,10 @@ impl Fixture {
             pin: Pin::None,
             ttl_ms: None,
         };
-        let stored = self.cluster.put(&self.domain, put, self.deadline());
+        let stored =
+            self.cluster
+                .blocks()
+                .store(&self.domain, put, crate::block::Ack::One, self.deadline());
         stored.await.unwrap();
         key
     }

@@ -9,12 +9,15 @@ use ultrakv_wire::NodeId;
 
 use super::{Destination, ReadRequest};
 use crate::block::message::{BlockAction, NAMES_MAX};
-use crate::block::router::{BlockRouter, Inner};
+use crate::block::router::{Blocks, Inner};
 use crate::block::survey::HOLDER_TIMEOUT;
 
-impl BlockRouter {
-    /// See [`crate::ClusterHandle::count_engine_hit`].
-    pub(crate) async fn count_engine_hit(
+impl Blocks {
+    /// Counts a hit in an engine's own cache as a use of `used`, which are blocks of `chain` and their attachments.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond.
+    pub async fn count_engine_hit(
         &self,
         domain: &Domain,
         chain: &[BlockAddress],

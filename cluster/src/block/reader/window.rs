@@ -35,8 +35,6 @@ pub(in crate::block) enum Selection<'a> {
 pub(in crate::block) enum CountedBy {
     /// The window's read, on this node and on others.
     Window,
-    /// The window's read, only on the other nodes that supply blocks.
-    Peers,
     /// The transfer that the window is a part of.
     Transfer,
 }
@@ -50,7 +48,23 @@ pub(in crate::block) struct Window<'a> {
     pub(in crate::block) deadline: Deadline,
 }
 
-impl Window<'_> {
+impl<'a> Window<'a> {
+    /// A window that is a whole read.
+    pub(in crate::block) const fn whole(
+        domain: &'a Domain,
+        addresses: &'a [BlockAddress],
+        selection: Selection<'a>,
+        deadline: Deadline,
+    ) -> Self {
+        Self {
+            domain,
+            addresses,
+            selection,
+            counted_by: CountedBy::Window,
+            deadline,
+        }
+    }
+
     /// The chain that ends with exactly the window's blocks, if there is one.
     fn chain(&self) -> Option<&[BlockAddress]> {
         match self.selection {
@@ -113,6 +127,10 @@ impl Inner {
         };
         self.report_demand(domain, addresses, &blocks, &wants, window.order());
         self.fetch_into(window, &mut blocks, wants).await;
+        if matches!(window.selection, Selection::Prefix) {
+            let leading = blocks.iter().take_while(|block| block.is_some()).count();
+            blocks.truncate(leading);
+        }
         // Searching the chain for other holders takes long, so only a miss pays for it.
         if let Selection::OfChain(chain) = window.selection
             && !is_complete(&blocks)

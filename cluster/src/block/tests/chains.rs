@@ -44,8 +44,7 @@ impl Fixture {
     async fn locate(&self, at: usize, chain: &[BlockAddress], start: usize) -> ChainLocation {
         let router = &self.members[at].router;
         let domain = self.domain(at, 1);
-        let found =
-            router.locate_chain_from(&domain, chain, start, Affinity::None, self.deadline(at));
+        let found = router.locate_chain(&domain, (chain, start), Affinity::None, self.deadline(at));
         found.await.unwrap()
     }
 
@@ -265,7 +264,7 @@ async fn few_records_lead_to_every_block_and_to_none_that_is_gone() {
         );
         assert_eq!(
             router
-                .get_prefix(&domain, chain, deadline)
+                .read_prefix(&domain, chain, deadline)
                 .await
                 .unwrap()
                 .len(),

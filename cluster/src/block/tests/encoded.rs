@@ -109,7 +109,7 @@ async fn read(
     let domain = fixture.domain(at, 1).for_numbers(encoding);
     let stored = member
         .router
-        .get(&domain, chain, fixture.deadline(at))
+        .read_encoded(&domain, chain, fixture.deadline(at))
         .await;
     let stored = stored.unwrap();
     let coder = member.cache.coder();

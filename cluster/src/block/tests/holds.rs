@@ -86,7 +86,10 @@ async fn blocks_of_another_domain_are_inaccessible_even_with_their_keys() {
     let (fixture, blocks) = fixture_with_two_copies().await;
     let (router, thief) = (&fixture.members[A].router, fixture.domain(A, 2));
     let deadline = fixture.deadline(A);
-    let found = router.get(&thief, &blocks, deadline).await.unwrap();
+    let found = router
+        .read_encoded(&thief, &blocks, deadline)
+        .await
+        .unwrap();
     assert!(found.iter().all(Option::is_none));
     assert_eq!(router.remove(&thief, &blocks, deadline).await, Ok(0));
     let outcomes = router.pin(&thief, &blocks, Pin::Hard, deadline).await;

@@ -41,7 +41,7 @@ async fn get_prefix(fixture: &Fixture, at: usize, chain: &[BlockAddress]) -> usi
     let domain = fixture.domain(at, 1);
     let blocks = fixture.members[at]
         .router
-        .get_prefix(&domain, chain, fixture.deadline(at))
+        .read_prefix(&domain, chain, fixture.deadline(at))
         .await
         .unwrap();
     chain

@@ -57,7 +57,7 @@ async fn block_is_stored_on_its_target_and_read_from_a_third_node() {
             assert_eq!(matched.await, Ok(40));
             let blocks = member
                 .router
-                .get_prefix(&domain, chain, fixture.deadline(at));
+                .read_prefix(&domain, chain, fixture.deadline(at));
             let blocks = blocks.await.unwrap();
             assert_eq!(blocks.len(), 40);
             chain
@@ -351,7 +351,7 @@ async fn second_fetch_makes_a_listed_copy_that_keeps_its_ttl() {
     for hit in 0..2 {
         assert_eq!(fixture.held(C, &blocks).await, 0, "after {hit}");
         let found = router
-            .get_prefix(&domain, &blocks, fixture.deadline(C))
+            .read_prefix(&domain, &blocks, fixture.deadline(C))
             .await;
         assert_eq!(found.unwrap().len(), 16);
     }
@@ -406,7 +406,7 @@ async fn a_caller_with_more_time_does_not_miss_with_the_first_ones_deadline() {
         .clock
         .deadline(Duration::from_millis(60));
     let hasty = async {
-        let found = router.get(&domain, &blocks, soon).await;
+        let found = router.read_encoded(&domain, &blocks, soon).await;
         fixture.net.held.send_replace(false);
         found.unwrap()
     };
@@ -506,7 +506,11 @@ async fn reads_are_correct_under_random_faults() {
                 }
                 _ => {
                     let from = draw(20);
-                    if let Ok(blocks) = member.router.get(&domain, &chain[from..], soon).await {
+                    if let Ok(blocks) = member
+                        .router
+                        .read_encoded(&domain, &chain[from..], soon)
+                        .await
+                    {
                         for (address, block) in chain[from..].iter().zip(blocks) {
                             if let Some(block) = block {
                                 assert_intact(address, &block);

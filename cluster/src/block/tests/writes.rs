@@ -16,7 +16,7 @@ async fn write_reports_its_copy_count_or_that_the_block_is_known() {
     .await;
     let blocks = chain_at(&fixture, B, 0, 2);
     let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
-    let all = router.put_with(
+    let all = router.store_encoded(
         &domain,
         block(&blocks[0], None),
         Ack::All,
@@ -27,7 +27,7 @@ async fn write_reports_its_copy_count_or_that_the_block_is_known() {
         fixture.held(B, &blocks[..1]).await + fixture.held(C, &blocks[..1]).await,
         2
     );
-    let again = router.put_with(
+    let again = router.store_encoded(
         &domain,
         block(&blocks[0], None),
         Ack::All,
@@ -74,14 +74,16 @@ async fn ack_committed_returns_when_every_node_finds_the_block() {
             .parts
             .clock
             .deadline(Duration::from_millis(200));
-        let late = router.put_with(&domain, put(), Ack::Committed, soon).await;
+        let late = router
+            .store_encoded(&domain, put(), Ack::Committed, soon)
+            .await;
         assert!(
             matches!(late, Err(PutError::Request(_))) || late == Ok(Stored::Copies(1)) && at == B,
             "{late:?}"
         );
         assert!(!fixture.holders(&blocks[0]).contains(&node(at)));
         fixture.members[at].log_sink.held.send_replace(false);
-        let again = router.put_with(&domain, put(), Ack::Committed, fixture.deadline(A));
+        let again = router.store_encoded(&domain, put(), Ack::Committed, fixture.deadline(A));
         assert_eq!(again.await, Ok(Stored::Known));
         assert!(fixture.holders(&blocks[0]).contains(&node(at)));
     }
@@ -104,7 +106,7 @@ async fn writer_finds_its_blocks_before_the_directory_lists_them() {
         .await;
     assert_eq!(matched, Ok(20));
     let found = router
-        .get_prefix(&domain, &blocks, fixture.deadline(A))
+        .read_prefix(&domain, &blocks, fixture.deadline(A))
         .await;
     assert_eq!(found.unwrap().len(), 20);
     fixture.reads_all(A, &blocks).await;

@@ -159,7 +159,10 @@ impl RequestContext {
         let chain = prompt.chain.matchable();
         let cached = if inner.limits.cache && !chain.is_empty() {
             let deadline = inner.clock.deadline(LOOKUP_TIMEOUT).min(self.deadline);
-            let matched = inner.cluster.match_prefix(&self.domain, &chain, deadline);
+            let matched = inner
+                .cluster
+                .blocks()
+                .match_prefix(&self.domain, &chain, deadline);
             // This is only an estimate, so a failure counts as a miss.
             matched.await.unwrap_or(0)
         } else {
@@ -249,7 +252,11 @@ impl RequestContext {
         };
         let _span = Span::step("ultrakv.load");
         let cluster = &inner.cluster;
-        match cluster.get_prefix(&self.domain, &matchable, deadline).await {
+        match cluster
+            .blocks()
+            .read_prefix(&self.domain, &matchable, deadline)
+            .await
+        {
             Ok(blocks) => {
                 lookup.cached = blocks.len();
                 let usable = chain.usable(blocks, self.domain.encoding().takes_loss());

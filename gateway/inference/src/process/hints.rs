@@ -31,7 +31,10 @@ impl RequestContext {
         tokio::spawn(async move {
             // The prefetcher sends no probes, so it depends on what this lookup finds.
             let deadline = cluster.clock().deadline(HINT_TIMEOUT);
-            let _cached = cluster.match_prefix(&domain, &chain, deadline).await;
+            let _cached = cluster
+                .blocks()
+                .match_prefix(&domain, &chain, deadline)
+                .await;
             // If the prefetch actor is busy, the blocks are fetched on demand instead.
             let _busy = cluster
                 .prefetch()
@@ -54,7 +57,11 @@ impl RequestContext {
             let _busy = cluster.prefetch().hinted(&self.domain, session, hint);
         }
         let deadline = cluster.clock().deadline(HINT_TIMEOUT);
-        if let Err(error) = cluster.expect(&self.domain, used, ms, deadline).await {
+        if let Err(error) = cluster
+            .blocks()
+            .expect(&self.domain, used, ms, deadline)
+            .await
+        {
             tracing::debug!(%error, "a cache hint was not delivered");
         }
     }

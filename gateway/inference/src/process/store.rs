@@ -45,6 +45,7 @@ impl WrittenChain {
                 let chain = (self.addresses.as_slice(), first);
                 let placement = (header.payload_bytes, Affinity::Node);
                 cluster
+                    .blocks()
                     .write_chain(domain, chain, placement, deadline)
                     .await?
             }

@@ -166,6 +166,7 @@ impl Request {
             let parts = wanted.iter().map(|it| self.parts_of(it.block, &it.name));
             let addresses = Vec::from_iter(parts.flatten());
             let found = cluster
+                .blocks()
                 .find_attachments(&self.domain, chain, &addresses, self.deadline)
                 .await?;
             flags.extend(found.chunks(self.parts).map(|it| !it.contains(&false)));

@@ -66,7 +66,7 @@ impl Session {
             && let Some(first) = missing.first()
         {
             // Only this node's policy has the blocks' history.
-            cluster.expect_branch_here(domain, *first).await;
+            cluster.blocks().expect_branch_here(domain, *first).await;
         }
         Ok(to_json(&json!({
             "cached": cached,
@@ -126,6 +126,7 @@ impl Request {
         let mut used = chain.to_vec();
         used.extend(checkpoint.iter().flat_map(|it| &it.attachments));
         cluster
+            .blocks()
             .count_engine_hit(&self.domain, chain, &used, self.deadline)
             .await?;
         let Some(checkpoint) = checkpoint.filter(|it| !it.earlier.is_empty()) else {

@@ -85,7 +85,7 @@ impl Session {
         }
         let bytes = request.items.iter().map(|item| item.length);
         let bypasses_cpu_cache = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
-        let mut reader = cluster.read(read).await?;
+        let mut reader = cluster.blocks().read(read).await?;
         let mut items = request.items.iter().zip(&wanted);
         let mut loaded = 0;
         while let Some(blocks) = reader.next_window().await? {

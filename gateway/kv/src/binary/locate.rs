@@ -41,6 +41,7 @@ impl Placement {
     ) -> Result<Self, Problem> {
         let chain = (request.addresses(), request.start * request.parts);
         let found = cluster
+            .blocks()
             .locate_chain(&request.domain, chain, affinity, request.deadline)
             .await?;
         let mut holders: Vec<(NodeId, usize)> = Vec::new();
@@ -117,7 +118,11 @@ impl Session {
                 .addresses()
                 .get(locations.len() + 1..)
                 .unwrap_or_default();
-            let rest = cluster.locate(rest, request.deadline).await?.into_iter();
+            let rest = cluster
+                .blocks()
+                .locate(rest, request.deadline)
+                .await?
+                .into_iter();
             let missing = missing_at(target);
             locations.push(missing);
             locations.extend(rest.map(|it| if it.is_cached { it } else { missing }));

@@ -292,6 +292,7 @@ impl Request {
             // A hint that does not arrive is no failure.
             let _ = state
                 .cluster
+                .blocks()
                 .expect(&self.domain, self.addresses(), ms, self.deadline)
                 .await;
         }

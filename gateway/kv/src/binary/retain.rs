@@ -91,6 +91,7 @@ impl Request {
         let blocks = self.addresses();
         let attachments = self.attachments_to_retain(cluster).await?;
         let mut found = cluster
+            .blocks()
             .locate_chain(&self.domain, (blocks, 0), affinity, self.deadline)
             .await?;
         if self.prompt.reserve.is_some()

@@ -184,6 +184,7 @@ impl<'a> Store<'a> {
         };
         let cluster = &self.state.cluster;
         let mut writer = cluster
+            .blocks()
             .write_chain(
                 &request.domain,
                 (chain, depth),

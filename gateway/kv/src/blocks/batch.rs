@@ -83,7 +83,8 @@ pub(super) async fn get_blocks(
     let addresses = addresses(&domain, &body.keys);
     let found = state
         .cluster
-        .lend(&domain, &addresses, true, deadline)
+        .blocks()
+        .read_named(&domain, &addresses, deadline)
         .await?;
     let mut pieces = Pieces::default();
     for (address, block) in addresses.iter().zip(found) {

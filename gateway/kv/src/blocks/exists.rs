@@ -91,6 +91,7 @@ pub(super) async fn exists(
     let addresses = addresses(&domain, &body.keys);
     let found = state
         .cluster
+        .blocks()
         .exists(&domain, &addresses, body.lease_ms, deadline)
         .await?;
     let prefix_blocks = found.prefix_blocks();

@@ -56,6 +56,7 @@ pub(super) async fn hints(
     let addresses = addresses(&domain, &body.keys);
     let delivered = state
         .cluster
+        .blocks()
         .expect(&domain, &addresses, ms, deadline)
         .await;
     // An undelivered hint does not fail the request: the node that missed it evicts as before.

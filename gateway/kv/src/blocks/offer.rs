@@ -73,7 +73,11 @@ impl Offer<'_> {
                 return Ok(Stored::NotAdmitted);
             }
             _ => OpenChain {
-                writer: state.cluster.write_named(domain, &put, deadline).await?,
+                writer: state
+                    .cluster
+                    .blocks()
+                    .write_named(domain, &put, deadline)
+                    .await?,
                 since: now,
             },
         };
@@ -127,7 +131,7 @@ async fn is_cached(
     address: BlockAddress,
     deadline: Deadline,
 ) -> Result<bool, Problem> {
-    let found = state.cluster.locate(&[address], deadline).await?;
+    let found = state.cluster.blocks().locate(&[address], deadline).await?;
     Ok(found.iter().any(|location| location.is_cached))
 }
 

@@ -89,7 +89,8 @@ pub(super) async fn get_block(
     } = target;
     let mut found = state
         .cluster
-        .lend(&domain, &[address], true, deadline)
+        .blocks()
+        .read_named(&domain, &[address], deadline)
         .await?;
     let block = checked(&address.key, found.pop().flatten()).await;
     let (block, checksum) = block.ok_or_else(block_missing)?;
@@ -238,6 +239,7 @@ pub(super) async fn put_block(
         let domain = &target.domain;
         // The block is stored even if the hint is not delivered.
         let _best_effort = cluster
+            .blocks()
             .expect(domain, &[target.address], ms, deadline)
             .await;
     }

@@ -98,7 +98,9 @@ async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
     let cluster = &scope.state.cluster;
     let address = name::address(&scope.domain, key);
     let addresses = [address];
-    let found = cluster.lend(&scope.domain, &addresses, true, scope.deadline);
+    let found = cluster
+        .blocks()
+        .read_named(&scope.domain, &addresses, scope.deadline);
     let block = match found.await {
         Ok(mut found) => found.pop().flatten(),
         Err(RequestError::Busy) => None,
@@ -130,7 +132,9 @@ async fn exists(scope: &Scope<'_>, key: &[u8]) -> Result<bool, RequestError> {
         return Ok(true);
     }
     // This leases the block on another node, or reads it ahead from disk.
-    let found = cluster.exists(domain, &addresses, Some(ms), scope.deadline);
+    let found = cluster
+        .blocks()
+        .exists(domain, &addresses, Some(ms), scope.deadline);
     Ok(Box::pin(found).await?.prefix_blocks() > 0)
 }
 

@@ -68,7 +68,7 @@ async fn activity(state: &AppState) -> Vec<ServiceActivity> {
 fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> Counters {
     let process = &stats.process;
     let cache = stats.cache();
-    let traffic = state.cluster.block_traffic();
+    let traffic = state.cluster.blocks().traffic();
     let sum = |field: fn(&WriteCounts) -> u64| writes.iter().map(field).sum::<u64>();
     let disk = stats.disk.as_ref();
     let evicted = disk.map_or(cache.evicted, |disk| disk.evicted + disk.dropped);
