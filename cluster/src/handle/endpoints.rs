@@ -1,4 +1,4 @@
-//! The members' addresses and names, for clients and operators that are told where blocks are.
+//! The members' addresses and names, for responses that say where blocks are.
 
 use ultrakv_actors::RequestError;
 use ultrakv_actors::clock::Deadline;
